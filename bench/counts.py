@@ -11,11 +11,11 @@ import math
 from functools import partial
 
 from bench.harness.output import print_header, print_row
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms import compressed, counter, table
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call, Schedule
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.executors import cost_model
 from hpcai.reduce.wire import flat_call
 
 BUCKET_BYTES = 25 << 20

@@ -27,8 +27,8 @@ from bench.harness.cli import new_parser
 from bench.harness.machine import machine
 from bench.harness.output import print_header, print_on_root, table_row
 from bench.harness.timing import interleaved
-from hpcai.comm import links
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors import links
 from hpcai.comm.launch import host
 
 PIECES = (512 << 10, 1 << 20)

@@ -30,7 +30,7 @@ from bench.harness.output import print_on_root, table_header, table_row
 from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.plan_cache import MAX_PLANS
+from hpcai.comm.executors.plan_cache import MAX_PLANS
 from hpcai.core.xp import Array
 from hpcai.doctor.tuning import format_size
 

@@ -6,8 +6,8 @@ Measured: a step of training on 1 rank and on all, all sides interleaved. Strong
 batch; weak: the same batch a rank. Predicted, and marked so: the same model on 1 to 4,096 ranks in
 nodes of 8. Each pipeline schedule is played through with the measured seconds of the stages'
 layers; collectives of tensor parallelism cost what they were measured to cost on this node, those
-of data parallelism what hpcai/comm/cost_model.py predicts with this machine's constants. The same
-prediction is made for the meshes that were measured, and its error is shown.
+of data parallelism what hpcai/comm/executors/cost_model.py predicts with this machine's constants.
+The same prediction is made for the meshes that were measured, and its error is shown.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved, max_over_ranks, seconds_per_call
 from bench.harness.training import build_replica
 from bench.step import random_batch
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors import cost_model
 from hpcai.core.integers import ceil_div
 from hpcai.nn import gpt, models
 from hpcai.parallel import schedules, stages

@@ -25,11 +25,12 @@ from hpcai.bench import forecast_cost
 from hpcai.bench.forecast_cost import CallTime
 from hpcai.bench.forecast_rank import RecordedCall
 from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, StepTrace, with_coding
-from hpcai.comm import cost_model, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms import opening
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import SHORT, WorldShape
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.executors import cost_model
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.data.dataset import Dataset
 from hpcai.doctor.tuning import format_size
 from hpcai.reduce.wire import flat_call

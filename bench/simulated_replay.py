@@ -29,8 +29,8 @@ from hpcai.comm.algorithms.schedule import (
     Schedule,
     Send,
 )
-from hpcai.comm.cost_model import UNSEGMENTED, Constants
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.executors.cost_model import UNSEGMENTED, Constants
 from hpcai.core import strict_json
 from hpcai.core.integers import ceil_div
 

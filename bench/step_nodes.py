@@ -29,8 +29,8 @@ from bench.harness.output import print_header, table_row
 from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
 from bench.harness.training import build_replica
-from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.watchdog.background import Background
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.train.options.parser import parse

@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from hpcai import nn as nn
     from hpcai import optim as optim
     from hpcai import reduce as reduce
-    from hpcai.comm.background import Background as Background
     from hpcai.comm.communicator import Communicator as Communicator
-    from hpcai.comm.job import init as init
-    from hpcai.comm.job import programs as programs
+    from hpcai.comm.jobs.job import init as init
+    from hpcai.comm.jobs.job import programs as programs
     from hpcai.comm.threads import run as run_threads  # noqa: F401
+    from hpcai.comm.watchdog.background import Background as Background
     from hpcai.core.version import __version__ as __version__
     from hpcai.embeddings.tables import Embeddings as Embeddings
     from hpcai.errors import CheckpointError as CheckpointError
@@ -50,8 +50,8 @@ if TYPE_CHECKING:
 # core/__init__.py recognizes this file by _HOME, so nothing above may import hpcai.core.
 _HOME = {
     "__version__": "hpcai.core.version:__version__",
-    "init": "hpcai.comm.job:init",
-    "programs": "hpcai.comm.job:programs",
+    "init": "hpcai.comm.jobs.job:init",
+    "programs": "hpcai.comm.jobs.job:programs",
     "run_threads": "hpcai.comm.threads:run",
     "fit": "hpcai.train.api:fit",
     "predictions": "hpcai.predict.predictions:predictions",
@@ -64,7 +64,7 @@ _HOME = {
     "Trained": "hpcai.train.api:Trained",
     "Saved": "hpcai.train.api:Saved",
     "Communicator": "hpcai.comm.communicator:Communicator",
-    "Background": "hpcai.comm.background:Background",
+    "Background": "hpcai.comm.watchdog.background:Background",
     "Embeddings": "hpcai.embeddings.tables:Embeddings",
     "HpcaiError": "hpcai.errors:HpcaiError",
     "UsageError": "hpcai.errors:UsageError",

@@ -108,6 +108,15 @@ def test_a_package_imports_only_lower_layers(modules):
     assert structure.upward_imports(modules) == []
 
 
+def test_the_folders_of_comm_import_only_those_below_them_in_its_map(modules):
+    lines = ast.get_docstring(modules["hpcai.comm.__init__"]).splitlines()[2:]
+    rooms = [Path(line.split()[0]).stem for line in lines] + ["__init__"]
+    depth = {name: rooms.index(name.split(".")[2]) for name in modules if ".comm." in name}
+    for name in depth:
+        for target in structure.imports(modules, list(ast.walk(modules[name]))):
+            assert depth.get(target, len(rooms)) >= depth[name], f"{name} imports {target}"
+
+
 def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
     assert structure.string_importers(modules) == [
         "hpcai.__init__",

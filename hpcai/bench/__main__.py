@@ -7,8 +7,8 @@ import sys
 from collections.abc import Sequence
 
 from hpcai.bench import options
-from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs.command import run_main
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -23,8 +23,8 @@ from hpcai.bench.forecast_report import ForecastRow, StepForecast
 from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, require_modeled
 from hpcai.comm import threads
 from hpcai.comm.algorithms.table import WorldShape
-from hpcai.comm.command import asks_help, run_main
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs.command import asks_help, run_main
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import files

@@ -10,12 +10,12 @@ import numpy as np
 
 from hpcai.bench.forecast_rank import RecordedCall
 from hpcai.bench.forecast_step import StepTrace
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms import compressed, counter, table
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.executors import cost_model
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.environment import host_algorithm
 from hpcai.errors import UsageError
 from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S

@@ -11,12 +11,13 @@ import numpy as np
 
 from hpcai.bench import forecast_cost
 from hpcai.bench.forecast_rank import RecordedCall
-from hpcai.comm import cost_model, tuning_cache
-from hpcai.comm.algorithms import counter, lossless_choice
+from hpcai.comm.algorithms import counter
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.base import tuning_cache
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.executors import cost_model, lossless_choice
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.core import arguments
 from hpcai.core.text import counted
 from hpcai.errors import UsageError

@@ -7,7 +7,7 @@ from typing import cast
 from hpcai.bench.forecast_rank import CallLog, RecordingRank
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes
 from hpcai.data.dataset import Dataset

@@ -11,14 +11,15 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpcai.comm import cost_model, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.base.levels import Levels, has_two_levels
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.cost_model import Constants
-from hpcai.comm.levels import Levels, has_two_levels
+from hpcai.comm.executors import cost_model
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.xp import Array, accumulation_dtype
 from hpcai.reduce.counting import SilentRank
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from hpcai.bench.forecast_machine import ASSUMED, TargetMachine
 from hpcai.bench.forecast_step import RankSpeed
-from hpcai.comm.links import FAST_BYTES_PER_S, SLOW_BYTES_PER_S
+from hpcai.comm.executors.links import FAST_BYTES_PER_S, SLOW_BYTES_PER_S
 from hpcai.core.text import counted, format_bytes
 
 JSON_VERSION = 1

@@ -13,10 +13,10 @@ import numpy as np
 
 from hpcai.bench.forecast_rank import CallLog, RecordedCall, RecordingRank
 from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
-from hpcai.comm.background import Deferred
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.cost_model import Constants
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.executors.cost_model import Constants
+from hpcai.comm.watchdog.background import Deferred
 from hpcai.core.choices import OFF, Requirements, allowed, because, other_than, unmet_requirements
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array

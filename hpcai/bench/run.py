@@ -19,9 +19,9 @@ from hpcai.bench.setting import BenchSetting
 from hpcai.bench.site_mpi import SiteMpi
 from hpcai.bench.sweep import LeftOut
 from hpcai.bench.timing import Budget
-from hpcai.comm import votes
+from hpcai.comm.base import votes
+from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.protocols import is_encrypted
 from hpcai.core import strict_json
 from hpcai.core.files import atomic_write
 from hpcai.core.output import ignoring_write_errors

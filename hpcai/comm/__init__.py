@@ -1,25 +1,15 @@
-"""Communication between ranks.
+"""Communication between ranks. Each entry imports only those below it.
 
-A communicator checks each call, an algorithm schedules it, and a transport moves the bytes.
-
-communicator.py    the public collectives and messages
-checks.py          validates the arguments of a call; guard.py validates the calling thread
-message.py         point-to-point messages
-background.py      overlaps collectives with computation
-layout.py          which ranks share a node; levels.py makes communicators of nodes and rails
-runner.py          runs collectives between nodes
-cost_model.py      chooses an algorithm, from the constants in tuning_cache.py
-algorithms/        functions that build schedules; executors/ runs them
-links.py           chooses among MPI, direct TCP connections and the lossless codec for long calls
-transport/         MPI, shared memory, a TCP ring, TLS and threads; protocols.py is their interface
-gpu/               collectives and messages on GPU arrays
-job.py             `hpcai.init()`, and the abort of all ranks on an uncaught error
-command.py         the exit code of a command
-guest.py           communicators of a host program
-arrival.py         the deadlines for ranks to reach `hpcai.init`
-rank_failure.py    what a rank does when a peer dies: RankFailed, votes, survivors, spare ranks
-watchdog/          the timeout of every wait (HPCAI_TIMEOUT_S), and reports of which rank is late
-deadlines.py       hard deadlines that end the process, for MPI calls that no timeout can interrupt
-launch/            the launcher, the host, its cores and caches, before MPI starts
-threads.py         ranks as threads of one process, for tests and debugging
+jobs/            `hpcai.init()`, the end of a job, host programs, and ranks that fail
+threads.py       ranks as threads of one process, for tests and debugging
+communicator.py  the public methods, which try the kernels' fast path first
+calls/           arrays of any library, `out`, roots, uneven parts, numbers, objects, messages
+gpu/             peer access, CUDA-aware MPI, NCCL, and the GPU executor
+executors/       dispatch.py compares, plans, runs and fails every collective
+transport/       MPI, shared memory, a TCP ring, TLS and threads
+watchdog/        timeouts, stall reports, the heartbeat, the guard of threads, background threads
+checking/        the record of a call, and the checks of its arguments
+algorithms/      pure functions that build schedules, and their counter
+launch/          the launcher, the host, its cores and caches, before MPI starts
+base/            protocols, layouts, votes and pickles
 """

@@ -18,41 +18,27 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
-from hpcai.comm import (
-    checks,
-    cost_model,
-    descriptors,
-    habits,
-    message,
-    objects,
-    operands,
-    patience,
-    pickles,
-    pipelined,
-    rooted_calls,
-    sameness,
-    scalars,
-    uneven_calls,
-    votes,
-)
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.background import Background, Deferred, Request, of_this_thread
-from hpcai.comm.borrowed import BorrowedRequest
-from hpcai.comm.calls import arrays
-from hpcai.comm.checks import CallRecord
+from hpcai.comm.base import descriptors, pickles, pipelined, sameness, votes
+from hpcai.comm.base.levels import Levels, split_levels
+from hpcai.comm.base.protocols import Pending, Transport
+from hpcai.comm.calls import arrays, message, objects, operands, rooted_calls, scalars, uneven_calls
+from hpcai.comm.calls.borrowed import BorrowedRequest
+from hpcai.comm.checking import checks, habits
+from hpcai.comm.checking.checks import CallRecord
+from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.dispatch import BARRIER, Dispatch
+from hpcai.comm.executors.runner import Runner
 from hpcai.comm.gpu import device
 from hpcai.comm.gpu.messages import GpuMessages
-from hpcai.comm.guard import CallGuard, exclusive
 from hpcai.comm.launch import identity
-from hpcai.comm.levels import Levels, split_levels
-from hpcai.comm.protocols import Pending, Transport
-from hpcai.comm.runner import Runner
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.comm.transport.shared_memory.node import NOT_HERE, Node
-from hpcai.comm.watchdog import stacks, timeouts
+from hpcai.comm.watchdog import patience, stacks, timeouts
+from hpcai.comm.watchdog.background import Background, Deferred, Request, of_this_thread
+from hpcai.comm.watchdog.guard import CallGuard, exclusive
 from hpcai.core import eager
 from hpcai.core.xp import Array, gpu_of, namespace
 from hpcai.errors import HpcaiError, LaunchError, RankMismatch, UsageError

@@ -20,7 +20,7 @@ from hpcai.errors import UsageError
 LONGEST_MESSAGE = 1000
 
 ENCRYPT = "--encrypt"
-"""The flag that comm/command.py reads on every rank, before the ranks connect."""
+"""The flag that comm/jobs/command.py reads on every rank, before the ranks connect."""
 
 T = TypeVar("T")
 

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import deadlines, votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
-from hpcai.comm.transport.mpi import library, ulfm
+from hpcai.comm.transport.mpi import deadlines, library, ulfm
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.arguments import integer, number, require

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs.command import run_main
 from hpcai.core import log
 from hpcai.core.arguments import Parser, integer, local_path, number
 from hpcai.core.options import option, positional

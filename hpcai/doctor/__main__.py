@@ -24,14 +24,15 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm import cost_model, job, votes
-from hpcai.comm.algorithms import lossless_choice
 from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.base import votes
+from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors import cost_model, lossless_choice
+from hpcai.comm.executors.links import CODED_BYTES
+from hpcai.comm.jobs import job
 from hpcai.comm.launch import host, mismatch
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.links import CODED_BYTES
-from hpcai.comm.protocols import is_encrypted
 from hpcai.core.arguments import Parser, integer
 from hpcai.core.options import option
 from hpcai.core.text import counted, one_line

@@ -8,7 +8,7 @@ from functools import partial
 
 import numpy as np
 
-from hpcai.comm import votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.comm import votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host, mismatch
 from hpcai.doctor.verdicts import Finding, Verdict, by_hosts

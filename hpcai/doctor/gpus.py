@@ -28,13 +28,14 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import job, votes
+from hpcai.comm.base import votes
+from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.device import device_of
+from hpcai.comm.jobs import job
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.launch.naming import host_list
-from hpcai.comm.protocols import is_encrypted
 from hpcai.comm.transport.mpi import library
 from hpcai.core import commands
 from hpcai.core.text import counted, one_line

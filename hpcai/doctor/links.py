@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors import cost_model
 from hpcai.comm.launch import host
 from hpcai.doctor import tuning
 

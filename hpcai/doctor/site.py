@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs import job
 from hpcai.comm.launch import host, launcher, topology
 from hpcai.comm.watchdog.watch import ASKERS
 from hpcai.core.node_disk import file_system

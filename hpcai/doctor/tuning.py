@@ -11,13 +11,13 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms.table import SHORT, WorldShape
+from hpcai.comm.base.levels import has_two_levels
+from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors import cost_model
 from hpcai.comm.gpu import winners
 from hpcai.comm.gpu.device import device_of
-from hpcai.comm.levels import has_two_levels
-from hpcai.comm.protocols import is_encrypted
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.errors import UsageError
 from hpcai.ops.gpu import device

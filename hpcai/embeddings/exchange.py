@@ -8,7 +8,7 @@ from math import prod
 
 import numpy as np
 
-from hpcai.comm import message
+from hpcai.comm.calls import message
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.comm import message
+from hpcai.comm.calls import message
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import memory, models

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.background import Background
+from hpcai.comm.base.levels import Levels, layout_of, levels_of
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.levels import Levels, layout_of, levels_of
+from hpcai.comm.watchdog.background import Background
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import wire

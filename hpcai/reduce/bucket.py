@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.algorithms.compressed import CompressedCall, Run
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.levels import has_two_levels, layout_of
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.levels import has_two_levels, layout_of
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core import log
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array

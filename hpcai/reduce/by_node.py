@@ -1,6 +1,6 @@
 """Compression by node: sum exactly within each node, and compress only between nodes.
 
-The array is cut into one chunk for each rail in use (see comm/levels.py). Only a rail's ranks
+The array is cut into one chunk for each rail in use (see comm/base/levels.py). Only a rail's ranks
 encode and send its chunk, so one encoded array leaves a node, however many ranks it has. A node has
 one residual: each rail's rank holds that of its chunk, and zeros elsewhere.
 """
@@ -15,9 +15,9 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.levels import Levels
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.levels import Levels
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import RankMismatch
 from hpcai.ops.blocks import BLOCK

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.levels import has_two_levels, layout_of, levels_of
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.levels import has_two_levels, layout_of, levels_of
+from hpcai.comm.base.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_with_feedback, payload_bytes
 from hpcai.core import log
 from hpcai.core.integers import round_up

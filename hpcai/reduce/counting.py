@@ -15,13 +15,13 @@ from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 
-from hpcai.comm import pipelined
 from hpcai.comm.algorithms import compressed, schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
+from hpcai.comm.base import pipelined
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.levels import Levels, has_two_levels, layout_of, levels_of
+from hpcai.comm.base.protocols import Collectives
 from hpcai.comm.executors.python import PythonExecutor, Routine
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.levels import Levels, has_two_levels, layout_of, levels_of
-from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import wire
 from hpcai.reduce.named import by_name

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import votes
 from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
+from hpcai.comm.base import votes
+from hpcai.comm.base.levels import has_two_levels
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.levels import has_two_levels
 from hpcai.core import arena
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library

@@ -8,9 +8,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import background, job
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs import job
 from hpcai.comm.transport.mpi import handles
+from hpcai.comm.watchdog import background
 from hpcai.compress.codec import Codec
 from hpcai.core import arena, eager
 from hpcai.core.text import counted, short_repr

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import signature

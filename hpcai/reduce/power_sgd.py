@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core.xp import Array, copy_into, namespace
 from hpcai.ops import random, signature
 from hpcai.ops.gpu.device import address

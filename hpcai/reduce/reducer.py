@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core import eager
 from hpcai.core.xp import Array, on_its_gpu
 from hpcai.ops import foreign, native

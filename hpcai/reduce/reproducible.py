@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers, native
 from hpcai.ops.gpu import payload_launches

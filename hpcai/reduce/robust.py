@@ -13,7 +13,7 @@ from collections.abc import Callable
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core.choices import Choice
 from hpcai.core.text import did_you_mean
 from hpcai.core.xp import Array, namespace

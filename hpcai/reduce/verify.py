@@ -23,16 +23,17 @@ from typing import Any, NamedTuple, NoReturn, cast
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.comm import checks, pipelined, votes
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import OnNode, split
-from hpcai.comm.checks import name_ranks
+from hpcai.comm.base import pipelined, votes
+from hpcai.comm.base.levels import Levels
+from hpcai.comm.base.protocols import Transport
+from hpcai.comm.base.votes import all_true, any_true, distinct
+from hpcai.comm.checking import checks
+from hpcai.comm.checking.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.python import PythonExecutor, Routine
-from hpcai.comm.levels import Levels
-from hpcai.comm.protocols import Transport
-from hpcai.comm.votes import all_true, any_true, distinct
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, accumulation_dtype, copy_into, namespace, on_host, to_host
 from hpcai.errors import RankMismatch, SilentCorruption

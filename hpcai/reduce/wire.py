@@ -13,7 +13,7 @@ import numpy as np
 from hpcai.checkpoint.boxes import merge_slices
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.compress.codec import Codec
 from hpcai.core import log
 from hpcai.core.xp import Array

@@ -10,8 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import job, votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs import job
 from hpcai.core.arguments import integer, require
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, one_line, short_repr

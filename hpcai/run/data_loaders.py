@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.comm import votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.text import counted

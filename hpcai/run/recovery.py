@@ -1,4 +1,4 @@
-"""Recovery from failed ranks, under ULFM (see comm/rank_failure.py)."""
+"""Recovery from failed ranks, under ULFM (see comm/jobs/rank_failure.py)."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import operator
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, all_or_none, run_and_agree
+from hpcai.comm.jobs import job
+from hpcai.comm.jobs.rank_failure import Membership, all_or_none, run_and_agree
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed, RanksLost, StallError
 from hpcai.run.exchange import StepOutcome

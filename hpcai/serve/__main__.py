@@ -12,8 +12,8 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
-from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs.command import run_main
 from hpcai.errors import UsageError
 from hpcai.serve import settings
 

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm import votes
+from hpcai.comm.base import votes
+from hpcai.comm.base.protocols import Collectives
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.protocols import Collectives
 from hpcai.core.arena import named_slot
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import NonFiniteError

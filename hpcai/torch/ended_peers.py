@@ -14,8 +14,9 @@ import time
 import weakref
 from typing import NamedTuple
 
-from hpcai.comm import checks, job
+from hpcai.comm.checking import checks
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs import job
 from hpcai.comm.watchdog import stacks, watch
 
 ASK_AFTER_S = 3.0

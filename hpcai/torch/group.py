@@ -23,8 +23,8 @@ from torch._C._dynamo import eval_frame
 from torch.autograd.graph import increment_version
 from torch.distributed import ReduceOp, Work
 
-from hpcai.comm.background import outstanding
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.watchdog.background import outstanding
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
 from hpcai.torch import background, ddp, ended_groups, progress, reductions, versions
 from hpcai.torch.barrier import monitored_barrier

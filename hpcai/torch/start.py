@@ -26,8 +26,9 @@ from torch.distributed.rendezvous import (
     _rendezvous_handlers,
 )
 
-from hpcai.comm import descriptors, job, votes
+from hpcai.comm.base import descriptors, votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs import job
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import bundle, finding, format, weights
-from hpcai.comm import guest, job
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs import guest, job
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files

@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from hpcai.comm import votes
+from hpcai.comm.base import votes
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.launch import host
-from hpcai.comm.layout import NodeLayout
 from hpcai.reduce import compression
 
 BUCKET_BYTES = compression.BUCKET_BYTES

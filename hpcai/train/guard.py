@@ -18,8 +18,9 @@ from functools import partial
 
 import numpy as np
 
-from hpcai.comm import deadlines, votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.data import sharding

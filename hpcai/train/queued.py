@@ -20,8 +20,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.background import Deferred
-from hpcai.comm.gpu import memory, streams
+from hpcai.comm.gpu import memory
+from hpcai.comm.watchdog import streams
+from hpcai.comm.watchdog.background import Deferred
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.errors import NonFiniteError
 from hpcai.ops.gpu import cached_checks, update_launches

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import votes
-from hpcai.comm.background import Background, Deferred
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.watchdog.background import Background, Deferred
 from hpcai.core import arena
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library

@@ -11,13 +11,14 @@ from hpcai.bench import forecast, forecast_cost
 from hpcai.bench.forecast_cost import CallTime
 from hpcai.bench.forecast_memory import PROCESS_BYTES
 from hpcai.bench.forecast_step import EarlyBucket, RankSpeed, StepRehearsal, StepTrace
-from hpcai.comm import cost_model, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms.table import WorldShape
-from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.executors import cost_model
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.launch import host
 from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.comm.watchdog.background import Background
 from hpcai.core import memory
 from hpcai.data import sources
 from hpcai.ops import blas

@@ -24,7 +24,8 @@ from hpcai.checkpoint.format import FlatLayout
 from hpcai.checkpoint.pretrained import hub, reader, safetensors
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.checkpoint.shards import checksum
-from hpcai.comm import patience, votes
+from hpcai.comm.base import votes
+from hpcai.comm.watchdog import patience
 from hpcai.core import memory
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.export import peft

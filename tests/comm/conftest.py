@@ -2,8 +2,7 @@
 
 import pytest
 
-from hpcai.comm import deadlines
-from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.transport.mpi import deadlines, ulfm
 from tests.comm.ending import Ended
 
 

@@ -20,8 +20,8 @@ import traceback
 
 import numpy as np
 
-from hpcai.comm import checks
 from hpcai.comm.algorithms.schedule import split
+from hpcai.comm.checking import checks
 from hpcai.comm.transport.shared_memory import node
 from hpcai.core.xp import CODES
 from hpcai.ops import native

@@ -19,8 +19,9 @@ import time
 import numpy as np
 
 import hpcai
-from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs import job
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.errors import RankFailed, RanksLost
 
 WAYS = {"segments": 1 << 30, "attached": 0, "symmetric": 0, "messages": 0, "nodes": 0}

@@ -26,7 +26,7 @@ import numpy as np
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.comm.background import Background
+from hpcai.comm.watchdog.background import Background
 from hpcai.core.xp import DTYPES, float8
 from hpcai.errors import HpcaiError, Preempted, UsageError
 

@@ -2,9 +2,9 @@
 segments.
 """
 
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms import hierarchical, pairwise, table
 from hpcai.comm.algorithms.schedule import Pacing
+from hpcai.comm.executors import cost_model
 
 
 def cut_finely(monkeypatch, segment_bytes, depth=3):

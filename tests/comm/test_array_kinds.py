@@ -7,7 +7,8 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.comm import checks, threads
+from hpcai.comm import threads
+from hpcai.comm.checking import checks
 from hpcai.core.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native

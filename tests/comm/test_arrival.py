@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hpcai.comm import arrival
+from hpcai.comm.jobs import arrival
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.launch.programs import Program
 

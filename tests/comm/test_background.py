@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm import background, threads
-from hpcai.comm.background import Background, Deferred
+from hpcai.comm import threads
+from hpcai.comm.watchdog import background
+from hpcai.comm.watchdog.background import Background, Deferred
 from hpcai.errors import UsageError
 
 

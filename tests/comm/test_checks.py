@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm import checks, pickles
+from hpcai.comm.base import pickles
+from hpcai.comm.checking import checks
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.xp import DTYPES, bfloat16
 from hpcai.errors import HpcaiError

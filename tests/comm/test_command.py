@@ -8,7 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from hpcai.comm import command, job, threads
+from hpcai.comm import threads
+from hpcai.comm.jobs import command, job
 from hpcai.comm.launch.launcher import Launch
 from hpcai.errors import (
     DataError,

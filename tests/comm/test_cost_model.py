@@ -7,10 +7,12 @@ import json
 import numpy as np
 import pytest
 
-from hpcai.comm import cost_model, threads, tuning_cache
+from hpcai.comm import threads
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.base import tuning_cache
+from hpcai.comm.executors import cost_model
+from hpcai.comm.executors.cost_model import Constants
 
 SHAPE = WorldShape(nodes=4, per_node=4, ranks=16)
 TRUE = Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10, 9e-5, 9e-9)

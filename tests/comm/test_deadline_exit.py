@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
 import ctypes, sys, time
-from hpcai.comm import deadlines
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.ops import native
 if sys.argv[1] == "numpy":
     native._native = None

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpcai.comm import deadlines
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RanksLost
 from tests.comm.ending import Ended

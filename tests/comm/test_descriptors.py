@@ -7,7 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from hpcai.comm import descriptors, threads
+from hpcai.comm import threads
+from hpcai.comm.base import descriptors
 from hpcai.errors import LaunchError
 
 UNLIMITED = resource.RLIM_INFINITY

@@ -14,8 +14,9 @@ import pytest
 
 from hpcai import ops
 from hpcai.comm import threads
-from hpcai.comm.gpu import memory, messages, peers, streams
+from hpcai.comm.gpu import memory, messages, peers
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.watchdog import streams
 from hpcai.core.xp import copy_into
 from hpcai.errors import UsageError
 from tests.comm.test_gpu_ranks import all_are_right, needs_kernels

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.background import Background
 from hpcai.comm.gpu import peers
+from hpcai.comm.watchdog.background import Background
 from hpcai.errors import StallError
 from hpcai.ops import native
 from tests.support import device
@@ -205,7 +205,7 @@ def test_a_forgotten_synchronisation_shows(monkeypatch):
 def test_a_gpu_that_does_not_end_is_an_error_after_the_limit(monkeypatch):
     xp = device.library("cupy")
     monkeypatch.setenv("STANDIN_FAULTS", "event_lost:1")
-    from hpcai.comm.gpu import streams
+    from hpcai.comm.watchdog import streams
 
     def program(comm):
         comm.transport.timeout_s = 0.05

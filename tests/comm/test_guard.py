@@ -12,8 +12,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm import background, guard, threads
-from hpcai.comm.background import Background
+from hpcai.comm import threads
+from hpcai.comm.watchdog import background, guard
+from hpcai.comm.watchdog.background import Background
 from hpcai.errors import RankMismatch, StallError, UsageError
 from tests.support.clock import Clock
 

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.comm import guest, threads
+from hpcai.comm import threads
+from hpcai.comm.jobs import guest
 from hpcai.comm.watchdog import watch
 from hpcai.errors import RankMismatch, UsageError
 from tests.comm import interleavings

@@ -9,9 +9,10 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from hpcai.comm import deadlines, job, threads
+from hpcai.comm import threads
+from hpcai.comm.jobs import job
 from hpcai.comm.launch.launcher import Launch
-from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.transport.mpi import deadlines, ulfm
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import (
     CheckpointError,

@@ -7,8 +7,10 @@ import random
 import numpy as np
 import pytest
 
-from hpcai.comm import checks, mismatch, rank_lists, threads
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm import threads
+from hpcai.comm.base import rank_lists
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.checking import checks, mismatch
 from hpcai.comm.transport import splitting
 from hpcai.errors import RankMismatch
 

@@ -6,12 +6,13 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from hpcai.comm import links, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms import hierarchical, table
 from hpcai.comm.algorithms.schedule import Call, Check, Pacing, Receive, Send
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.executors import links
+from hpcai.comm.executors.links import Way
 from hpcai.comm.executors.python import LinkKind
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.links import Way
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import DTYPES

@@ -4,9 +4,10 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from hpcai.comm import message, threads
-from hpcai.comm.borrowed import BorrowedRequest, BufferedReceive
-from hpcai.comm.message import INLINE_BYTES
+from hpcai.comm import threads
+from hpcai.comm.calls import message
+from hpcai.comm.calls.borrowed import BorrowedRequest, BufferedReceive
+from hpcai.comm.calls.message import INLINE_BYTES
 from hpcai.comm.transport.threads import _Receive
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch, StallError, UsageError

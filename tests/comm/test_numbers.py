@@ -8,7 +8,8 @@ import operator
 import numpy as np
 import pytest
 
-from hpcai.comm import habits, threads
+from hpcai.comm import threads
+from hpcai.comm.checking import habits
 from hpcai.errors import RankMismatch
 
 NUMBERS = [

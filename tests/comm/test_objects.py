@@ -9,8 +9,9 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from hpcai.comm import objects, pickles, threads, votes
-from hpcai.comm.transport import tree
+from hpcai.comm import threads
+from hpcai.comm.base import pickles, tree, votes
+from hpcai.comm.calls import objects
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.errors import DataError, HpcaiError, RankMismatch, UsageError
 

@@ -9,9 +9,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm import out_of_place, padded, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms import rooted, uneven
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.calls import out_of_place, padded
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
@@ -258,8 +259,8 @@ def test_any_strides_and_dtypes_and_an_out_that_overlaps():
 
 def test_plans_and_descriptions_are_bounded(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
-    monkeypatch.setattr("hpcai.comm.plan_cache.MAX_PLANS", 4)
-    monkeypatch.setattr("hpcai.comm.rooted_calls.MAX_DESCRIPTIONS", 3)
+    monkeypatch.setattr("hpcai.comm.executors.plan_cache.MAX_PLANS", 4)
+    monkeypatch.setattr("hpcai.comm.calls.rooted_calls.MAX_DESCRIPTIONS", 3)
 
     def program(comm):
         for length in [*range(9), *range(9)]:

@@ -8,8 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpcai.comm import patience, threads
-from hpcai.comm.patience import SlowWork
+from hpcai.comm import threads
+from hpcai.comm.watchdog import patience
+from hpcai.comm.watchdog.patience import SlowWork
 from hpcai.core import progress
 from hpcai.errors import RankFailed, StallError
 from tests.support.clock import Clock

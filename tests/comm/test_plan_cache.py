@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpcai.comm.plan_cache import Plan, PlanCache
+from hpcai.comm.executors.plan_cache import Plan, PlanCache
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,9 @@ from unittest.mock import Mock, call
 import numpy as np
 import pytest
 
-from hpcai.comm import job, rank_failure, threads
-from hpcai.comm.rank_failure import Membership, training_ranks
+from hpcai.comm import threads
+from hpcai.comm.jobs import job, rank_failure
+from hpcai.comm.jobs.rank_failure import Membership, training_ranks
 from hpcai.comm.watchdog import timeouts, watch
 from hpcai.errors import RankFailed, UsageError
 from hpcai.run.run import Run

@@ -4,7 +4,8 @@ import threading
 
 import numpy as np
 
-from hpcai.comm import retired, threads
+from hpcai.comm import threads
+from hpcai.comm.base import retired
 
 
 def test_through_host_gathers_host_arrays_as_the_collective_does():

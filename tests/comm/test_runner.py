@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.schedule import FABRIC, Call
-from hpcai.comm.runner import call_of
+from hpcai.comm.executors import cost_model
+from hpcai.comm.executors.runner import call_of
 from hpcai.comm.transport.threads import ThreadTransport
 from tests.support.nodes import on_nodes
 

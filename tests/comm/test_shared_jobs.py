@@ -27,7 +27,7 @@ import numpy as np
 def say(*words): os.write(1, (" ".join(map(str, words)) + "\\n").encode())
 """
 SHORT_START = (
-    "from hpcai.comm import arrival, deadlines; deadlines.MIN_START_TIMEOUT_S, "
+    "from hpcai.comm.jobs import arrival; from hpcai.comm.transport.mpi import deadlines; deadlines.MIN_START_TIMEOUT_S, "
     "arrival.EARLY_WARNING_S = 6, 0.1\n"
 )
 

@@ -6,7 +6,9 @@ import warnings
 import numpy as np
 import pytest
 
-from hpcai.comm import checks, operands, threads
+from hpcai.comm import threads
+from hpcai.comm.calls import operands
+from hpcai.comm.checking import checks
 from hpcai.core.xp import bfloat16, to_host
 from hpcai.ops import foreign
 from tests.support import command, device

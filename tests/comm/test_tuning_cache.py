@@ -3,7 +3,7 @@
 import os
 import platform
 
-from hpcai.comm import tuning_cache
+from hpcai.comm.base import tuning_cache
 
 
 def test_a_machine_is_named_by_its_processor_and_without_proc_by_its_architecture(

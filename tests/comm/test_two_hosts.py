@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.comm import cost_model
 from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.executors import cost_model
 from hpcai.train.checkpoints import resume
 from tests.support.command import (
     OPEN_MPI,
@@ -32,8 +32,8 @@ pytestmark = pytest.mark.open_mpi
 SCRIPT = Path(__file__).parents[2] / "bench" / "two_hosts.sh"
 PROGRAM = """
 import sys, numpy as np, hpcai
-from hpcai.comm.background import Background
-from hpcai.comm import links
+from hpcai.comm.watchdog.background import Background
+from hpcai.comm.executors import links
 links.MIN_SPEEDUP = links.MIN_LONG_SPEED_RATIO = float(sys.argv[1])
 comm = hpcai.init()
 assert not comm.shares_memory and comm.selection().shape.nodes == 2
@@ -119,7 +119,7 @@ def test_every_algorithm_across_a_link(per_host, speedup, tmp_path):
 
 COUNTING = """
 import pathlib, sys, numpy as np, hpcai
-from hpcai.comm import links
+from hpcai.comm.executors import links
 links.MIN_SPEEDUP = links.MIN_LONG_SPEED_RATIO = float(sys.argv[1])
 comm = hpcai.init()
 x = np.ones(25 << 18, np.float32)

@@ -1,6 +1,6 @@
 """Makes ranks of one machine choose their links as ranks of several hosts do, by made-up times."""
 
-from hpcai.comm import links
+from hpcai.comm.executors import links
 from hpcai.comm.executors.python import LinkKind
 from hpcai.comm.transport import tcp_ring
 

@@ -9,9 +9,9 @@ import threading
 import pytest
 
 import hpcai
-from hpcai.comm import patience, threads
+from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog import patience, timeouts
 from hpcai.core import log, progress
 from hpcai.data import files, sources
 from hpcai.data.loading.ranks import CommunicatorRanks

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from hpcai import ops
-from hpcai.comm import cost_model, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms.table import WorldShape
-from hpcai.comm.executors import python
+from hpcai.comm.executors import cost_model, python
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.doctor import __main__ as doctor
 from hpcai.doctor import tuning

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch import host, launcher
 from hpcai.comm.launch.host import FabricAdapter
 from hpcai.comm.launch.launcher import Launch
-from hpcai.comm.layout import NodeLayout
 from hpcai.doctor import __main__ as doctor
 from hpcai.doctor import fabric, site, tuning, verdicts
 from hpcai.doctor.fabric import MpiOnHost

@@ -9,7 +9,8 @@ import hpcai
 from hpcai import Embeddings, optim
 from hpcai.checkpoint import format, shards
 from hpcai.checkpoint.local import LocalStore
-from hpcai.comm import message, threads
+from hpcai.comm import threads
+from hpcai.comm.calls import message
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
 
 SHAPES = {"user": (101, 3), "item": (37, 5), "tiny": (2, 1)}

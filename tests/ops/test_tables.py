@@ -7,8 +7,10 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.comm import checks, protocols, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.base import protocols
+from hpcai.comm.checking import checks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.transport.shared_memory import node

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.compress import cast
 from hpcai.reduce import bucket
 from hpcai.reduce.bucket import BucketPart, BucketReducer

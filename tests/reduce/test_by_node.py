@@ -7,9 +7,9 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.levels import is_level
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.levels import is_level
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.compress import quantize, top_k
 from hpcai.compress.codec import Codec

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.reduce import counting
 from hpcai.reduce.counting import CostRecord, Sent, SilentRank
 from hpcai.reduce.named import by_name

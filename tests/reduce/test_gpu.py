@@ -13,9 +13,9 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.schedule import Code
-from hpcai.comm.executors import gpu
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.levels import Levels, has_two_levels
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.levels import Levels, has_two_levels
+from hpcai.comm.gpu import executor as gpu
 from hpcai.compress import cast, quantize
 from hpcai.compress.codec import Codec
 from hpcai.core.version import PACKAGE_DIR

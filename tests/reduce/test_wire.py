@@ -8,7 +8,7 @@ import pytest
 
 from hpcai import GradientReducer
 from hpcai.comm import threads
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.reduce import wire
 from hpcai.reduce.named import by_name
 from tests.support import device

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.comm import job, threads
+from hpcai.comm import threads
+from hpcai.comm.jobs import job
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import FolderTaken, RankFailed, RanksLost, StallError

@@ -27,13 +27,15 @@ from unittest import mock
 
 import numpy as np
 
-from hpcai.comm import communicator, objects
+from hpcai.comm import communicator
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.base import tree
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.calls import objects
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.transport import splitting, tree
+from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import abi, library
 from hpcai.comm.transport.mpi.transport import Family, MpiTransport
 from hpcai.comm.transport.shared_memory import node
@@ -193,9 +195,7 @@ class StubJob:
 
         comm._fast_path = with_values
 
-    def _execute(
-        self, run: Callable[..., None], comm: Any, call: Any, x: Array, *rest: Any
-    ) -> None:
+    def _execute(self, run: Callable[..., Any], comm: Any, call: Any, x: Array, *rest: Any) -> None:
         if comm.size > 1:
             self._run(
                 comm, lambda: run(comm, call, x, *rest) or 0, call.kind, x, call.op, call.choice
@@ -292,7 +292,7 @@ class StubJob:
     def _count_object_gather(self) -> None:
         frame: Any = sys._getframe()
         while (
-            frame.f_globals["__name__"] in (__name__, "hpcai.comm.guard")
+            frame.f_globals["__name__"] in (__name__, "hpcai.comm.watchdog.guard")
             or frame.f_code.co_name == "allgather_object"
         ):
             frame = frame.f_back

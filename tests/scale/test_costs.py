@@ -51,7 +51,7 @@ def test_a_rank_among_16384_pays_little_more_than_among_16(training, per_node):
         assert 0 < step.messages <= 8 * rounds + nodes * (training == "int8")
         assert cost.descriptors == before.descriptors
         assert of_trainer(cost.kept_bytes) < 1.5 * of_trainer(before.kept_bytes)
-        assert not cost.object_gathers, "take a vote instead (hpcai/comm/votes.py)"
+        assert not cost.object_gathers, "take a vote instead (hpcai/comm/base/votes.py)"
         if training != "int8":  # its rows grow with the part of the array that a rail encodes
             assert step.peak_bytes < 2 * before.phases["step"].peak_bytes
         for name, phase in cost.phases.items():

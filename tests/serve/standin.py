@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 import hpcai
-from hpcai.comm.command import run_command
+from hpcai.comm.jobs.command import run_command
 from hpcai.data.text import BYTES
 from hpcai.errors import CheckpointError, RankFailed, UsageError
 from hpcai.inference import columns

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.errors import DataError, UsageError
 from tests.data.loading import files
 

@@ -8,7 +8,7 @@ import threading
 from pathlib import Path
 
 import hpcai
-from hpcai.comm.gpu import streams
+from hpcai.comm.watchdog import streams
 from hpcai.train import loop
 from hpcai.train.options import parser
 from tests.support import device

@@ -13,8 +13,8 @@ import sys
 import time
 from pathlib import Path
 
-from hpcai.comm import rank_failure
-from hpcai.comm.rank_failure import Membership
+from hpcai.comm.jobs import rank_failure
+from hpcai.comm.jobs.rank_failure import Membership
 from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.watchdog import watch
 from hpcai.data.loading.file_source import FileSource

@@ -7,11 +7,12 @@ import threading
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.comm import cost_model, threads
-from hpcai.comm.background import Background
-from hpcai.comm.cost_model import Constants
+from hpcai.comm import threads
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.executors import cost_model
+from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.launch import host
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.watchdog.background import Background
 from hpcai.data import sources
 from hpcai.train import buckets
 from hpcai.train.checkpoints import contents, resume

@@ -7,7 +7,8 @@ import pytest
 
 import hpcai
 from hpcai import nn, ops
-from hpcai.comm import job, threads
+from hpcai.comm import threads
+from hpcai.comm.jobs import job
 from hpcai.core.xp import namespace
 from hpcai.errors import DataError, UsageError
 from hpcai.optim import Optimizer

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.gpu import streams
+from hpcai.comm.watchdog import streams
 from hpcai.errors import DataError, NonFiniteError, Preempted
 from hpcai.nn.losses import Loss
 from hpcai.run import signals

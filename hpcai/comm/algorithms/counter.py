@@ -23,7 +23,7 @@ from hpcai.comm.algorithms.schedule import (
     Schedule,
     Send,
 )
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 
 
 class Work(NamedTuple):

@@ -26,7 +26,7 @@ from hpcai.comm.algorithms.schedule import (
     Span,
     split,
 )
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
 

@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import rank_lists
 from hpcai.comm.algorithms import opening
 from hpcai.comm.algorithms.hierarchical import BYTES_PER_PEER, RANKS_PER_OWNER, Place
 from hpcai.comm.algorithms.schedule import (
@@ -29,8 +28,8 @@ from hpcai.comm.algorithms.schedule import (
     piece_table,
     split,
 )
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.transport import tree
+from hpcai.comm.base import rank_lists, tree
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.core.integers import ceil_div
 
 GROUP_BYTES = 256 << 10

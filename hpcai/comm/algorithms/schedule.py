@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import rank_lists
+from hpcai.comm.base import rank_lists
 from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
 from hpcai.ops import wire

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
 from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
 from hpcai.comm.algorithms.schedule import FABRIC, FIRST_RUN, Builder, Call, Pacing, Schedule
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.core.integers import ceil_div
 
 SHORT = "short"

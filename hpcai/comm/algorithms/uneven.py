@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import rank_lists
 from hpcai.comm.algorithms import halving, opening, ring
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import (
@@ -30,7 +29,8 @@ from hpcai.comm.algorithms.schedule import (
     Span,
     piece_table,
 )
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base import rank_lists
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.core.xp import Array
 
 RING_NODE_BYTES = 160 << 10

@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import checks, operands, scalars
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.checks import CallRecord
+from hpcai.comm.calls import operands, scalars
+from hpcai.comm.checking import checks
+from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.gpu import device
 from hpcai.comm.gpu.device import DeviceComm
 from hpcai.comm.transport.mpi import handles
@@ -119,7 +120,7 @@ def to_out(
         with gpu_of(whole):
             whole = whole.copy()
         operands.release(x)
-        operands.store(out, comm.reduce_scatter(whole, op, algorithm=algorithm).reshape(shape))
+        operands.store(out, reduce_scatter(comm, whole, op, algorithm).reshape(shape))
     else:
         whole = comm.collective(kind, out, op, root, algorithm)
     is_plain = type(x) is type(out) is np.ndarray and x is not out and type(op) is str
@@ -132,7 +133,7 @@ def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str) -> Any:
     if borrowed := foreign.borrow(x):
         with borrowed.using() as view:
             if not foreign.is_torch(x):
-                return comm.reduce_scatter(view, op, algorithm=algorithm)
+                return reduce_scatter(comm, view, op, algorithm)
             comm.collective("reduce_scatter", view, op, 0, algorithm)
     else:
         x = view = comm.collective("reduce_scatter", x, op, 0, algorithm)
@@ -165,4 +166,4 @@ def allgather_value(comm: DeviceComm, x: Any, algorithm: str) -> Any:
         values = operands.on_host("allgather", x).repeat(comm.size)
     except operands.PROBLEMS as problem:
         comm.dispatch.refuse("allgather", problem)
-    return operands.like(comm.allgather(values, algorithm=algorithm), x)
+    return operands.like(comm.collective("allgather", values, "", 0, algorithm), x)

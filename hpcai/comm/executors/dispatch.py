@@ -16,21 +16,21 @@ from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
-from hpcai.comm import checks, habits, mismatch
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Schedule
-from hpcai.comm.checks import CallRecord
+from hpcai.comm.base.protocols import Transport
+from hpcai.comm.checking import checks, habits, mismatch
+from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.executors.native import NativeExecutor
+from hpcai.comm.executors.plan_cache import Plan, PlanCache
 from hpcai.comm.executors.python import Buffers, Routine
-from hpcai.comm.guard import CallGuard, nested_error
-from hpcai.comm.plan_cache import Plan, PlanCache
-from hpcai.comm.protocols import Transport
-from hpcai.comm.runner import NOTHING, Runner
+from hpcai.comm.executors.runner import NOTHING, Runner
 from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog.guard import CallGuard, nested_error
 from hpcai.core.environment import host_algorithm
 from hpcai.core.xp import FOLD_CODES, Array, namespace
 from hpcai.errors import RankFailed, RankMismatch, StallError

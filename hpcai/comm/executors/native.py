@@ -15,7 +15,6 @@ from array import array
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, NoReturn
 
-from hpcai.comm import checks
 from hpcai.comm.algorithms.schedule import (
     Await,
     Check,
@@ -30,10 +29,11 @@ from hpcai.comm.algorithms.schedule import (
     Send,
     Span,
 )
+from hpcai.comm.base.protocols import Transport, is_encrypted
+from hpcai.comm.checking import checks
 from hpcai.comm.executors.python import LANE, Buffers, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.mpi import abi
 from hpcai.comm.transport.mpi.requests import AGREEMENT

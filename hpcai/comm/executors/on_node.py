@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.comm import checks
 from hpcai.comm.algorithms.schedule import Fetch, OnNode, split
+from hpcai.comm.base import tree
+from hpcai.comm.base.protocols import Pending, Transport
+from hpcai.comm.checking import checks
 from hpcai.comm.executors.python import LANE, fold
-from hpcai.comm.protocols import Pending, Transport
-from hpcai.comm.transport import tree
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, Node
 from hpcai.core.xp import FOLD_CODES, Array
 from hpcai.ops import native

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms.lossless import LinkCoder
 from hpcai.comm.algorithms.schedule import (
     ARRAY,
     DIGEST,
@@ -31,8 +30,9 @@ from hpcai.comm.algorithms.schedule import (
     Send,
     Span,
 )
-from hpcai.comm.checks import FOLD_NUMBERS
-from hpcai.comm.protocols import Pending, Transport
+from hpcai.comm.base.protocols import Pending, Transport
+from hpcai.comm.checking.checks import FOLD_NUMBERS
+from hpcai.comm.executors.lossless import LinkCoder
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH
 from hpcai.core.xp import DTYPES, FOLD_CODES, Array, accumulation_dtype
 from hpcai.ops import native, wire

@@ -4,7 +4,7 @@ A communicator makes its `Device` in its first collective on such an array, on a
 
 The ranks compare their calls in host memory. Then the ranks of one node work in each other's GPU
 memory (node.py), and ranks on several nodes run the CPU's schedules on the GPU executor
-(executors/gpu.py).
+(gpu/executor.py).
 """
 
 from __future__ import annotations
@@ -17,23 +17,25 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpcai.comm import checks, votes
 from hpcai.comm.algorithms import node_messages, schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Schedule
-from hpcai.comm.checks import CallRecord
+from hpcai.comm.base import votes
+from hpcai.comm.base.protocols import SplittableComm
+from hpcai.comm.checking import checks
+from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.executors.dispatch import Dispatch
-from hpcai.comm.executors.gpu import GpuExecutor
+from hpcai.comm.executors.plan_cache import Plan
 from hpcai.comm.executors.python import Buffers, Routine
-from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, streams, winners
+from hpcai.comm.executors.runner import call_of
+from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, winners
 from hpcai.comm.gpu.direct import NodeCall
+from hpcai.comm.gpu.executor import GpuExecutor
 from hpcai.comm.gpu.nccl import Nccl
 from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
-from hpcai.comm.guard import CallGuard
-from hpcai.comm.plan_cache import Plan
-from hpcai.comm.protocols import SplittableComm
-from hpcai.comm.runner import call_of
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.watchdog import streams
+from hpcai.comm.watchdog.guard import CallGuard
 from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, copy_into, namespace, on_host, to_host

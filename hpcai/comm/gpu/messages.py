@@ -28,12 +28,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.gpu import memory, mpi_aware, pinned, slots, streams
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.protocols import Pending, Transport, start_channel, start_expected
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.protocols import Pending, Transport, start_channel, start_expected
+from hpcai.comm.gpu import memory, mpi_aware, pinned, slots
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import progress_in_background
 from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.comm.watchdog import streams
 from hpcai.core import log
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array, namespace

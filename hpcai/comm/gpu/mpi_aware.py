@@ -14,9 +14,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcai.comm import tuning_cache, votes
+from hpcai.comm.base import tuning_cache, votes
+from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.launch import host
-from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.core import log
 
 FILE = "gpu_mpi"

@@ -6,10 +6,9 @@ import importlib
 import warnings
 from typing import Any
 
-from hpcai.comm import deadlines
+from hpcai.comm.base.protocols import Transport
 from hpcai.comm.gpu.peers import run_on_all
-from hpcai.comm.protocols import Transport
-from hpcai.comm.transport.mpi import reductions
+from hpcai.comm.transport.mpi import deadlines, reductions
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import StallError
 

@@ -17,10 +17,11 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpcai.comm import votes
-from hpcai.comm.gpu import memory, streams
-from hpcai.comm.protocols import ALIGNMENT, Transport
+from hpcai.comm.base import votes
+from hpcai.comm.base.protocols import ALIGNMENT, Transport
+from hpcai.comm.gpu import memory
 from hpcai.comm.transport.shared_memory.pool import BlockPool
+from hpcai.comm.watchdog import streams
 from hpcai.core.xp import Array
 from hpcai.errors import IntegrityError, RankFailed, RankMismatch
 from hpcai.ops.gpu.device import enable_peer_access

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm.base.protocols import Transport
 from hpcai.comm.gpu import memory as gpu_memory
-from hpcai.comm.gpu import streams
-from hpcai.comm.protocols import Transport
+from hpcai.comm.watchdog import streams
 from hpcai.core.xp import Array
 
 HALF_BYTES = 8 << 20

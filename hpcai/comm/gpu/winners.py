@@ -6,8 +6,9 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from hpcai.comm import checks, tuning_cache
-from hpcai.comm.protocols import Transport, is_encrypted
+from hpcai.comm.base import tuning_cache
+from hpcai.comm.base.protocols import Transport, is_encrypted
+from hpcai.comm.checking import checks
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
 

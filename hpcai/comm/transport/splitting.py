@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import rank_lists
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.protocols import Transport
+from hpcai.comm.base import rank_lists
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.protocols import Transport
 
 
 class SplitOutcome(NamedTuple):

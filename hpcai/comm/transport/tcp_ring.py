@@ -23,11 +23,10 @@ import weakref
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hpcai.comm import descriptors, votes
 from hpcai.comm.algorithms.schedule import Rail
+from hpcai.comm.base import descriptors, tree, votes
+from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch import host, interfaces, keyed
-from hpcai.comm.protocols import Transport
-from hpcai.comm.transport import tree
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
 from hpcai.ops import native

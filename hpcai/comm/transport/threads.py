@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import rank_lists
+from hpcai.comm.base import rank_lists, tree
+from hpcai.comm.base.protocols import ALIGNMENT
 from hpcai.comm.launch.launcher import pretended_node
-from hpcai.comm.protocols import ALIGNMENT
-from hpcai.comm.transport import splitting, tree
+from hpcai.comm.transport import splitting
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError

@@ -1,1 +1,1 @@
-"""The timeout of waits, and the watchdog that finds out which rank is late and what it is doing."""
+"""Who may call and how long calls wait: timeouts, stall reports, the guard, background threads."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 import operator
 from typing import Any, NamedTuple
 
+from hpcai.comm.base import tree
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch.host import Process
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.transport import tree
 
 
 class WatchDirectory(NamedTuple):
@@ -22,7 +22,7 @@ class WatchDirectory(NamedTuple):
 
 
 class _Subgroup:
-    """Some ranks of a transport, as far as transport/tree.py needs them.
+    """Some ranks of a transport, as far as base/tree.py needs them.
 
     Unlike a split, making it takes no message.
     """

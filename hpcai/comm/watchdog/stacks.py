@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple, TypeVar
 
-from hpcai.comm import checks
+from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.core.xp import namespace

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import checks
+from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.watchdog import election, findings, stacks, watch
 from hpcai.core import environment, log

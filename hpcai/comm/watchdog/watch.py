@@ -35,10 +35,10 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from hpcai.comm import descriptors
+from hpcai.comm.base import descriptors
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch import identity, keyed
 from hpcai.comm.launch.host import Process, process_state, this_process
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import askers, directory, stacks
 from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, packed, unpacked
 from hpcai.core import log

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpcai.comm import patience, votes
+from hpcai.comm.base import votes
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.calls.message import MESSAGE_BYTES
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.message import MESSAGE_BYTES
 from hpcai.comm.transport.shared_memory import mapping
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog import patience, timeouts
 from hpcai.core import log, memory
 from hpcai.core.integers import round_up
 from hpcai.core.text import counted, format_bytes

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai import ops
-from hpcai.comm import tuning_cache
+from hpcai.comm.base import tuning_cache
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.doctor import gpus

@@ -19,9 +19,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm import job, threads
+from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import device_of
+from hpcai.comm.jobs import job
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import one_line
 from hpcai.doctor import gpus

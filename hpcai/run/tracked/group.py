@@ -7,8 +7,8 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpcai.comm import votes
-from hpcai.comm.pickles import picklable_error
+from hpcai.comm.base import votes
+from hpcai.comm.base.pickles import picklable_error
 from hpcai.core.text import counted
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.run.tracked.tree import digest_of_all

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm import message
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.base.protocols import Pending
+from hpcai.comm.calls import message
+from hpcai.comm.calls.message import MESSAGE_BYTES
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.message import MESSAGE_BYTES
-from hpcai.comm.protocols import Pending
 from hpcai.compress.codec import Codec, Payload, encode_with_feedback
 from hpcai.core.arena import ALIGN
 from hpcai.core.integers import ceil_div

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from hpcai.comm import message
-from hpcai.comm.message import Inbox
-from hpcai.comm.protocols import Pending
+from hpcai.comm.base.protocols import Pending
+from hpcai.comm.calls import message
+from hpcai.comm.calls.message import Inbox
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.ledger import (
     NO_PART,

@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any
 
 from hpcai import ops
-from hpcai.comm import votes
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.protocols import Collectives
+from hpcai.comm.base import votes
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.protocols import Collectives
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import GatheredParameters, ShardedGradients

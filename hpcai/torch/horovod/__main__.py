@@ -12,7 +12,7 @@ from importlib.machinery import ModuleSpec
 from importlib.util import module_from_spec
 from typing import Any
 
-from hpcai.comm import job
+from hpcai.comm.jobs import job
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
 from hpcai.core.commands import as_typed

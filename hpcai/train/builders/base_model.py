@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.checkpoint import adapters, boxes
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm import votes
+from hpcai.comm.base import votes
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
 from hpcai.core.text import name_list

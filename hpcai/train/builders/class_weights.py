@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean, name_list
 from hpcai.core.xp import Array

@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array, namespace, to_host, to_library

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.jobs.rank_failure import run_and_agree
 from hpcai.comm.launch import host
-from hpcai.comm.rank_failure import run_and_agree
 from hpcai.core import commands
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array

@@ -23,9 +23,10 @@ from collections.abc import Collection
 from time import perf_counter
 from typing import NamedTuple
 
-from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, run_and_agree, training_ranks
+from hpcai.comm.jobs import job
+from hpcai.comm.jobs.rank_failure import Membership, run_and_agree, training_ranks
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
 from hpcai.strategies.sharded import Sharded

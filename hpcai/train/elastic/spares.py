@@ -17,9 +17,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import deadlines, job, threads
+from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, run_and_agree
+from hpcai.comm.jobs import job
+from hpcai.comm.jobs.rank_failure import Membership, run_and_agree
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import handlers
 from hpcai.data.dataset import Dataset

@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.pretrained import hub
-from hpcai.comm import votes
+from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog import liveness
 from hpcai.core import progress

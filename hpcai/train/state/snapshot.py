@@ -15,8 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.gpu import pinned, streams
-from hpcai.comm.protocols import Transport
+from hpcai.comm.base.protocols import Transport
+from hpcai.comm.gpu import pinned
+from hpcai.comm.watchdog import streams
 from hpcai.core.xp import Array, copy_into
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.state.untrained import UntrainedState

@@ -18,7 +18,7 @@ namespace {
 
 using Address = std::uintptr_t;
 
-constexpr std::uint64_t kWithOut = 1;  // as WITH_OUT in hpcai/comm/runner.py
+constexpr std::uint64_t kWithOut = 1;  // as WITH_OUT in hpcai/comm/executors/runner.py
 
 // A routine that Python owns, in its cache of plans.
 struct Compiled {
@@ -36,7 +36,7 @@ struct PythonExecutor : Executor {
     std::vector<unsigned char*> buffers;  // of the running call, unless it takes the fast path
 };
 
-// The digest 0 says that ranks differ. Like `digest` in hpcai/comm/checks.py.
+// The digest 0 says that ranks differ. Like `digest` in hpcai/comm/checking/checks.py.
 std::uint64_t call_digest(const std::int64_t* key) {
     return std::max<std::uint64_t>(1, digest_of(key));
 }

@@ -28,7 +28,7 @@ struct PythonNode : Node {
     std::vector<Piece> pieces;     // of the running concatenation
 };
 
-// `acts_as` of hpcai/comm/background.py: for a thread, the one whose fast path it takes; 0: none.
+// `acts_as` of hpcai/comm/watchdog/background.py: for a thread, the one whose fast path it takes; 0: none.
 std::map<unsigned long, unsigned long> acts_as;
 
 bool is_this_thread(unsigned long caller) {
@@ -61,7 +61,7 @@ struct Names {
 
 // as Kind
 Names<6> kinds{{}, {"agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"}};
-// The first names of OPERATIONS in hpcai/comm/checks.py.
+// The first names of OPERATIONS in hpcai/comm/checking/checks.py.
 Names<9> operations{{}, {"", "sum", "mean", "max", "min", "prod", "band", "bor", "bxor"}};
 const Op kFolds[] = {SUM, SUM, SUM, MAX, MIN, PROD, BAND, BOR, BXOR};
 constexpr int kMean = 2;
@@ -76,7 +76,7 @@ std::int64_t dtype_code(PyArrayObject* x) {
 }
 
 // An array's shape in one number; 0 for one dimension, where the length suffices. Like shape_code
-// in hpcai/comm/checks.py.
+// in hpcai/comm/checking/checks.py.
 std::int64_t shape_code(PyArrayObject* x) {
     if (PyArray_NDIM(x) == 1) return 0;
     std::uint64_t code = std::uint64_t(PyArray_NDIM(x)) + 1;
@@ -263,7 +263,7 @@ bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* 
         return false;
     const bool reduces = kind == ALLREDUCE || kind == REDUCE_SCATTER;
     if (reduces != (operation > 0) || (reduces && code >= BYTES)) return false;
-    // Python takes a mean of integers in two parts (integer_mean_into of hpcai/comm/checks.py), and
+    // Python takes a mean of integers in two parts (integer_mean_into of hpcai/comm/checking/checks.py), and
     // refuses to order complex numbers.
     if (code >= I32 && code < C64 && operation == kMean) return false;
     if (code >= C64 && (kFolds[operation] == MAX || kFolds[operation] == MIN)) return false;

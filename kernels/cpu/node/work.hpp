@@ -30,7 +30,7 @@ enum Kind : int { HPCAI_KINDS(HPCAI_MEMBER) kKinds };
     EACH(LINK_FAILED) /* a message to or from another node failed */
 enum Status : int { HPCAI_STATUSES(HPCAI_MEMBER) };
 
-// A call in numbers, as `key` in hpcai/comm/checks.py makes them.
+// A call in numbers, as `key` in hpcai/comm/checking/checks.py makes them.
 #define HPCAI_KEY(EACH) \
     EACH(VALID)         \
     EACH(KIND)          \

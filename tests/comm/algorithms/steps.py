@@ -2,7 +2,7 @@
 
 from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import FABRIC, Await, Send
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 
 KIB = 1 << 10
 MIB = 1 << 20

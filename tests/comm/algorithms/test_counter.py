@@ -32,7 +32,7 @@ from hpcai.comm.algorithms.schedule import (
     Span,
     piece_table,
 )
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.transport.threads import ThreadTransport
 
 SIZES = [

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.algorithms.lossless_choice import CodingChoice, Trial
+from hpcai.comm.executors.lossless import LinkCoder
+from hpcai.comm.executors.lossless_choice import CodingChoice, Trial
 
 
 @pytest.mark.parametrize("offset", [0, 1], ids=["aligned", "unaligned"])

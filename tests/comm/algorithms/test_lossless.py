@@ -9,10 +9,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm import background, cost_model, links, threads
-from hpcai.comm.algorithms import lossless, lossless_choice
+from hpcai.comm import threads
+from hpcai.comm.executors import cost_model, links, lossless, lossless_choice
 from hpcai.comm.executors.python import LANE
 from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.comm.watchdog import background
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native

@@ -9,9 +9,9 @@ import pytest
 
 from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import ARRAY, Call, ChunkPieces, Pack, Schedule, Slots, Span
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors.python import Routine
-from hpcai.comm.layout import NodeLayout
 from hpcai.core.integers import ceil_div
 from hpcai.ops import native
 

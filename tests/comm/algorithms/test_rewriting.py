@@ -7,10 +7,10 @@ import pytest
 
 from hpcai.comm.algorithms import out_of_place, table
 from hpcai.comm.algorithms.schedule import Call, Copy, Pacing, split
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.calls import arrays
 from hpcai.comm.executors.python import Routine
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.runner import call_of
+from hpcai.comm.executors.runner import call_of
 from hpcai.errors import RankMismatch
 from tests.support.nodes import on_nodes
 

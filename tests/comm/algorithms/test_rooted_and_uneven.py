@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.comm.algorithms import counter, rooted, schedule, uneven
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Receive, Send
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from tests.comm.algorithms.steps import KIB, MIB
 from tests.comm.algorithms.symbolic import Simulation, divided, symbols
 

@@ -30,7 +30,7 @@ from hpcai.comm.algorithms.schedule import (
     pieces,
     split,
 )
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from tests.comm.algorithms import symbolic
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")

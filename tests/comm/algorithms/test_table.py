@@ -5,8 +5,8 @@ import pytest
 from hpcai.comm.algorithms import opening, table
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import FABRIC, NO_PIECES, Builder, Call, OnNode, Pacing, Span
-from hpcai.comm.executors.gpu import DEVICE_PACING, STAGED_PACING
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.gpu.executor import DEVICE_PACING, STAGED_PACING
 from tests.comm.algorithms.steps import KIB, MIB, initials, lengths_of, steps_of
 
 HALVING = "halving_doubling"

@@ -16,9 +16,9 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms import compressed
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import python
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport.mpi import abi
 from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.transport.threads import ThreadTransport
@@ -318,7 +318,7 @@ def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
 
 def test_calls_whose_routines_were_dropped_are_planned_again(monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
-    monkeypatch.setattr("hpcai.comm.plan_cache.MAX_PLANS", 2)
+    monkeypatch.setattr("hpcai.comm.executors.plan_cache.MAX_PLANS", 2)
 
     def program(comm):
         for n in (1, 2, 3, 1, 4, 2):

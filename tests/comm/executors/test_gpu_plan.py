@@ -18,8 +18,8 @@ from hpcai.comm.algorithms.schedule import (
     Slots,
     Span,
 )
-from hpcai.comm.executors.gpu import DEVICE_PACING
-from hpcai.comm.executors.gpu_plan import Copies, plan
+from hpcai.comm.gpu.executor import DEVICE_PACING
+from hpcai.comm.gpu.plan import Copies, plan
 from tests.comm.algorithms.steps import lengths_of, steps_of
 
 FIRST, SECOND, THIRD = Span(0, 0, 24).cut(3, 1)

@@ -12,7 +12,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hpcai.comm.gpu import messages, slots, streams
+from hpcai.comm.gpu import messages, slots
+from hpcai.comm.watchdog import streams
 
 
 class Event:

@@ -11,11 +11,11 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.algorithms import hierarchical, table
 from hpcai.comm.algorithms.schedule import Pacing
-from hpcai.comm.background import Background
-from hpcai.comm.executors import gpu
+from hpcai.comm.gpu import executor as gpu
 from hpcai.comm.gpu import mpi_aware, peers
 from hpcai.comm.gpu.memory import DeviceBytes
 from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.comm.watchdog.background import Background
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankFailed, RankMismatch
 from hpcai.ops import native
@@ -118,7 +118,7 @@ def assert_as_on_cpu(comm, kind, n, dtype, op="mean", algorithm="auto"):
 
 
 def choose(monkeypatch, algorithm):
-    monkeypatch.setattr("hpcai.comm.cost_model.choose_for", lambda *arguments: algorithm)
+    monkeypatch.setattr("hpcai.comm.executors.cost_model.choose_for", lambda *arguments: algorithm)
 
 
 @pytest.mark.long_except(

@@ -9,9 +9,10 @@ from unittest.mock import MagicMock
 import numpy as np
 import pytest
 
-from hpcai.comm import message, threads
+from hpcai.comm import threads
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.calls import message
 from hpcai.comm.gpu import messages, slots
-from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import bfloat16, to_host
 from hpcai.errors import RankFailed, RankMismatch, StallError
 from tests.support import device

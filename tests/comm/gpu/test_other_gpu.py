@@ -9,8 +9,8 @@ import pytest
 import hpcai
 from hpcai import ops
 from hpcai.comm import threads
-from hpcai.comm.background import Background
 from hpcai.comm.transport.mpi import requests
+from hpcai.comm.watchdog.background import Background
 from hpcai.compress import cast, codec
 from hpcai.compress.blockwise import blockwise
 from hpcai.compress.top_k import top_k

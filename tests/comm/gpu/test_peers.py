@@ -7,8 +7,9 @@ from unittest.mock import MagicMock, call
 import numpy as np
 import pytest
 
-from hpcai.comm.gpu import node, peers, streams
+from hpcai.comm.gpu import node, peers
 from hpcai.comm.gpu.direct import NodeCall
+from hpcai.comm.watchdog import streams
 
 OWN = 1 << 30
 

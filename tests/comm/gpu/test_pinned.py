@@ -5,7 +5,8 @@ from unittest.mock import MagicMock
 
 import numpy as np
 
-from hpcai.comm.gpu import pinned, streams
+from hpcai.comm.gpu import pinned
+from hpcai.comm.watchdog import streams
 
 
 def test_the_fourth_upload_waits_for_the_first_and_a_download_for_none(gpu, transport):

@@ -8,8 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm.gpu import streams
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog import streams, timeouts
 from hpcai.errors import StallError
 
 

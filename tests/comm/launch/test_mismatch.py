@@ -152,7 +152,7 @@ def test_processes_that_would_each_run_alone_end_with_one_line_in_all(text, name
 
 AS_PALS = """
 import os, sys
-from hpcai.comm import job
+from hpcai.comm.jobs import job
 from hpcai.comm.launch import launcher
 launcher.LAUNCHERS = (launcher.PALS._replace(rank="RANK_OF_STAND_IN", local_rank="", local_size=""),)
 os.environ["RANK_OF_STAND_IN"] = "7"

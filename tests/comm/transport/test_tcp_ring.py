@@ -16,11 +16,11 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import ARRAY, FABRIC, Builder, Span
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors.python import LinkKind, Routine
 from hpcai.comm.launch import keyed
 from hpcai.comm.launch.host import Process
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import ABANDONED, DONE, LINK_FAILED, STALLED
 from hpcai.ops import native

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.base import tree
 from hpcai.comm.transport import threads as thread_transport
-from hpcai.comm.transport import tree
 from hpcai.comm.transport.threads import ThreadGroup, ThreadTransport, World
 from hpcai.errors import RankFailed, StallError, UsageError
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch.host import Process
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import askers, directory, election, findings, stacks, timeouts, watch
 from hpcai.comm.watchdog.answers import RankAnswer
 

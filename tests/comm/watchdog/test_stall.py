@@ -133,7 +133,7 @@ import sys, time
 import hpcai
 comm = hpcai.init()
 if comm.rank == int(sys.argv[1]):
-    hpcai.comm.objects._gather_rests = lambda *values: time.sleep(1000)
+    hpcai.comm.calls.objects._gather_rests = lambda *values: time.sleep(1000)
 comm.allgather_object("value" * 100)
 """
 
@@ -317,7 +317,7 @@ import os, signal
 if (os.environ.get("PMI_RANK") or os.environ["OMPI_COMM_WORLD_RANK"]) == "1":
     os.kill(os.getpid(), signal.SIGSTOP)
 import hpcai
-from hpcai.comm import deadlines
+from hpcai.comm.transport.mpi import deadlines
 deadlines.MIN_START_TIMEOUT_S = 2.0
 hpcai.init()
 """

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from hpcai.comm.layout import NodeLayout
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.watchdog import election, stacks, timeouts, watch
 from hpcai.errors import RankFailed, StallError, UsageError
 from tests.support.clock import Clock

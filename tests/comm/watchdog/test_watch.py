@@ -18,8 +18,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch import host, keyed
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import askers, findings, stacks, watch
 from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer
 from tests.support.clock import Clock

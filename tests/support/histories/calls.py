@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.background import Background
+from hpcai.comm.watchdog.background import Background
 from hpcai.core.xp import to_host
 from hpcai.reduce.named import by_name
 

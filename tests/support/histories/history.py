@@ -19,7 +19,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms.schedule import Pacing
-from hpcai.comm.executors import gpu
+from hpcai.comm.gpu import executor as gpu
 from hpcai.comm.gpu import messages, mpi_aware, peers, pinned, slots
 from tests.comm.gpu.test_executor import let_threads_take_gpus
 from tests.standin.simulated import machine

@@ -13,7 +13,8 @@ from hpcai.checkpoint import format, local, naming, storage
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.remote import RemoteStore
 from hpcai.checkpoint.worker import WriterThread, WriteTask
-from hpcai.comm import patience, threads
+from hpcai.comm import threads
+from hpcai.comm.watchdog import patience
 from hpcai.errors import CheckpointError, Preempted
 from hpcai.run import saving, signals
 from hpcai.run.run import Run

@@ -12,8 +12,9 @@ import threading
 import numpy as np
 import pytest
 
-from hpcai.comm import job, threads
-from hpcai.comm.rank_failure import Membership
+from hpcai.comm import threads
+from hpcai.comm.jobs import job
+from hpcai.comm.jobs.rank_failure import Membership
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed

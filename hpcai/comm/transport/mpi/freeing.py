@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from hpcai.comm.votes import Voters
+from hpcai.comm.base.votes import Voters
 
 
 class Name(NamedTuple):

@@ -11,12 +11,10 @@ import threading
 import time
 from typing import Any, Protocol
 
-from hpcai.comm import background
-from hpcai.comm.gpu import streams
+from hpcai.comm.base.protocols import Pending, Transport, start_expected
 from hpcai.comm.launch import host
-from hpcai.comm.protocols import Pending, Transport, start_expected
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.comm.watchdog import stacks, timeouts
+from hpcai.comm.watchdog import background, stacks, streams, timeouts
 from hpcai.errors import RankFailed
 
 # A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S

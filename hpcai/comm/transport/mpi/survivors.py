@@ -20,8 +20,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import rank_lists
-from hpcai.comm.protocols import Transport
+from hpcai.comm.base import rank_lists
+from hpcai.comm.base.protocols import Transport
 from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import library, reductions
 from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTransport

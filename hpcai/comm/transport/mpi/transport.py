@@ -19,12 +19,12 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import rank_lists
+from hpcai.comm.base import rank_lists, tree
+from hpcai.comm.base.protocols import start_expected
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
-from hpcai.comm.protocols import start_expected
-from hpcai.comm.transport import splitting, tree
+from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import freeing, library, reductions, ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
 from hpcai.comm.transport.shared_memory import mapping

@@ -13,7 +13,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.comm import tuning_cache
+from hpcai.comm.base import tuning_cache
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.core.environment import BARRIERS

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import descriptors, votes
+from hpcai.comm.base import descriptors, votes
+from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch.host import boot_id
-from hpcai.comm.protocols import Transport
 from hpcai.core import log
 from hpcai.core import memory as free_memory
 from hpcai.core.text import counted, format_bytes

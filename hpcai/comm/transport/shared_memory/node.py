@@ -21,10 +21,10 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
-from hpcai.comm import votes
+from hpcai.comm.base import votes
+from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch import host, topology
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import barriers, mapping, staging
 from hpcai.comm.transport.shared_memory.pool import BlockPool

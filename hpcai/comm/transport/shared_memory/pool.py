@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from hpcai.comm.protocols import Transport
+from hpcai.comm.base.protocols import Transport
 from hpcai.core.integers import round_up
 
 PAGE = 1 << 21

@@ -11,7 +11,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.comm import tuning_cache
+from hpcai.comm.base import tuning_cache
 from hpcai.core.text import counted
 
 FILE = "node"

@@ -22,14 +22,15 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import background, checks, descriptors
+from hpcai.comm.base import descriptors
+from hpcai.comm.base.protocols import start_expected
+from hpcai.comm.checking import checks
 from hpcai.comm.launch import host, identity, keyed
-from hpcai.comm.protocols import start_expected
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT
 from hpcai.comm.transport.tls.matching import Transfer
 from hpcai.comm.transport.tls.network import STRANGERS, PeerAddress, TlsNetwork
-from hpcai.comm.watchdog import stacks, timeouts
+from hpcai.comm.watchdog import background, stacks, timeouts
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.errors import (

@@ -10,9 +10,10 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.comm import deadlines, guest, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, all_or_none, run_and_agree
+from hpcai.comm.jobs import guest, job
+from hpcai.comm.jobs.rank_failure import Membership, all_or_none, run_and_agree
+from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.text import counted

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from hpcai.comm import rank_lists
+from hpcai.comm.base import rank_lists
 from hpcai.comm.transport.mpi import library, requests, tagged, ulfm
 from hpcai.comm.transport.mpi import transport as mpi_transport
 from hpcai.comm.transport.mpi.transport import MpiTransport

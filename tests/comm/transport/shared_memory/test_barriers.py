@@ -6,7 +6,8 @@ import threading
 import numpy as np
 import pytest
 
-from hpcai.comm import threads, tuning_cache
+from hpcai.comm import threads
+from hpcai.comm.base import tuning_cache
 from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import barriers, staging

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from hpcai.comm import threads, tuning_cache
+from hpcai.comm import threads
+from hpcai.comm.base import tuning_cache
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.comm.transport.shared_memory.staging import DEFAULT_LIMITS, VENDOR_LIMITS
 from hpcai.ops import native

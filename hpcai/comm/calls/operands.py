@@ -1,0 +1,178 @@
+"""The arrays of calls that do not work in place: an input that is only read, and `out`.
+
+Both may be of any library.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm.calls import scalars
+from hpcai.comm.checking import checks
+from hpcai.core.text import one_line
+from hpcai.core.xp import Array, copy_into, gpu_of, namespace, to_host
+from hpcai.ops import foreign
+
+PROBLEMS = (TypeError, ValueError, UserWarning)
+"""What the checks of operands raise. A program may have turned warnings into errors."""
+
+
+def warn(message: str) -> None:
+    """Warn at the line that called the communicator."""
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("hpcai.comm."):
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, stacklevel=level)
+
+
+def readable(kind: str, x: Any) -> Array:
+    """Return an input as an array of numpy or cupy, with any strides. Raises: TypeError."""
+    try:
+        if foreign.is_jax(x):
+            x = np.asarray(x)
+        elif foreign.is_foreign(x):
+            x = foreign.Borrowed(detached(kind, x), writable=False).view
+        elif type(x) is not np.ndarray and scalars.is_number(x):
+            x = np.asarray(x)
+    except (TypeError, RuntimeError) as error:
+        name = f"{type(x).__module__}.{type(x).__qualname__}"
+        raise TypeError(
+            f"{kind} expected an array whose values it can read, got {name}: {one_line(error)}"
+        ) from None
+    if problem := checks.type_problem(kind, x):
+        raise problem
+    view: Array = x
+    return view
+
+
+def detached(kind: str, x: Any) -> Any:
+    """Return an input without autograd's graph, and warn if that cuts the graph."""
+    if not getattr(x, "requires_grad", False) or not foreign.is_torch(x):
+        return x
+    if sys.modules["torch"].is_grad_enabled():
+        warn(
+            f"{kind} is not differentiable, but got a tensor that requires a gradient: backward() "
+            "will not reach the layers before this call. If that is intended, pass x.detach(); "
+            "else call it in a torch.autograd.Function whose backward sends the gradient back"
+        )
+    return x.detach()
+
+
+def release(x: Any) -> None:
+    """Make the library of a GPU input wait for the copies from it that this thread has queued."""
+    if foreign.is_on_gpu(x) and not foreign.is_jax(x):
+        borrowed = foreign.borrow(x.detach() if foreign.is_torch(x) else x, writable=False)
+        if borrowed:
+            borrowed.give_back()
+
+
+def on_host(kind: str, x: Any) -> Array:
+    """Return an input as an aligned numpy array in C order, which is a copy only if it must be.
+
+    Raises: TypeError.
+    """
+    return np.require(np.asarray(to_host(readable(kind, x))), requirements=["C", "A"])
+
+
+def writable(kind: str, out: Any) -> Array:
+    """Return `out` as an array of numpy or cupy. Raises: TypeError, ValueError."""
+    if foreign.is_jax(out):
+        raise TypeError(
+            f"{kind} expected an out that it can write to, got an array of JAX; drop out, and "
+            "take the result"
+        )
+    borrowed = foreign.borrow(out)
+    view: Array = out if borrowed is None else borrowed.view
+    if isinstance(view, list | tuple) and kind == "alltoall":
+        raise TypeError(
+            f"alltoall expected an array as out, got a {type(out).__name__}; for counts, call "
+            "alltoallv(x, counts)"
+        )
+    if problem := checks.type_problem(f"out of {kind}", view):
+        raise problem
+    if not getattr(view.flags, "writeable", True):
+        raise ValueError(f"{kind} expected an out that it can write to, got a read-only array")
+    if not view.flags.c_contiguous and checks.may_overlap_itself(view):
+        raise ValueError(
+            f"{kind} expected an out whose elements do not overlap, got strides {view.strides}"
+        )
+    return view
+
+
+def checked_out(kind: str, out: Any, shape: tuple[int, ...], dtype: np.dtype) -> Array:
+    """Return `writable(kind, out)`, which must have this shape and dtype.
+
+    Raises: TypeError, ValueError.
+    """
+    view = writable(kind, out)
+    if view.shape != shape or view.dtype != dtype:
+        raise ValueError(
+            f"{kind} expected out of {dtype}{list(shape)}, got {view.dtype}{list(view.shape)}"
+        )
+    return view
+
+
+def chunk_shape(out: Any, source: Array, chunk: slice) -> tuple[int, ...]:
+    """Return the shape of the `out` of a reduce-scatter, which must suit the chunk.
+
+    Raises: TypeError, ValueError.
+    """
+    view = writable("reduce_scatter", out)
+    length = chunk.stop - chunk.start
+    if view.size != length or view.dtype != source.dtype:
+        raise ValueError(
+            f"reduce_scatter expected out of {source.dtype}[{length}], got "
+            f"{view.dtype}{list(view.shape)}"
+        )
+    return view.shape
+
+
+def store(out: Any, values: Array) -> None:
+    """Write the values to an `out` that has been checked."""
+    if borrowed := foreign.borrow(out):
+        with borrowed.using() as view:
+            copy_into(view, values)
+    else:
+        copy_into(out, values)
+
+
+def copy_to_out(kind: str, out: Any, x: Any) -> None:
+    """Copy the input to `out`, on which the call then works in place.
+
+    Raises: TypeError, ValueError.
+    """
+    if x is out and type(x) is np.ndarray and x.flags.writeable:
+        return
+    source = readable(kind, x)
+    checked_out(kind, out, source.shape, source.dtype)
+    store(out, source)
+    release(x)
+
+
+def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
+    """Copy a rank's input of an all-gather to its chunk of `out`. Raises: TypeError, ValueError."""
+    source = readable("allgather", x)
+    view = writable("allgather", out)
+    if view.size != size * source.size or view.dtype != source.dtype:
+        raise ValueError(
+            f"allgather expected out of {source.dtype}{[size, *source.shape]} or of as many "
+            f"elements, got {view.dtype}{list(view.shape)}; for uneven parts, call allgatherv(x)"
+        )
+    with gpu_of(view):
+        in_c_order = view if view.flags.c_contiguous else view.copy()
+        copy_into(in_c_order.reshape(size, *source.shape)[rank, ...], source)
+        copy_into(view, in_c_order)
+    release(x)
+
+
+def like(values: Array, x: Any) -> Any:
+    """Return a new array of numpy or cupy in the library of the input `x`, and on its device."""
+    if namespace(values) is not np and namespace(x) is not np:
+        return values
+    return foreign.in_library(to_host(values), foreign.library_of(x), x)

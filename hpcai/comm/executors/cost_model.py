@@ -1,0 +1,298 @@
+"""The cost model, which chooses an algorithm between nodes and predicts its time.
+
+A time is a sum of rounds x latency, bytes over the network x seconds per byte, bytes folded x
+seconds per byte, and the node's own collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1),
+2005, doi:10.1177/1094342005051521. The amounts are counted in the schedules that run. The constants
+are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them to a
+cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where
+measured.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.comm.algorithms import counter, opening, table
+from hpcai.comm.algorithms.schedule import FABRIC, Call, Pacing
+from hpcai.comm.algorithms.table import SHORT, WorldShape
+from hpcai.comm.base import tuning_cache
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.protocols import Transport, is_encrypted
+from hpcai.comm.transport.mpi import ulfm
+from hpcai.core.integers import ceil_div
+from hpcai.core.xp import Array
+
+FILE = "collectives"
+"""The name of the constants' file in the tuning cache."""
+
+OLD_FILE = "allreduce"
+"""Its name in version 0.1."""
+
+RING_LATENCIES = 4
+"""The ring is chosen once a node's bytes of one step take this many latencies to send.
+
+It uses only the links between neighbors, so it may be slower than recursive halving by a fraction
+of 1 / RING_LATENCIES.
+"""
+
+IN_PLACE_LAPS = 0.25
+"""The laps that a one-lap collective saves by sending its array in the opening.
+
+It is less than 1 because that lap would move a part of the array in place, without copies.
+"""
+
+UNSEGMENTED = Pacing(segment_bytes=1 << 62, depth=1)
+"""For counting: segments follow each other without a pause, so they add no rounds."""
+
+
+class Constants(NamedTuple):
+    """The costs of a machine, in seconds.
+
+    Attributes:
+        message_s: the latency of a message.
+        network_byte_s: a byte over the network.
+        fold_byte_s: a folded byte.
+        node_call_s, node_byte_s: a collective on a node, and each byte in it.
+        library_call_s, library_byte_s: MPI_Allreduce, and each byte in it; 0 if not measured.
+    """
+
+    message_s: float = 2e-6
+    network_byte_s: float = 0.05e-9
+    fold_byte_s: float = 0.04e-9
+    node_call_s: float = 5e-6
+    node_byte_s: float = 0.2e-9
+    library_call_s: float = 0.0
+    library_byte_s: float = 0.0
+
+
+def _without_library(constants: Constants) -> Constants:
+    """Return the constants with MPI_Allreduce marked as not measured."""
+    return constants._replace(library_call_s=0.0, library_byte_s=0.0)
+
+
+def _f32_allreduce(nbytes: int) -> Call:
+    return Call("allreduce", length=ceil_div(nbytes, 4), itemsize=4)
+
+
+@lru_cache(maxsize=256)
+def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
+    """Return the factor of each field of `Constants` in the time of an all-reduce of `nbytes`.
+
+    >>> terms("ring", 1000, WorldShape(nodes=2, per_node=1, ranks=2))
+    [3, 1008, 500, 0, 0, 0, 0]
+    """
+    if algorithm == "mpi":
+        return [0, 0, 0, 0, 0, 1, nbytes]  # only library_call_s and library_byte_s count
+    layout = shape.layout()
+    call = _f32_allreduce(nbytes)
+    work = counter.work_of(table.build(layout, 0, call, algorithm, UNSEGMENTED))
+    rails = table.rails(layout, call, algorithm)  # they share the node's link
+    return terms_of(work, rails * work.sent_bytes)
+
+
+def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
+    """Return the factors of `Constants` for a rank's work, while its node sends `link_bytes`."""
+    # In the order of the fields of `Constants`; the library's two do not count.
+    return [work.rounds, link_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
+
+
+def predict(algorithm: str, nbytes: int, shape: WorldShape, constants: Constants) -> float:
+    """Return the predicted seconds of an all-reduce of `nbytes` bytes."""
+    return float(np.dot(terms(algorithm, nbytes, shape), constants))
+
+
+def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
+    """Return the algorithm for an all-reduce of `nbytes` bytes.
+
+    >>> [choose(nbytes, WorldShape(16, 1, 16), Constants()) for nbytes in (8, 1 << 20, 1 << 30)]
+    ['short', 'halving_doubling', 'hierarchical']
+    """
+    return choose_for(_f32_allreduce(nbytes), shape, constants)
+
+
+@lru_cache(maxsize=1024)
+def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
+    """Return the algorithm for a call."""
+    algorithm = _choose_schedule(call, shape, constants)
+    if call.kind == "allreduce" and constants.library_byte_s:
+        library_s = predict("mpi", call.array.nbytes, shape, constants)
+        schedule_s = predict(algorithm, call.length * call.fold_itemsize, shape, constants)
+        if library_s < schedule_s:
+            return "mpi"
+    return algorithm
+
+
+def _choose_schedule(call: Call, shape: WorldShape, constants: Constants) -> str:
+    """Return the best of hpcai's own algorithms for a call."""
+    if _is_short(call, shape, constants):
+        return SHORT
+    node_step_s = call.length * call.fold_itemsize / shape.nodes * constants.network_byte_s
+    if call.kind == "alltoall":
+        # in bundles a byte crosses log2(N) / 2 links, and all ranks of a node send
+        extra_s = node_step_s * shape.rails * (math.log2(shape.nodes) / 2 - 1)
+        bundles_are_cheap = 0 < extra_s < constants.message_s / RING_LATENCIES
+        return "halving_doubling" if bundles_are_cheap else "hierarchical"
+    if shape.nodes <= 3:  # the ring takes no more rounds than halving
+        return "hierarchical"
+    is_latency_bound = node_step_s < RING_LATENCIES * constants.message_s
+    if is_latency_bound or _ring_waits_for_folds(call, shape, constants):
+        return "halving_doubling"
+    return "hierarchical"
+
+
+def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -> bool:
+    """Return whether its folds make the ring too slow.
+
+    If a chunk is a single segment, the link idles during each fold. In recursive halving it idles
+    only for the last segment of a round. A reduce-scatter is judged as an all-reduce, so that both
+    fold in the same order.
+    """
+    chunk_bytes = call.length * call.fold_itemsize / (shape.rails * shape.nodes)
+    if call.kind not in ("allreduce", "reduce_scatter") or chunk_bytes > FABRIC.segment_bytes:
+        return False
+    rounds = math.ceil(math.log2(shape.nodes))
+    steps = shape.nodes - 1
+    folded_bytes = steps * chunk_bytes
+    network_s = 2 * shape.rails * folded_bytes * constants.network_byte_s
+    ring_s = network_s + 2 * steps * constants.message_s + folded_bytes * constants.fold_byte_s
+    waited_bytes = min(folded_bytes, rounds * FABRIC.segment_bytes)
+    halving_s = network_s + 2 * rounds * constants.message_s + waited_bytes * constants.fold_byte_s
+    return ring_s > (1 + 1 / RING_LATENCIES) * halving_s
+
+
+def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
+    """Return whether to send the array in the opening.
+
+    That saves the rounds of a lap or two, but moves the full array in each round.
+    """
+    nbytes = opening.payload_bytes(call, shape.ranks)
+    rounds = math.ceil(math.log2(max(2, shape.nodes)))
+    # A broadcast to more than 3 nodes is a scatter and an all-gather.
+    has_two_laps = call.kind == "allreduce" or (call.kind == "broadcast" and shape.nodes > 3)
+    laps = 2 if has_two_laps else IN_PLACE_LAPS
+    extra_byte_s = (rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s
+    extra_s = nbytes * extra_byte_s
+    return (
+        shape.nodes > 1
+        and nbytes <= opening.SHORT_BYTES
+        and extra_s <= laps * rounds * constants.message_s
+    )
+
+
+def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Constants:
+    """Fit non-negative constants by least squares of the relative errors.
+
+    Each measurement is (algorithm, bytes, seconds).
+    """
+    seconds = np.array([time_s for _, _, time_s in measured])
+    # Each row is divided by its time, so that the target is 1 and the errors are relative.
+    rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
+    is_measured = rows.any(0)
+    values = np.where(is_measured, 0.0, Constants())
+    values[is_measured] = _nonnegative_lstsq(rows[:, is_measured])
+    return Constants(*values.tolist())
+
+
+def _nonnegative_lstsq(rows: Array) -> Array:
+    """Solve rows @ values = 1 by least squares with values >= 0.
+
+    The most negative value is fixed at 0 until none is negative.
+    """
+    scale = np.abs(rows).max(0)
+    active = np.arange(rows.shape[1])
+    while len(active):
+        solved, *_ = np.linalg.lstsq(
+            rows[:, active] / scale[active], np.ones(len(rows)), rcond=None
+        )
+        if (solved >= 0).all():
+            break
+        active = np.delete(active, solved.argmin())
+    values = np.zeros(rows.shape[1])
+    if len(active):
+        values[active] = solved / scale[active]
+    return values
+
+
+class Selection(NamedTuple):
+    """The shape of a communicator, the constants for it, and the constants' source (see `load`)."""
+
+    shape: WorldShape
+    constants: Constants
+    source: str
+
+
+def agree(transport: Transport, layout: NodeLayout) -> Selection:
+    """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
+    shape = WorldShape.of(layout)
+    loaded = load(transport.describe(), shape) if transport.rank == 0 else None
+    constants, source = transport.broadcast_object(loaded)
+    if ulfm.enabled() or is_encrypted(transport):
+        # the library's sums may be wrong if a rank fails, and are not encrypted
+        constants = _without_library(constants)
+    return Selection(shape, constants, source)
+
+
+def key(library: str, shape: WorldShape) -> str:
+    """Return the cache's key, which names the world shape, the machine and the MPI library."""
+    return f"{shape.ranks} ranks, {shape.nodes} nodes on {tuning_cache.machine()}; {library}"
+
+
+def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
+    """Return the constants for this machine, and their source.
+
+    The source is "tuned" (for this shape), "tuned for another shape", or "untuned". An untuned
+    shape takes the constants of a tuned shape, except the library's, which hold for one shape only.
+    """
+    cache_key = key(library, shape)
+    tuned = _read()
+    if cache_key in tuned:
+        return tuned[cache_key], "tuned"
+    machine = cache_key.split(" on ", 1)[1]  # the processor and the MPI library; see `key`
+    for name in sorted(tuned):
+        if name.split(" on ", 1)[-1] == machine:
+            return _without_library(tuned[name]), "tuned for another shape"
+    return Constants(), "untuned"
+
+
+def load_nearest() -> tuple[str, Constants] | None:
+    """Return a cache key and constants for a job of any size; None if nothing is tuned.
+
+    It needs no running job. Entries of this machine come first, then those with more nodes: a login
+    node may have another processor than the job.
+    """
+    # A key reads "8 ranks, 2 nodes on MACHINE; LIBRARY".
+    here = f" on {tuning_cache.machine()};"
+
+    def preference(name: str) -> tuple[bool, int]:
+        nodes = re.search("([0-9]+) nodes on ", name)
+        return here in name, int(nodes[1]) if nodes else 0
+
+    tuned = _read()
+    if not tuned:
+        return None
+    name = max(sorted(tuned), key=preference)
+    # The times of MPI_Allreduce hold only for the ranks and nodes on which they were measured.
+    return name, _without_library(tuned[name])
+
+
+def save(constants: Constants, library: str, shape: WorldShape) -> Path:
+    """Add or replace the constants of this machine and shape in the cache; returns its path.
+
+    Raises: OSError.
+    """
+    entries = {name: entry._asdict() for name, entry in _read().items()}
+    return tuning_cache.write(FILE, entries | {key(library, shape): constants._asdict()})
+
+
+def _read() -> dict[str, Constants]:
+    def parse(entry: Mapping[str, Any]) -> Constants:
+        return Constants(**{name: float(value) for name, value in entry.items()})
+
+    return tuning_cache.read(OLD_FILE, parse) | tuning_cache.read(FILE, parse)

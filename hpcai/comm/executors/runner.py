@@ -1,0 +1,336 @@
+"""Runs collectives between nodes: chooses an algorithm, builds its schedule once, executes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm.algorithms import compressed, out_of_place, table
+from hpcai.comm.algorithms.compressed import CompressedCall
+from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Schedule, split
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.protocols import Transport
+from hpcai.comm.checking import checks
+from hpcai.comm.executors import cost_model, links, on_node
+from hpcai.comm.executors import native as native_executor
+from hpcai.comm.executors.links import Links, Way
+from hpcai.comm.executors.lossless import LinkCoder
+from hpcai.comm.executors.native import NativeExecutor
+from hpcai.comm.executors.plan_cache import Plan, PlanCache
+from hpcai.comm.executors.python import Buffers, LinkKind, NodeCollective, PythonExecutor, Routine
+from hpcai.comm.transport.mpi.transport import MpiTransport
+from hpcai.comm.transport.shared_memory import node as shared_memory
+from hpcai.comm.transport.shared_memory.node import DONE, Node
+from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.ops import native
+
+NOTHING = np.empty(0, np.uint8)
+F32 = np.dtype(np.float32)
+
+ONLY_COMPARED = 2
+"""Added to the first number of a key, so that a call that is only compared has its own digest."""
+
+WITH_OUT = 1
+"""Changes the digest under which the fast path finds a call, as in network/python.cpp."""
+
+CODED_DIGEST = 0x636F_6465_645F_5F5F
+"""Changes the digest of a coded call, so that no rank can mistake a frame for plain bytes."""
+
+
+def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
+    """Return the parameters on which the schedule of a collective of `size` ranks depends."""
+    # a single fold rounds once anyway
+    widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype
+    divisor = size if op == "mean" else 1
+    return Call(kind, x.size, x.itemsize, widens, divisor, int(root))
+
+
+class Runner:
+    """Runs this rank's part of the collectives that need messages.
+
+    Attributes:
+        layout: the layout that the schedules follow. On a single node without shared memory, each
+            rank counts as a node.
+        node_transport: among the ranks of this node; None if this rank is alone there, or if there
+            is one node.
+        memory: the shared memory of this node; None if this rank is alone there, or without any.
+        selection: the constants by which "auto" chooses; None if all ranks share memory, where
+            only named algorithms need messages.
+        why_python: why the Python executor runs the schedules; empty if the native executor does.
+        links: chooses how the messages of long calls travel.
+    """
+
+    def __init__(
+        self, transport: Transport, layout: NodeLayout, memory: Node | None, plans: PlanCache
+    ):
+        """Collective, unless all ranks share memory. memory: the memory that they share."""
+        self.transport = transport
+        self.layout = layout
+        self.memory = memory
+        self._plans = plans
+        self.pacing = links.pacing_of(transport)
+        self.selection = cost_model.agree(transport, layout) if memory is None else None
+        self.node_transport: Transport | None = None
+        if memory is None and len(layout.nodes) == 1:
+            self.layout = layout.flat
+        elif memory is None and layout.largest > 1:
+            self._join_node()
+        self._shape = table.WorldShape.of(self.layout)
+        self._eager_bytes = 0
+        if memory is None and layout.size == 2:
+            self._eager_bytes = links.eager_bytes(transport)
+        self.why_python = native_executor.why_not(transport)
+        if self.node_transport is not None and self.memory is None:
+            self.why_python = self.why_python or "the ranks of this node share no memory"
+        self.executor: NativeExecutor | PythonExecutor
+        if isinstance(transport, MpiTransport) and not self.why_python:
+            self.executor = NativeExecutor(transport, self.memory)
+        else:
+            self.executor = PythonExecutor(transport, self._node_collective())
+        self._coded_executor = PythonExecutor(
+            transport, self._node_collective(), LinkCoder(transport)
+        )
+        self.links = Links(transport, self.layout, self.executor, self._coded_executor)
+
+    def _join_node(self) -> None:
+        """Split off the ranks of this node, and attach their shared memory. Collective."""
+        node = self.layout.node_of(self.transport.rank)
+        is_alone = len(self.layout.nodes[node]) == 1
+        self.node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
+        if self.node_transport is not None:
+            self.memory = shared_memory.attach(self.node_transport)
+
+    def _node_collective(self) -> NodeCollective | None:
+        """Return the function by which a Python executor runs steps on the node, if it has any."""
+        if self.memory is not None:
+            return partial(on_node.in_memory, self.memory)
+        if self.node_transport is not None:
+            return partial(on_node.by_messages, self.node_transport)
+        return None
+
+    @property
+    def waiting_since(self) -> float:
+        """As Communicator.waiting_since, for the executor and the node."""
+        on_node = self.node_transport if self.memory is None else self.memory.native
+        return max(self.executor.waiting_since, 0.0 if on_node is None else on_node.waiting_since)
+
+    @property
+    def waited_s(self) -> float:
+        """As Communicator.waited_s.
+
+        On one node an opening is a barrier of the communicator's memory, which counts itself.
+        """
+        if len(self.layout.nodes) == 1:
+            return 0.0
+        return self.executor.waited_s + self._coded_executor.waited_s
+
+    def limit_waits(self, seconds: float) -> None:
+        """Set the timeout of the executor and of the node."""
+        node_native = None if self.memory is None else self.memory.native
+        for part in (self.executor.native, self.node_transport, node_native):
+            if part is not None:
+                part.timeout_s = seconds
+
+    def agree(self, key: checks.Key, name: str) -> int:
+        """Compare the call `name` with the other ranks' calls. Return DONE, MISMATCH or NESTED."""
+        validity, *other_fields = key
+        digest = checks.digest((validity + ONLY_COMPARED, *other_fields))
+        return self._execute(Call("agree"), (NOTHING,), "", "", name, digest, Way())
+
+    def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
+        """Compare a collective with the other ranks' calls, and run it on the flat array x.
+
+        Returns: a status, as `agree`.
+        """
+        call = call_of(kind, x, op, root, self.layout.size)
+        if algorithm == "auto":
+            algorithm = self.choose(call)
+        if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
+            # a library may round a * b and b * a differently, so that ranks would get different
+            # bytes
+            algorithm = "ring"
+        if algorithm == "mpi" and op in checks.BIT_OPERATIONS:
+            algorithm = "ring"
+        execute = partial(self._execute, call, (x,), op, algorithm, kind)
+        if links.is_long(call, algorithm):
+            return self._run_long(key, call, x.dtype, algorithm, execute)
+        status = execute(checks.digest(key), Way(has_fast_path=algorithm != "mpi"))
+        if status == DONE and algorithm == "mpi" and x.size:
+            self._run_library(x, op)
+        return status
+
+    def run_compressed(
+        self, key: checks.Key, call: CompressedCall, arrays: Buffers, random_key: int
+    ) -> int:
+        """Compare a call in a wire format with the other ranks' calls, and run it.
+
+        Returns: a status, as `agree`.
+        """
+        whole = Call(call.kind, sum(call.lengths), F32.itemsize)
+        is_exact = call.form == compressed.EXACT
+        # The links must know whether it is a ring, as the exchange of two nodes is.
+        is_ring = len(self.layout.nodes) == 2
+        if is_exact and not is_ring:
+            is_ring = all(
+                self._choose_f32(length) == "hierarchical" for length in set(call.lengths)
+            )
+        algorithm = "hierarchical" if is_ring else "halving_doubling"
+        execute = partial(
+            self._execute, call, arrays, "", algorithm, checks.COMPRESSED, random_key=random_key
+        )
+        if is_exact:
+            return self._run_long(key, whole, F32, algorithm, execute)
+        if links.is_long(whole, algorithm):
+            # Records are bytes in reused memory: neither for the lossless codec nor for zero-copy.
+            return self._run_long(key, Call(call.kind), NOTHING.dtype, algorithm, execute)
+        return execute(checks.digest(key), Way())
+
+    def schedule(
+        self, call: Call | CompressedCall, algorithm: str, pacing: Pacing, opens: bool = True
+    ) -> Schedule:
+        """Return this rank's schedule of a call, for any executor. opens: as for `Builder`."""
+        if isinstance(call, CompressedCall):
+            if call.form == compressed.EXACT:
+                return table.build_joined(
+                    self.layout, self.transport.rank, call.lengths, self._choose_f32, pacing
+                )
+            return compressed.build(self.layout, self.transport.rank, call, pacing, opens)
+        if algorithm == "auto":
+            algorithm = self.choose(call, with_library=False)
+        return table.build(self.layout, self.transport.rank, call, algorithm, pacing, opens=opens)
+
+    def choose(self, call: Call, with_library: bool = True) -> str:
+        """Return the algorithm that "auto" stands for.
+
+        with_library: whether that may be MPI_Allreduce.
+        """
+        assert self.selection is not None
+        constants = self.selection.constants
+        if not with_library:
+            constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
+        algorithm = cost_model.choose_for(call, self._shape, constants)
+        nbytes = call.length * call.fold_itemsize
+        if algorithm == table.SHORT and self._eager_bytes < nbytes <= 2 * self._eager_bytes:
+            return "hierarchical"  # it sends halves, which MPI sends eagerly
+        return algorithm
+
+    def _choose_f32(self, length: int) -> str:
+        return self.choose(Call("allreduce", length, F32.itemsize), with_library=False)
+
+    def _run_long(
+        self,
+        key: checks.Key,
+        call: Call,
+        dtype: np.dtype,
+        algorithm: str,
+        execute: Callable[[int, Way], int],
+    ) -> int:
+        """Run a long call over the link that `Links` chooses, after any trials that are due.
+
+        execute(digest, way): runs it.
+        """
+        if self.links.is_due(call, dtype):
+            status = self.agree(key, call.kind)
+            if status != DONE:
+                return status
+            self.links.choose(call, dtype)
+        way = self.links.way(call, dtype, algorithm)
+        digest = checks.digest(key)
+        if way.link == LinkKind.CODED:
+            digest ^= CODED_DIGEST
+        status = execute(digest, way)
+        if status != DONE:
+            return status
+        self.links.count(call, dtype)
+        if way.link == LinkKind.ZERO_COPY:
+            # a rank that left the call by an error may have changed bytes that were still in flight
+            return self.agree(key, call.kind)
+        return DONE
+
+    def _execute(
+        self,
+        call: Call | CompressedCall,
+        arrays: Buffers,
+        op: str,
+        algorithm: str,
+        name: str,
+        digest: int,
+        way: Way,
+        random_key: int = 0,
+    ) -> int:
+        """Run the plan with this digest, which is made first if the cache lacks it.
+
+        Return a status, as `agree`. name: names the call in errors.
+        """
+        executor = self.links.executor_of(way)
+        plan = self._plans.get(digest)
+        if plan is None:
+            overlaps = executor.native is not None and call.kind == "allreduce"
+            pacing = (way.pacing or self.pacing)._replace(overlaps=overlaps)
+            schedule = self.schedule(call, algorithm, pacing)
+            assert arrays[-1] is not None
+            routine = Routine(schedule, arrays[-1].dtype, checks.FOLD_NAMES[op], way.link)
+            plan = Plan.of(executor, routine)
+            if way.has_fast_path and isinstance(call, Call) and executor.native is not None:
+                executor.native.add_fast_path(digest, plan.routine)
+                plan = plan._replace(details=(call, algorithm, pacing, routine[1:]))
+            self._plans.keep(digest, plan)
+        return executor.run(plan.routine, digest, arrays, name, random_key)
+
+    def plan_out(self, key: checks.Key) -> None:
+        """Give a call that has the fast path in place one with `out` too."""
+        digest = checks.digest(key)
+        in_place = self._plans.get(digest)
+        if in_place is None or not in_place.details or (digest, "out") in self._plans:
+            return
+        call, algorithm, pacing, folds = in_place.details
+        chunk = split(call.length, self.layout.size, self.transport.rank)
+        built = self.schedule(call._replace(has_source=True), algorithm, pacing)
+        rewritten = out_of_place.rewrite(built, call, call.array.elements(chunk, call.itemsize))
+        plan = Plan(None)
+        if rewritten is not None and self.executor.native is not None:
+            plan = Plan.of(self.executor, Routine(rewritten, *folds))
+            self.executor.native.add_fast_path(digest ^ WITH_OUT, plan.routine)
+        self._plans.keep((digest, "out"), plan)
+
+    def _run_library(self, x: Array, op: str) -> None:
+        """Run MPI_Allreduce, and unify NaNs.
+
+        The library may add in another order on each rank, and so produce different NaNs.
+        """
+        assert isinstance(self.transport, MpiTransport)
+        native.in_default_float_mode(self.transport.library_allreduce, x, op)
+        if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
+            native.unify_nans(x)
+
+
+Build = Callable[[Runner], Schedule]
+
+
+def built_by(algorithm: Callable[..., None], *arguments: Any) -> Build:
+    """Return a `Build` that calls `algorithm(builder, layout, rank, *arguments)`."""
+
+    def build(runner: Runner) -> Schedule:
+        builder = Builder(runner.pacing)
+        algorithm(builder, runner.layout, runner.transport.rank, *arguments)
+        return builder.finish(widens=False)
+
+    return build
+
+
+def ordinary(call: Call) -> Build:
+    """Return the `Build` of an ordinary collective."""
+
+    def on_one_node(builder: Builder, layout: NodeLayout, rank: int) -> None:
+        builder.on_node(call.kind, call.array, call.itemsize, layout.size, call.root)
+        builder.check()
+
+    def build(runner: Runner) -> Schedule:
+        if len(runner.layout.nodes) == 1:
+            return built_by(on_one_node)(runner)
+        return runner.schedule(call, "auto", runner.pacing)
+
+    return build

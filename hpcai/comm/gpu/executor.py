@@ -1,0 +1,188 @@
+"""The GPU executor: folds and copies are kernels, and messages are sent from GPU memory.
+
+A CUDA-aware MPI gets device addresses. Any other transport gets pinned memory, segment by segment.
+The ranks have compared their calls in host memory before, so these schedules have no opening. They
+fold in the CPU's order, and give the same bytes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    SCRATCH,
+    Await,
+    Code,
+    Copy,
+    Fold,
+    OnNode,
+    Pacing,
+    Receive,
+    Send,
+    Span,
+)
+from hpcai.comm.base.protocols import Pending, Transport
+from hpcai.comm.executors.python import LANE, Buffers, Routine
+from hpcai.comm.gpu import memory, pinned
+from hpcai.comm.gpu import plan as gpu_plan
+from hpcai.comm.gpu.direct import NodeCall
+from hpcai.comm.gpu.node import NodeGpus
+from hpcai.comm.gpu.plan import Action, AwaitGpu, Copies, Record, Upload
+from hpcai.comm.watchdog import streams
+from hpcai.core.xp import Array
+from hpcai.ops import wire
+from hpcai.ops.gpu import collective_launches as kernels
+from hpcai.ops.gpu.device import address
+
+DEVICE_PACING = Pacing(segment_bytes=8 << 20, depth=2, copy_bytes=64 << 20, block_bytes=128 << 20)
+"""For a CUDA-aware MPI. Each folded segment costs a launch and a wait, so segments are long."""
+
+STAGED_PACING = Pacing(segment_bytes=2 << 20, depth=3, block_bytes=128 << 20)
+"""Through pinned memory, where the copies of some segments overlap with the transfer of others."""
+
+
+@dataclass
+class GpuProgram:
+    """The actions of a routine, with their tables on the GPU."""
+
+    actions: Sequence[Action]
+    routine: Routine
+
+
+class GpuExecutor:
+    """Runs one rank's schedules on GPU arrays.
+
+    pacing: that of the schedules which it expects.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        xp: Any,
+        node: NodeGpus | None,
+        staged: Collection[int],
+        last_event: Any,
+    ):
+        """Make an executor.
+
+        Args:
+            node: runs the `OnNode` steps.
+            staged: the ranks whose messages pass through pinned memory.
+            last_event: the caller records it after each call, and makes the stream of the next
+                call wait for it.
+        """
+        self._transport = transport
+        self._xp = xp
+        self._node = node
+        self._last_event = last_event
+        self._staged = staged
+        self._staging = pinned.Staging(transport, xp)
+        self.pacing = STAGED_PACING if len(staged) == transport.size else DEVICE_PACING
+        self._scratch: list[Array] = []  # at most one array; a list, which outlives this object
+        self._idle_events: list[Any] = []
+        streams.keep_after(self, last_event, self._scratch)
+
+    def compile(self, routine: Routine) -> GpuProgram:
+        """Return what `run` takes, and grow the scratch memory if necessary."""
+        schedule = routine.schedule
+        actions = gpu_plan.plan(schedule.steps, self._staged)
+        for i, action in enumerate(actions):
+            if isinstance(action, Copies):
+                actions[i] = action._replace(spans=self._xp.asarray(action.spans))
+            elif isinstance(action, Code):
+                actions[i] = action._replace(pieces=self._xp.asarray(action.table()))
+        if not self._scratch or self._scratch[0].size < schedule.scratch_bytes:
+            # its pool may be that of another stream
+            streams.keep_until(self._last_event, self._scratch[:])
+            self._scratch[:] = [self._xp.empty(schedule.scratch_bytes, np.uint8)]
+        program = GpuProgram(actions, routine)
+        streams.keep_after(program, self._last_event, actions)
+        return program
+
+    def run(self, program: GpuProgram, arrays: Buffers, activity: str, key: int = 0) -> None:
+        """Run a program.
+
+        When it returns, all messages have ended, and the rest is queued on the stream.
+
+        Args:
+            activity: names the call in errors.
+            key: of stochastic rounding.
+        """
+        transport = self._transport
+        xp = self._xp
+        staging = self._staging
+        x = self._scratch[0]  # tells the launches the array library
+        buffers = arrays[ARRAY], x, *arrays[1:]
+        bases = [0 if buffer is None else address(buffer) for buffer in buffers]
+        schedule, dtype, op, _ = program.routine
+        fold_dtype = program.routine.fold_dtype
+        in_flight: dict[int, Pending] = {}
+        events: deque[Any] = deque()
+
+        def at(span: Span) -> int:
+            return bases[span.buffer] + span.start
+
+        def on_device(span: Span) -> Any:
+            return memory.DeviceBytes(at(span), span.nbytes, buffers[span.buffer])
+
+        staging.release(activity)
+        for action in program.actions:
+            match action:
+                case Send(slot, peer, span):
+                    if peer not in self._staged:
+                        sent = on_device(span)
+                    else:
+                        sent = staging.download(at(span), span.nbytes, activity)
+                    in_flight[slot] = transport.send(sent, peer, LANE)
+                case Receive(slot, peer, span):
+                    if peer not in self._staged:
+                        buffer = on_device(span)
+                    else:
+                        buffer = staging.receive_buffer(slot, span.nbytes)
+                    in_flight[slot] = transport.receive(buffer, peer, LANE)
+                case Await(slot):
+                    in_flight.pop(slot).wait()
+                case Record():
+                    if self._idle_events:
+                        event = self._idle_events.pop()
+                    else:
+                        event = xp.cuda.Event(disable_timing=True)
+                    events.append(event)
+                    event.record()
+                case AwaitGpu():
+                    streams.synchronize(events[0], transport, activity)
+                    self._idle_events.append(events.popleft())
+                case Fold(out, left, right, divisor):
+                    kernels.fold_pair(
+                        x, at(out), at(left), at(right), out.nbytes, fold_dtype, op, divisor
+                    )
+                case Code(values, table, terms, records, divisor):
+                    blocks = (records or terms[0]).nbytes // wire.record_bytes(schedule.form)
+                    operands = schedule.form, table, blocks, bases[SCRATCH], at(values)
+                    if records is None:
+                        kernels.code_wire("decode", *operands, divisor)
+                    else:
+                        kernels.code_wire(
+                            "encode", *operands, bases[ARRAY], at(records), np.uint32(key)
+                        )
+                case Upload(slot, span):
+                    staging.upload(slot, at(span), activity)
+                case Copy(out, source) if out.nbytes == source.nbytes:
+                    memory.copy(xp, at(out), at(source), out.nbytes)
+                case Copy(out, source):
+                    count = min(out.nbytes, source.nbytes) // 2  # of 16-bit floats
+                    kernels.cast(x, at(out), at(source), count, gpu_plan.cast_of(action), dtype)
+                case Copies(out, source, spans, longest, cast):
+                    kernels.copy_spans(
+                        spans, bases[out.buffer], bases[source.buffer], longest, cast, dtype
+                    )
+                case OnNode(kind, span, itemsize, owners, root):
+                    assert self._node is not None
+                    call = NodeCall(kind, owners, root, fold_dtype, op)
+                    self._node.through_segments(at(span), span.nbytes // itemsize, itemsize, call)

@@ -1,0 +1,110 @@
+"""Communicators on an MPI communicator of a host program: `hpcai.init(comm)`.
+
+hpcai works on a duplicate, so that its messages never meet the host's. MPI keeps the result as an
+attribute of the host's communicator until the host frees that. The host decides when its ranks end,
+so no rank waits for other ranks at its end: it only tells its neighbors' watchdogs
+(watchdog/watch.py), which end a wait for it early.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import operator
+import os
+import secrets
+import weakref
+from typing import Any
+
+from hpcai.comm.base import rank_lists
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.transport.mpi import library, ulfm
+from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
+from hpcai.comm.transport.mpi.transport import first_transport
+from hpcai.comm.watchdog import timeouts, watch
+from hpcai.errors import RankFailed
+
+ENDED = "after MPI_Finalize or the end of this rank's program: call it earlier"
+"""The reason for refusing calls after the host has ended."""
+
+_families: list[weakref.ref[weakref.WeakSet[Communicator]]] = []
+"""The families of the communicators that `make` has returned."""
+
+_dropped = DroppedCommunicators()
+_PROCESS = secrets.randbits(60)
+"""Identifies this process on all communicators, also on those that join several jobs."""
+
+
+def has(comm: Communicator) -> bool:
+    """Return whether `make` returned this communicator, or the one from which it was split."""
+    return any(family() is comm.family for family in _families)
+
+
+def known(mpi_comm: Any) -> Communicator | None:
+    """Return the result of an earlier `make` for this mpi4py communicator, or None."""
+    return mpi_comm.Get_attr(_keyval())
+
+
+def make(mpi_comm: Any) -> Communicator:
+    """Return a new communicator of the ranks of this mpi4py communicator.
+
+    Collective over these ranks alone.
+
+    Raises: RankFailed if the launcher lets ranks survive failures, and one of them has failed.
+    """
+    MPI = library.load()
+    try:
+        transport = first_transport(MPI.Intracomm(mpi_comm).Dup())
+    except MPI.Exception as error:
+        if not ulfm.is_failure(MPI, error):
+            raise
+        raise RankFailed(
+            "ranks of the communicator given to hpcai.init are not there: their processes have "
+            "ended"
+        ) from None
+    transport.family.serve_host()
+    world_rank = rank_lists.single(MPI.COMM_WORLD.rank)
+    job_ranks = transport.allreduce_object(world_rank, rank_lists.joined)
+    if not ulfm.enabled():
+        processes_digest = transport.allreduce_object(_PROCESS, operator.xor)
+        _dropped.free(transport)
+        _dropped.watch(
+            transport.family, processes_digest, transport.size, transport.freeing_family()
+        )
+    # A random path tells this communicator from the host's others in the watchdog's answers.
+    path = transport.broadcast_object(secrets.randbits(40))
+    comm = Communicator(transport)
+    comm.path = (path,)
+    comm.program_mpi = mpi_comm
+    timeouts.start_guest_watchdog(comm, job_ranks)
+    alive = [family for family in _families if family() is not None]
+    _families[:] = [*alive, weakref.ref(comm.family)]
+    mpi_comm.Set_attr(_keyval(), comm)
+    return comm
+
+
+@functools.cache
+def _keyval() -> int:
+    """Return the key of the MPI attribute that holds hpcai's communicator.
+
+    The first call also registers `_end` for the start of MPI_Finalize and for Python's exit.
+    """
+    MPI = library.load()
+    pid = os.getpid()
+    # MPI_Finalize begins by deleting the attributes of MPI_COMM_SELF, which calls `delete_fn`.
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _end(pid)), True)
+    atexit.register(_end, pid)
+    return MPI.Comm.Create_keyval()
+
+
+def _end(pid: int) -> None:
+    """Refuse further calls, and tell the neighbors that this rank has ended.
+
+    A forked child is not a rank and does neither.
+    """
+    if os.getpid() != pid:
+        return
+    for family in _families:
+        for comm in list(family() or ()):
+            comm.guard.shut(ENDED)
+    watch.end_guests()

@@ -1,0 +1,415 @@
+"""Collectives that overlap with computation.
+
+A background thread runs them in the order in which they were started. Meanwhile the calling thread
+makes no calls on communicators (guard.py enforces that), so MPI_THREAD_SERIALIZED is enough. Every
+rank starts its calls in the same order, so they match as they would without threads.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from hpcai.comm.watchdog import streams
+from hpcai.errors import UsageError
+from hpcai.ops import native
+
+computing = False
+"""True while a thread computes during its background collectives.
+
+Waits then yield the core to it (transport/mpi/requests.py).
+"""
+
+ABANDON_TIMEOUT_S = 3.0
+"""How long `abandon` waits for the started calls. Ranks that failed may never join them."""
+
+outstanding: dict[threading.Thread, Background] = {}
+"""Threads that have started calls and not waited for them, each with its Background.
+
+There are several if ranks are threads.
+"""
+
+acts_as: dict[int | None, int | None] = {}
+"""`outstanding` by thread identifiers, for the fast paths of the guard and the kernels.
+
+A background thread maps to its caller, whose fast path it takes. The caller maps to 0.
+"""
+
+deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
+    weakref.WeakKeyDictionary()
+)
+"""Maps a heartbeat thread (patience.py) to the thread on whose behalf it makes calls."""
+
+_workers: weakref.WeakValueDictionary[threading.Thread, Background] = weakref.WeakValueDictionary()
+
+
+class Background:
+    """Runs calls one after the other on a dedicated thread.
+
+    The thread starts with the first call and ends with this object.
+
+    From `start` until `wait` returns, the calling thread must not call communicators itself, or
+    start calls on another Background. On a GPU the calls run on a stream of their own: after the
+    work that the calling thread queued before `start`, and before the work that it queues after
+    `wait`.
+
+    >>> done = []
+    >>> background = Background()
+    >>> background.start(done.append, 1)
+    >>> background.start(done.append, 2)
+    >>> background.wait()
+    >>> done
+    [1, 2]
+    """
+
+    def __init__(self) -> None:
+        self._calls: Calls = queue.SimpleQueue()
+        self._side_stream = streams.SideStream()
+        self._idle = threading.Condition()
+        self._pending = 0
+        self._error: BaseException | None = None
+        self.abandoned: BaseException | None = None
+        self._thread: threading.Thread | None = None
+        self._caller: threading.Thread | None = None
+        self._pid = os.getpid()
+        self._waits_implicitly = False
+        self.unreported: list[Exception] = []
+
+    def start(self, call: Callable[..., Any], *arguments: Any) -> None:
+        """Queue `call(*arguments)` for the background thread. Its result is dropped.
+
+        Raises: UsageError if `call` is not callable; while calls of another thread, or of this
+            thread on another Background, have not been waited for; after `abandon`, until the
+            abandoned calls end; in a forked child.
+        """
+        thread = threading.current_thread()
+        self._check_start(call, thread)
+        if self._thread is None:
+            thread_args = self._calls, weakref.ref(self)
+            self._thread = threading.Thread(
+                target=_run_calls, args=thread_args, daemon=True, name="hpcai background"
+            )
+            # When this object is collected, None in the queue ends the thread.
+            weakref.finalize(self, self._calls.put, None).atexit = False
+            _workers[self._thread] = self
+            self._thread.start()
+        _set_computing(True)
+        with self._idle:
+            if self._caller is None:
+                self._caller = thread
+                outstanding[thread] = self
+                acts_as[thread.ident] = 0
+                acts_as[self._thread.ident] = thread.ident
+                _update_fast_path()
+            if thread is self._caller:
+                self._waits_implicitly = False
+            self._pending += 1
+        self._calls.put((call, arguments, streams.mark(arguments)))
+
+    def submit(self, call: Callable[[], Any]) -> None:
+        """As `start`, but the caller's next call on a communicator waits instead of being refused.
+
+        It is for libraries with handles of their own, whose users cannot call `wait`. That next
+        call raises the first error that the library has left in the list `unreported`.
+        """
+        self.start(call)
+        self._waits_implicitly = True
+
+    def settle(self) -> None:
+        """As `wait`; also raise the first error in `unreported`, and empty that list."""
+        self.wait()
+        if self.unreported:
+            first = self.unreported[0]
+            self.unreported.clear()
+            raise first
+
+    def wait(self) -> None:
+        """Wait until all calls have run. If a call fails, the later calls are skipped.
+
+        Raises: the error of the call that failed; UsageError within a call that a Background runs,
+            which would wait for itself, and in a forked child.
+        """
+        self._check_process("wait")
+        if threading.current_thread() in _workers:
+            raise UsageError(
+                "wait() within a call that a Background runs would wait for itself: call it where "
+                "calls are given"
+            )
+        _set_computing(False)
+        try:
+            with self._idle:
+                self._idle.wait_for(lambda: self._pending == 0)
+                error = self._error
+                self._error = None
+                self._free_caller()
+            self._side_stream.join()
+        except BaseException as interrupt:
+            self.abandon(interrupt)
+            raise
+        if error is not None:
+            raise error
+
+    def idle(self) -> bool:
+        """Return whether all calls have ended or were skipped."""
+        return self._pending == 0
+
+    def abandon(self, error: BaseException) -> None:
+        """Give up on the started calls, after an error between `start` and `wait`.
+
+        Use it instead of `wait`. It waits at most ABANDON_TIMEOUT_S, and raises nothing.
+
+        If all ranks have the error, they have started the same calls, and these calls end. If other
+        ranks do not arrive, the running call continues and the later calls are skipped. Until it
+        ends, other calls of this thread raise UsageError with this error.
+        """
+        _set_computing(False)
+        if self._pid != os.getpid() or threading.current_thread() in _workers:
+            return
+        with self._idle:
+            if not self._idle.wait_for(lambda: self._pending == 0, ABANDON_TIMEOUT_S):
+                self._error = self._error or error
+                self.abandoned = error
+                return
+            self._error = None
+            self._free_caller()
+        with contextlib.suppress(RuntimeError):  # a GPU that has failed does no more work
+            # The caller may drop the calls' arrays, and reuse their memory.
+            self._side_stream.join()
+
+    def _free_caller(self) -> None:
+        """Let the calling thread make its own calls again."""
+        self.abandoned = None
+        if self._caller is not None and self._thread is not None:
+            outstanding.pop(self._caller, None)
+            if self._caller.is_alive():  # else a new thread may have its identifier
+                acts_as.pop(self._caller.ident, None)
+            acts_as.pop(self._thread.ident, None)
+            self._caller = None
+            _update_fast_path()
+
+    def _check_start(self, call: Any, thread: threading.Thread) -> None:
+        """Raise UsageError if other ranks could make the thread's call in another order."""
+        self._check_process("start")
+        if not callable(call):
+            raise UsageError(
+                f"start() expected a callable and its arguments, got {call!r}; call it as in "
+                "start(comm.allreduce, x)"
+            )
+        if thread is self._thread:
+            return  # a running call starts further calls
+        if thread in _workers:
+            raise UsageError(
+                "start() within a call that another Background runs: give all calls to one "
+                "Background"
+            )
+        if self._caller is not None and self._caller is not thread:
+            raise UsageError(
+                f"start() on thread {thread.name!r} while calls of thread {self._caller.name!r} "
+                "are under way: wait() there first"
+            )
+        if self.abandoned is not None:
+            raise UsageError(f"start() {why_abandoned(self.abandoned)}") from self.abandoned
+        if outstanding.get(thread, self) is not self:
+            settle_submitted(thread)
+        if outstanding.get(thread, self) is not self:
+            raise UsageError(
+                "start() while another Background runs calls of this thread: wait() for it "
+                "first, or give it this call too"
+            )
+
+    def _check_process(self, method_name: str) -> None:
+        if self._pid != os.getpid():
+            raise UsageError(
+                f"{method_name}() in a forked child, which has no thread to run calls: make a "
+                "Background there"
+            )
+
+    def _run_call(
+        self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None
+    ) -> BaseException | None:
+        """Run a call, unless an earlier call has failed, and return its error or None."""
+        if self._error is None:
+            try:
+                with self._side_stream.after(mark, arguments):
+                    call(*arguments)
+            except BaseException as error:
+                return _mark_call_error(error)
+        return None
+
+    def _finish_call(self, error: BaseException | None) -> None:
+        """Count a call as ended."""
+        with self._idle:
+            self._error = self._error or error
+            self._pending -= 1
+            if self.abandoned is not None and not self._pending:
+                self._error = None
+                self._free_caller()
+            self._idle.notify_all()
+
+
+Calls = queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], streams.Mark | None] | None]
+"""The queue of a background thread; None ends the thread."""
+
+
+def _run_calls(calls: Calls, background_ref: weakref.ref[Background]) -> None:
+    """Run the calls of a Background, without keeping it alive between calls."""
+    while (entry := calls.get()) is not None:
+        background = background_ref()
+        assert background is not None, "`outstanding` keeps a Background with queued calls alive"
+        error = background._run_call(*entry)
+        del entry  # an idle thread must not keep the reduced arrays alive
+        background._finish_call(error)
+        del background, error
+
+
+class Deferred:
+    """As Background, without a thread: `wait` runs the calls."""
+
+    def __init__(self) -> None:
+        self._calls: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
+
+    def start(self, call: Callable[..., Any], *arguments: Any) -> None:
+        """Keep the call for `wait`."""
+        self._calls.append((call, arguments))
+
+    def wait(self) -> None:
+        """Run the calls."""
+        calls = self._calls
+        self._calls = []
+        for call, arguments in calls:
+            call(*arguments)
+
+    def idle(self) -> bool:
+        """Run the calls and return True, since a program that polls may never call `wait`."""
+        with contextlib.suppress(Exception):  # the failed call's own `wait` raises it
+            self.wait()
+        return True
+
+    def abandon(self, error: BaseException) -> None:
+        """Drop the calls, after an error before `wait`."""
+        self._calls = []
+
+
+class Request:
+    """A collective in flight, as `Communicator.iallreduce` returns it.
+
+    Call `wait` before you use the array or make another call on a communicator.
+    """
+
+    def __init__(self, carrier: Background | Deferred, call: Callable[..., Any], *arguments: Any):
+        """Start `call(*arguments)` on the executor `carrier`."""
+        self._executor = carrier
+        # When the call has ended, one of these two lists has one item.
+        self._result = list[Any]()
+        self._error = list[BaseException]()
+        carrier.start(self._run_call, call, *arguments)
+
+    def _run_call(self, call: Callable[..., Any], *arguments: Any) -> None:
+        try:
+            self._result.append(call(*arguments))
+        except BaseException as error:
+            self._error.append(_mark_call_error(error))
+            raise
+
+    def done(self) -> bool:
+        """Return whether this call has finished, failed, or was skipped after a failure."""
+        return bool(self._result or self._error) or self._executor.idle()
+
+    def wait(self) -> Any:
+        """Wait for all collectives that this thread has started, and return this one's result.
+
+        Raises: the error of this call; UsageError if this call was skipped because an earlier one
+            failed.
+        """
+        try:
+            self._executor.wait()
+        except BaseException as error:
+            # A later call's error belongs to that call's `wait`; a signal handler's error is raised
+            # here.
+            has_ended = self._result or self._error
+            if not has_ended or not getattr(error, "_of_a_call", False):
+                raise
+        if self._error:
+            raise self._error[0]
+        if not self._result:
+            raise UsageError(
+                "this call was left out, since one that was started earlier failed: its wait() "
+                "has the error"
+            )
+        return self._result[0]
+
+
+def _mark_call_error(error: BaseException) -> BaseException:
+    """Mark an error as raised by a background call, not by a signal handler during a wait."""
+    vars(error)["_of_a_call"] = True
+    return error
+
+
+def of_this_thread() -> Background:
+    """Return the Background that runs this thread's requests."""
+    background: Background | None = getattr(_thread_local, "background", None)
+    if background is None or background._pid != os.getpid():
+        background = Background()
+        _thread_local.background = background
+    return background
+
+
+_thread_local = threading.local()
+
+
+def settle_submitted(thread: threading.Thread) -> None:
+    """Wait for the thread's background calls if the last one came from `Background.submit`."""
+    pending = outstanding.get(thread)
+    if pending is not None and pending._waits_implicitly and pending.abandoned is None:
+        pending.settle()
+
+
+def why_abandoned(error: BaseException) -> str:
+    """Return the reason for refusing a call while an abandoned call is still running."""
+    summary = f"{type(error).__name__}: {error}".removesuffix(": ")
+    return (
+        f"after {summary}; a call that a Background runs still waits for the other ranks, so "
+        "end this rank"
+    )
+
+
+def acting_for(thread: threading.Thread) -> threading.Thread:
+    """Return the thread on whose behalf `thread` makes calls.
+
+    That is the thread itself, unless it belongs to a Background or is a deputy.
+    """
+    background = _workers.get(thread)
+    if background is None or background._caller is None:
+        return deputies.get(thread, thread)
+    return background._caller
+
+
+def _set_computing(is_computing: bool) -> None:
+    global computing
+    computing = is_computing
+    if (kernels := native.kernels()) is not None:
+        kernels.set_computing(is_computing)
+
+
+def _update_fast_path() -> None:
+    """Give the kernels a copy of `acts_as`."""
+    if (kernels := native.kernels()) is not None:
+        kernels.set_acts_as(acts_as)
+
+
+def _reset_after_fork() -> None:
+    """Forget the background threads, which a forked child does not inherit."""
+    _set_computing(False)
+    outstanding.clear()
+    acts_as.clear()
+    _update_fast_path()
+    _workers.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_after_fork)

@@ -1,0 +1,327 @@
+"""Synchronization of hosts and GPUs.
+
+Streams wait for each other by events; a host waits for a GPU only in `synchronize`.
+
+MPI and the CPU kernels know nothing of streams, so the host must wait for a GPU's writes before
+they read the memory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+from hpcai.comm.base.protocols import Transport
+from hpcai.comm.watchdog import timeouts
+from hpcai.core.xp import namespace
+from hpcai.errors import StallError
+from hpcai.ops.gpu.device import chosen_streams
+
+# A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls.
+POLLS = 200
+NAP_S = 5e-5
+
+WATCH_INTERVAL_S = 1.0
+"""The interval at which a thread checks the work that no host waits for."""
+
+HIGH_PRIORITY = -1
+"""For a background thread's stream, whose short kernels must not queue behind long matmuls."""
+
+NOT_READY = 600
+"""cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
+
+
+class Pollable(Protocol):
+    """A stream or an event of cupy, or another object that can be polled."""
+
+    @property
+    def done(self) -> bool:
+        """Whether the GPU has finished the work."""
+
+
+def completed(cuda: Any, status: int) -> bool:
+    """Return whether the status of `eventQuery` or `streamQuery` means finished.
+
+    cuda: cupy's runtime.
+
+    These two functions return CUDA's status; cupy's other runtime functions raise it.
+    Raises: CUDARuntimeError if the status is an error.
+    """
+    if status == NOT_READY:
+        return False
+    cuda.check_status(status)
+    return True
+
+
+def is_done(work: Pollable) -> bool:
+    """Return whether the GPU has finished the work.
+
+    cupy's own `done` is False both for pending work and after an error.
+
+    Raises: CUDARuntimeError if the GPU has failed.
+    """
+    handle = getattr(work, "ptr", None)
+    if handle is None:
+        return work.done
+    cuda = sys.modules["cupy"].cuda
+    query = cuda.runtime.eventQuery if isinstance(work, cuda.Event) else cuda.runtime.streamQuery
+    return completed(cuda.runtime, query(handle))
+
+
+def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: float = 0.0) -> None:
+    """Wait on the host for a stream or an event. activity: names the collective in the error.
+
+    Messages in flight move meanwhile.
+
+    Raises: StallError after `limit_s`, by default the transport's timeout; CUDARuntimeError at once
+        if the GPU has failed.
+    """
+    for _ in range(POLLS):
+        if is_done(work):
+            return
+        _move_messages(transport)
+    with timeouts.TimedWait(transport) as wait:
+        while not is_done(work):
+            if wait.seconds() > (limit_s or transport.timeout_s):
+                raise gpu_stalled(transport, activity, limit_s)
+            _move_messages(transport)
+            time.sleep(NAP_S)
+
+
+def _move_messages(transport: Transport) -> None:
+    if transport.in_flight is not None and transport.in_flight[0]:
+        transport.progress()
+
+
+def gpu_stalled(transport: Transport, activity: str, limit_s: float = 0.0) -> StallError:
+    """Return the error for work that a GPU has not finished in time."""
+    return StallError(
+        f"the GPU of rank {transport.ranks[transport.rank]} did not end {activity} within "
+        f"{limit_s or transport.timeout_s:g} s: another rank's GPU may hang, or an event between "
+        "processes was lost; with HPCAI_REACH=0 arrays go through the host"
+    )
+
+
+class Mark(NamedTuple):
+    """A position in a thread's stream. others: as `chosen_streams` returns them."""
+
+    device: Any
+    event: Any
+    others: Sequence[Any] = ()
+
+
+def mark(arguments: Sequence[Any] = ()) -> Mark | None:
+    """Return the present position of this thread's stream; None if no GPU is in use.
+
+    It is on the GPU of the first cupy array among `arguments`, or else on the current one.
+    """
+    xp = sys.modules.get("cupy")
+    if xp is None or not xp.cuda.is_available():
+        return None
+    gpus = (x.device for x in arguments if namespace(x) is xp)
+    with next(gpus, xp.cuda.Device()) as gpu:
+        event = xp.cuda.Event(disable_timing=True)
+        event.record()
+        return Mark(gpu, event, chosen_streams())
+
+
+latest_gpu: Any = None
+"""The GPU of this process's latest message or collective."""
+
+
+def use_latest_gpu() -> None:
+    """Give a helper thread that GPU's context, since any MPI call may advance a GPU request."""
+    if latest_gpu is not None:
+        with contextlib.suppress(RuntimeError):  # the request's own wait reports a broken GPU
+            latest_gpu.use()
+
+
+class SideStream:
+    """The stream of a background thread.
+
+    Its work overlaps on the GPU with the work of the calling thread.
+    """
+
+    def __init__(self) -> None:
+        self._streams: dict[int, Any] = {}  # by device
+        self._unjoined: dict[int, Any] = {}  # the devices whose stream has work
+        self._used: list[Any] = []
+
+    @contextlib.contextmanager
+    def after(self, start: Mark | None, used: Any) -> Iterator[None]:
+        """Make the GPU work that the body queues wait for the mark `start`.
+
+        used: arrays of the thread that made the mark. They are kept until `join`: that thread would
+        reuse freed memory at once, while this stream may still work on it.
+        """
+        if start is None:
+            yield
+            return
+        start.device.use()
+        device_id = start.device.id
+        cuda = sys.modules["cupy"].cuda
+        if device_id not in self._streams:
+            self._streams[device_id] = cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
+        self._streams[device_id].wait_event(start.event)
+        self._unjoined[device_id] = start.device
+        self._used.append(used)
+        for stream in start.others:  # work on those GPUs takes the caller's own streams
+            with cuda.Device(stream.device_id):
+                stream.use()
+        try:
+            with self._streams[device_id]:
+                yield
+        finally:
+            for stream in start.others:
+                with cuda.Device(stream.device_id):
+                    cuda.Stream.null.use()
+
+    def join(self) -> None:
+        """Make this thread's stream wait for all work on the side stream."""
+        while self._unjoined:
+            device_id, device = self._unjoined.popitem()
+            with device:
+                current = sys.modules["cupy"].cuda.get_current_stream()
+                current.wait_event(self._streams[device_id].record())
+        self._used.clear()
+
+
+_cleanups: deque[Callable[[], bool]] = deque()
+
+
+def defer_cleanup(call: Callable[[], bool]) -> None:
+    """Have `run_cleanups` call `call` until it returns True.
+
+    Finalizers use it, since they may run in the middle of any call.
+    """
+    _cleanups.append(call)
+
+
+def run_cleanups() -> None:
+    """Free the resources of communicators that have been collected."""
+    for _ in range(len(_cleanups)):
+        with contextlib.suppress(IndexError):  # ranks may be threads
+            call = _cleanups.popleft()
+            if not call():
+                _cleanups.append(call)
+
+
+def keep_until(event: Any, used: object) -> None:
+    """Keep memory that queued work uses until the GPU has reached the event.
+
+    cupy hands freed memory out again at once: pinned memory to anybody, and GPU memory to the
+    stream that allocated it.
+    """
+    run_cleanups()
+    defer_cleanup(partial(_is_unused, event, used))
+
+
+def keep_after(owner: object, event: Any, used: object) -> None:
+    """As `keep_until`, from the time at which `owner` is collected."""
+    weakref.finalize(owner, defer_cleanup, partial(_is_unused, event, used)).atexit = False
+
+
+def _is_unused(event: Any, used: object) -> bool:
+    """Return whether the GPU has reached the event. used: an argument only to keep it alive."""
+    return bool(event.done)
+
+
+class WatchedWork:
+    """The latest GPU work of one kind, such as collectives, whose timeout a thread enforces.
+
+    The host itself may wait for the work in cupy, which has no timeout.
+    """
+
+    def __init__(self, transport: Transport, event: Any):
+        """event: completes when the GPU has finished the work."""
+        self.transport = transport
+        self.event = event
+        self.activity = ""
+        self._since = 0.0
+        self._is_queued = True
+        self._device = sys.modules["cupy"].cuda.Device()
+        self._started = 0
+        self._finished = 0
+        _watched.add(self)
+        _start_watcher()
+
+    @contextlib.contextmanager
+    def watching(self, activity: str, stream: Any = None) -> Iterator[None]:
+        """Watch the work that the body queues on this stream, by default the current stream.
+
+        activity: names the work in the error.
+        """
+        self.activity = activity
+        self._since = time.monotonic()
+        self._is_queued = False
+        self._started += 1
+        try:
+            yield
+            self.event.record(stream)
+        finally:
+            self._is_queued = True
+
+    def watch(self, activity: str) -> None:
+        """Watch the work that has been queued on the current stream."""
+        with self.watching(activity):
+            pass
+
+    def forgive(self, seconds: float) -> None:
+        """Extend the timeout by the seconds for which the job was suspended."""
+        if self._since:
+            self._since += seconds
+
+    def is_late(self) -> bool:
+        """Return whether the work has exceeded the timeout by WATCH_INTERVAL_S.
+
+        That margin lets waiting hosts report the stall first.
+
+        Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait
+            for it until the limit.
+        """
+        started = self._started
+        if started == self._finished:
+            return False
+        if self._is_queued and self._poll():
+            self._finished = started
+            return False
+        return time.monotonic() - self._since > self.transport.timeout_s + WATCH_INTERVAL_S
+
+    def _poll(self) -> bool:
+        with contextlib.suppress(RuntimeError):  # the query reports a broken device
+            # a thread starts on GPU 0, where a query could create a context for every rank
+            self._device.use()
+        return is_done(self.event)
+
+
+_watched: weakref.WeakSet[WatchedWork] = weakref.WeakSet()
+_watcher: threading.Thread | None = None
+_starting = threading.Lock()
+
+
+def _start_watcher() -> None:
+    global _watcher
+    with _starting:
+        if _watcher is None or not _watcher.is_alive():
+            _watcher = threading.Thread(target=_watch_loop, daemon=True, name="hpcai watch GPU")
+            _watcher.start()
+
+
+def _watch_loop() -> None:
+    """Raise the error of work that fails or takes too long, which ends the job (see job.py)."""
+    while True:
+        before = time.monotonic()
+        time.sleep(WATCH_INTERVAL_S)
+        suspended_s = max(0.0, time.monotonic() - before - WATCH_INTERVAL_S - timeouts.SUSPENDED_S)
+        # later work may only wait for the oldest
+        for work in sorted(_watched, key=lambda work: work._since):
+            work.forgive(suspended_s)
+            if work.is_late():
+                raise gpu_stalled(work.transport, work.activity)
