@@ -162,7 +162,8 @@ class Predictor(NamedTuple):
             group_loss, group_correct = self.forward(group, count)
             loss += float(group_loss)
             correct += float(group_correct)
-            target_count += sum(target.size for _, target in group if target is not None)
+            size = np.size if metrics.classes else len  # a regression's loss is that of a row
+            target_count += sum(size(target) for _, target in group if target is not None)
             group.clear()  # before the next group is read
         weight = float(metrics.weight[0]) if len(metrics.weight) else target_count
         return Tally(target_count, loss, correct, weight, metrics.counts, metrics.moments)

@@ -27,6 +27,8 @@ def format_summary(summary: dict[str, Any]) -> str:
     for key, label in _REGRESSION_LABELS.items():
         if key in summary:
             lines.append(f"  {label:<14} {metrics.format_amount(summary[key])}")
+    for number, errors in enumerate(summary.get("outputs", ())[: metrics.MAX_SHOWN], 1):
+        lines.append("  " + metrics.format_regression(errors, f"target {number}"))
     names = [entry["name"] for entry in summary.get("classes", [])]
     class_table = metrics.format_class_table(summary, len(names))
     if class_table:

@@ -149,10 +149,16 @@ def test_a_table_of_predictions_has_a_column_for_each_cell(suffix):
 
 def test_named_fields_are_channels():
     save_folder(heat=HEAT, wind=1e-9 * PRESSURE, p=PRESSURE, t=HEAT[:, ::-1], spare=HEAT)
-    fit("data", label_column="t,p", ignore_columns=["spare"], lr=0.003, epochs=6)
+    trained = fit("data", label_column="t,p", ignore_columns=["spare"], lr=0.003, epochs=6)
     columns = predict("data").columns
     assert r2(PRESSURE, columns["prediction_p"]) > 0.95
     assert r2(HEAT[:, ::-1], columns["prediction_t"]) > 0.95
+    by_name = trained.predict({"wind": 1e-9 * PRESSURE, "heat": HEAT})
+    assert_alike(by_name[..., 1], columns["prediction_p"])
+    with pytest.warns(UserWarning, match="is taken for heat, wind, in this order"):
+        assert_alike(trained.predict(np.stack([HEAT, 1e-9 * PRESSURE], -1)), by_name)
+    tested = predict("data", rows="test").summary
+    assert tested["test_loss"] == pytest.approx(trained.summary["test_loss"], rel=1e-4)
     Path("data/wind.npy").unlink()
     with pytest.raises(DataError, match="has no column 'wind'"):
         predict("data")
