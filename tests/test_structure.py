@@ -19,6 +19,12 @@ PACKAGE = Path(hpcai.__file__).parent
 RECOVERY_IS_FOR = {"train/loop.py", "train/elastic/join.py"}
 """The files that may import train/elastic."""
 
+LAZY_UPWARD_IMPORTS = [
+    "hpcai.train.builders.user_objects>hpcai.torch.modules",
+    "hpcai.train.replay_random>hpcai.torch.modules",
+]
+"""The exceptions to the tiers: train loads the bridge when a user's model is one of PyTorch."""
+
 LIBRARIES = {
     "mpi4py": {"comm/transport/mpi/library.py"},
     "numba": {"ops/numba_compiler.py"},
@@ -34,6 +40,7 @@ LIBRARIES = {
         "data/loading/index.py",
         "data/loading/training.py",
         "data/node_cache.py",
+        "reduce/verify.py",
     },
     "pyarrow": {
         *(
@@ -101,11 +108,28 @@ def modules():
     return structure.parse(PACKAGE)
 
 
-def test_a_package_imports_only_lower_layers(modules):
+def test_a_package_imports_only_lower_tiers_and_layers(modules):
     assert {
         path.stem for path in PACKAGE.glob("[a-z]*") if path.is_dir() or path.suffix == ".py"
     } - {"kernels"} == {*structure.LAYERS} - {"__main__"}
-    assert structure.upward_imports(modules) == []
+    assert structure.upward_imports(modules) == LAZY_UPWARD_IMPORTS
+    for name, target in (pair.split(">") for pair in LAZY_UPWARD_IMPORTS):
+        assert target not in structure.imports(modules, modules[name].body)
+
+
+def test_a_run_of_one_array_saves_and_resumes_without_data_and_nn(tmp_path):
+    check = """
+import sys, numpy, hpcai
+for steps in (1, 2):
+    x = numpy.zeros(1)
+    with hpcai.Run(sys.argv[1]) as run:
+        run.track(x=x)
+        for _ in run.steps(steps):
+            x += steps
+assert x == 3, x
+assert not {"hpcai.data", "hpcai.nn"} & sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", check, tmp_path / "run"], check=True)
 
 
 def test_the_folders_of_comm_import_only_those_below_them_in_its_map(modules):

@@ -18,6 +18,7 @@ from hpcai.checkpoint.contents import FlatLayout, Shard
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
 from hpcai.comm.communicator import Communicator
+from hpcai.core.arena import merge_slices
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 
@@ -105,7 +106,7 @@ def _read_assigned_runs(
     Returns: a flat array of that layout, and the slices of it that were filled.
     """
     flat = np.zeros(source.layouts[layout].size, dtype)
-    wanted = boxes.merge_slices(slices)
+    wanted = merge_slices(slices)
     sums_copies = has_copies(source, array)
     filled = []
     for shard, runs in assigned_runs(source, array, layout, readers):
@@ -114,7 +115,7 @@ def _read_assigned_runs(
             where = slice(run.start, run.stop)
             filled.append(where)
             flat[where] = (flat[where] + values) if sums_copies else values
-    return flat, boxes.merge_slices(filled)
+    return flat, merge_slices(filled)
 
 
 def assigned_runs(

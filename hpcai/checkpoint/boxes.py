@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import prod
 from typing import Any, NamedTuple
 
+from hpcai.core.arena import merge_slices
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 
@@ -154,21 +155,6 @@ def within(runs: Sequence[slice], start: int, stop: int) -> list[slice]:
     first_index = bisect.bisect_right(runs, start, key=lambda run: run.stop)
     stop_index = bisect.bisect_left(runs, stop, key=lambda run: run.start)
     return [overlap(run, slice(start, stop)) for run in runs[first_index:stop_index]]
-
-
-def merge_slices(runs: Iterable[slice]) -> list[slice]:
-    """Return the elements of `runs` as sorted runs that do not touch.
-
-    >>> merge_slices([slice(4, 6), slice(0, 3), slice(2, 4), slice(8, 9)])
-    [slice(0, 6, None), slice(8, 9, None)]
-    """
-    joined: list[slice] = []
-    for run in sorted((run for run in runs if run.start < run.stop), key=lambda run: run.start):
-        if joined and run.start <= joined[-1].stop:
-            joined[-1] = slice(joined[-1].start, max(joined[-1].stop, run.stop))
-        else:
-            joined.append(run)
-    return joined
 
 
 def is_covered(slices: Iterable[slice], runs: Iterable[slice]) -> bool:

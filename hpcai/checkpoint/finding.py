@@ -17,7 +17,6 @@ from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerChe
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import CHECKPOINT_NAME, MANIFEST
 from hpcai.checkpoint.pretrained import hub
-from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
 from hpcai.comm.communicator import Communicator
@@ -55,6 +54,8 @@ def newest(path: str) -> CheckpointReader:
         mean an older checkpoint; and if it is the state of an hpcai.Run.
     """
     if folder := hub.folder_of(path):
+        from hpcai.checkpoint.pretrained.reader import PretrainedReader  # here, since it loads nn
+
         return PretrainedReader(path, folder)
     store, name = resolve(path)
     if name and (reason := why_absent(store, name)):

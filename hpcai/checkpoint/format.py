@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -21,15 +21,18 @@ from hpcai.checkpoint import boxes, consistency, rank_shards, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import KINDS, ArraySpan, FlatLayout, Kind, Manifest, Shard, spans_of
-from hpcai.checkpoint.described import RunMetadata, StoredModel
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import StoredRun, checksum, name_and_copy
 from hpcai.checkpoint.storage import Readable, Store
 from hpcai.core import arena
+from hpcai.core.arena import merge_slices
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
+
+if TYPE_CHECKING:  # it loads nn, which a Run does not need
+    from hpcai.checkpoint.described import RunMetadata, StoredModel
 
 REQUEST_BYTES = 1 << 24
 """Runs that follow each other in a shard are read by one request, up to this many bytes."""
@@ -87,11 +90,15 @@ class CheckpointReader:
     @property
     def described(self) -> StoredModel:
         """What the manifest says about the model."""
+        from hpcai.checkpoint.described import StoredModel
+
         return StoredModel.parse(self.meta["identity"], self.meta.get("inputs"))
 
     @property
     def record(self) -> RunMetadata:
         """What the manifest says about the run that wrote it."""
+        from hpcai.checkpoint.described import RunMetadata
+
         return RunMetadata.parse(self.meta)
 
     @property
@@ -174,7 +181,7 @@ class CheckpointReader:
             offset: `into` is only the part of the flat array from this element on.
         Raises: BrokenCheckpoint if bytes are missing or differ from their checksum.
         """
-        wanted = boxes.merge_slices(slices)
+        wanted = merge_slices(slices)
         filled = []
         for shard, span in self.spans(array, layout):
             if not boxes.within(wanted, span.start, span.stop):

@@ -9,10 +9,11 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.checkpoint import boxes, consistency, naming, shards
+from hpcai.checkpoint import consistency, naming, shards
 from hpcai.checkpoint.contents import Kind, Shard, spans_of
 from hpcai.checkpoint.schema import SchemaError, describe_json
 from hpcai.checkpoint.shards import MAX_RUN_BYTES, StoredRun, itemsize
+from hpcai.core.arena import merge_slices
 from hpcai.core.text import counted
 
 MAX_PADDING_BYTES = 4096 + 64
@@ -160,7 +161,7 @@ def _check_per_rank_arrays(runs: Runs, ranks: int) -> None:
     for (layout, array), array_runs in runs.items():
         if array.startswith(("memory.", "replica.")):
             name = "memories" if array.startswith("memory.") else array.rpartition(".")[0]
-            covered = boxes.merge_slices(slice(run.start, run.stop) for _, run in array_runs)
+            covered = merge_slices(slice(run.start, run.stop) for _, run in array_runs)
             spans.setdefault((layout, name), []).append(covered)
     for (layout, name), rank_spans in spans.items():
         if len(rank_spans) != ranks:
@@ -182,7 +183,7 @@ def _check_per_node_arrays(runs: Runs, ranks: int) -> None:
     for (layout, array), array_runs in runs.items():
         kind, _, node = array.partition(".")
         if kind == "residual":
-            covered = boxes.merge_slices(slice(run.start, run.stop) for _, run in array_runs)
+            covered = merge_slices(slice(run.start, run.stop) for _, run in array_runs)
             spans.setdefault(layout, {})[int(node)] = covered
     for layout, by_node in spans.items():
         last = max(by_node)

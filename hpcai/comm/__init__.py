@@ -2,6 +2,7 @@
 
 jobs/            `hpcai.init()`, the end of a job, host programs, and ranks that fail
 threads.py       ranks as threads of one process, for tests and debugging
+work_group.py    slow work that ranks do together, and one copy of its result on each node
 communicator.py  the public methods, which try the kernels' fast path first
 calls/           arrays of any library, `out`, roots, uneven parts, numbers, objects, messages
 gpu/             peer access, CUDA-aware MPI, NCCL, and the GPU executor

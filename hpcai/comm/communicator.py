@@ -41,7 +41,7 @@ from hpcai.comm.watchdog.background import Background, Deferred, Request, of_thi
 from hpcai.comm.watchdog.guard import CallGuard, exclusive
 from hpcai.core import eager
 from hpcai.core.xp import Array, gpu_of, namespace
-from hpcai.errors import HpcaiError, LaunchError, RankMismatch, UsageError
+from hpcai.errors import LaunchError, UsageError
 from hpcai.ops import foreign
 
 T = TypeVar("T")
@@ -941,21 +941,7 @@ class Communicator:
         if slow:
             # Wait for the work with a heartbeat; `.result` then returns its value, or raises.
             work = patience.run(self, work).result
-        # Every rank takes part in one vote, by which the others learn of an error.
-        try:
-            result = work()
-        except (HpcaiError, OSError) as error:
-            votes.first(self, pickles.picklable_error(error))
-            raise
-        except Exception as error:
-            # a bug may have ended `work` between its collectives
-            with contextlib.suppress(RankMismatch, UsageError):
-                votes.first(self, pickles.error_of_rank(error, self.rank))
-            raise
-        failure = votes.first(self, None)
-        if failure is not None:
-            raise failure
-        return result
+        return votes.on_all(self, work)
 
     def require_same(self, advice: str = "", /, **values: Any) -> None:
         """Check that all ranks have the same values, such as settings or initial parameters.

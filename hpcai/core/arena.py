@@ -7,7 +7,7 @@ all-reduce and the optimizer.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -108,3 +108,18 @@ def gaps(where: Layout) -> list[slice]:
 def named_slot(where: Layout, index: int) -> str:
     """Return the name of the array that holds element `index` of the flat buffer."""
     return next(slot.name for slot in reversed(where.slots) if slot.start <= index)
+
+
+def merge_slices(runs: Iterable[slice]) -> list[slice]:
+    """Return the elements of `runs` as sorted runs that do not touch.
+
+    >>> merge_slices([slice(4, 6), slice(0, 3), slice(2, 4), slice(8, 9)])
+    [slice(0, 6, None), slice(8, 9, None)]
+    """
+    joined: list[slice] = []
+    for run in sorted((run for run in runs if run.start < run.stop), key=lambda run: run.start):
+        if joined and run.start <= joined[-1].stop:
+            joined[-1] = slice(joined[-1].start, max(joined[-1].stop, run.stop))
+        else:
+            joined.append(run)
+    return joined

@@ -115,15 +115,15 @@ def _open(
 
     They are read one after the other. Collective.
     """
+    from hpcai.comm.work_group import WorkGroup
     from hpcai.data.loading import listing, media
     from hpcai.data.loading.feed import Feed
     from hpcai.data.loading.formats.format import ReadOptions
     from hpcai.data.loading.index import build_splits
     from hpcai.data.loading.loader import memory_limit
-    from hpcai.data.loading.ranks import CommunicatorRanks
     from hpcai.data.loading.storage import Storage
 
-    ranks = CommunicatorRanks(comm)
+    ranks = WorkGroup(comm)
     limit = memory_limit(options.memory, ranks)
     reading = ReadOptions(
         block_limit=limit // 2,

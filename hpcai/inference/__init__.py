@@ -1,1 +1,1 @@
-"""Models restored from checkpoints, ready to compute: scores, metrics and text generation."""
+"""Models restored from checkpoints, ready to compute: scores and text generation."""

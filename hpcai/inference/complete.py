@@ -11,13 +11,13 @@ from typing import Any
 from hpcai.checkpoint import finding
 from hpcai.comm.jobs import job
 from hpcai.data import chat
+from hpcai.data.stored_tokenizer import load_tokenizer
 from hpcai.data.text import Detokenizer
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.splitting import default_mesh
 from hpcai.inference.stopping import StopChecker
-from hpcai.inference.tokens import load_tokenizer
 from hpcai.parallel import mesh as meshes
 
 

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
@@ -21,7 +22,6 @@ from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.formats.format import ReadOptions
 from hpcai.data.loading.index import SourceIndex, build_splits
 from hpcai.data.loading.loader import memory_limit
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
 from hpcai.data.spec import LABELS, DataSpec, choose_label, column_positions
@@ -47,7 +47,7 @@ class FileRows(NamedTuple):
     memory: int
 
 
-def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -> FileRows:
+def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> FileRows:
     """Return "all" samples of a source, or those that training took for "test" or "train".
 
     Collective.
@@ -151,7 +151,7 @@ class FileParts:
         if names is not None:
             index.columns = tuple(column for column in index.columns if column.name in names)
             index.partitions = tuple(column for column in index.partitions if column.name in names)
-        return FileSource(Feed(index, LoaderRanks(), self.rows.memory, cache=False))
+        return FileSource(Feed(index, WorkGroup(), self.rows.memory, cache=False))
 
     def _choose_columns(self, first_sample: Columns, labeled: bool) -> None:
         """Find the columns of the label and of the inputs, from the first sample."""

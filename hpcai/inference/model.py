@@ -26,7 +26,6 @@ from hpcai.core.xp import DTYPES, Array
 from hpcai.data import old_checkpoints
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference import memory_check, splitting
-from hpcai.inference.predictor import Predictor
 from hpcai.nn import losses, models, quantized, rounding
 from hpcai.nn.layers import Layer, Multiply, Params, buffer
 from hpcai.nn.models import Model
@@ -35,6 +34,7 @@ from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Pipeline, Stages
+from hpcai.parallel.predictor import Predictor
 from hpcai.parallel.stages import divide
 
 MAX_DENSITY = 1 / 8

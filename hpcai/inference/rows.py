@@ -12,20 +12,21 @@ import numpy as np
 
 from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import arrays, sources, text
 from hpcai.data.array_scales import Scaler
 from hpcai.data.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, windows
+from hpcai.data.number_columns import with_all_inputs
 from hpcai.data.preprocessing import encoded, label_columns
 from hpcai.data.sparse import CsrMatrix, SparseRows
 from hpcai.data.spec import DataSpec
+from hpcai.data.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
-from hpcai.inference.number_columns import with_all_inputs
-from hpcai.inference.predictor import MAX_ELEMENTS
-from hpcai.inference.tokens import load_tokenizer
+from hpcai.parallel.predictor import MAX_ELEMENTS
 
 MIN_PART_SIZE = 32
 PART_SIZE = 1 << 13
@@ -127,7 +128,6 @@ def _open_files(
     """Open a source of the loader. Collective."""
     # Imported here, since other data needs none of the loader's modules.
     from hpcai.data.loading import held_out
-    from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
     from hpcai.inference import file_rows
 
     form = sources.require(spec).form
@@ -135,7 +135,7 @@ def _open_files(
     if is_text or not DataSpec.parse(restored.encoding).inputs:
         _require_form(spec.partition(":")[0], form, restored)
     _require_no_table_options(selection if is_text else selection._replace(keep=()))
-    ranks = LoaderRanks() if comm is None else CommunicatorRanks(comm)
+    ranks = WorkGroup(comm)
     place = sources.place_of(spec, selection.folder)
     if is_text:
         ranks.on_root(lambda: _require_same_tokenizer(place, restored))

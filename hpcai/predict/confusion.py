@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.errors import UsageError
-from hpcai.inference import metrics
+from hpcai.nn import metrics
 
 MAX_PRINTED_CLASSES = 20
 """The confusion matrix of more classes is not printed."""

@@ -21,8 +21,8 @@ from typing import Any, BinaryIO, NamedTuple
 from hpcai.checkpoint.shards import checksum
 from hpcai.core.integers import ceil_div
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.inference.predictor import Tally
 from hpcai.inference.rows import CsvStyle
+from hpcai.parallel.predictor import Tally
 from hpcai.predict.formats import OutputColumn, format_of, stream_from_files
 from hpcai.predict.tally import PredictedPart, pool_counts, tally_from_json, tally_to_json
 

@@ -13,10 +13,10 @@ import numpy as np
 
 from hpcai.data.preprocessing import label_unit
 from hpcai.data.spec import DataSpec
-from hpcai.inference.metrics import RegressionMoments, class_metrics, regression_metrics
 from hpcai.inference.model import Restored
-from hpcai.inference.predictor import Tally
 from hpcai.inference.scores import class_names
+from hpcai.nn.metrics import RegressionMoments, class_metrics, regression_metrics
+from hpcai.parallel.predictor import Tally
 from hpcai.predict.formats import OutputColumn
 
 

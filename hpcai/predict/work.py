@@ -14,11 +14,11 @@ from hpcai.data.dataset import Chunk
 from hpcai.data.preprocessing import class_values, decode_labels, label_scale, num_outputs
 from hpcai.data.table.names import unique_names
 from hpcai.errors import HpcaiError, NonFiniteError
-from hpcai.inference.metrics import MetricAccumulator
 from hpcai.inference.model import Restored
-from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
 from hpcai.inference.rows import PartedData
+from hpcai.nn.metrics import MetricAccumulator
 from hpcai.parallel.mesh import replica_mesh
+from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
 from hpcai.predict.formats import OutputColumn
 from hpcai.predict.tally import PartStore, PredictedPart
 

@@ -12,11 +12,11 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs.command import run_main
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.arguments import Parser, integer, local_path, number, with_description
 from hpcai.core.integers import ceil_div
 from hpcai.core.options import option
 from hpcai.core.text import counted, duration
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.embeddings.tables import Embeddings, TablesState
 from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.optim.optimizers import adam
@@ -184,9 +184,7 @@ def _source(comm: Communicator, options: RecommendOptions) -> ClickSource:
             "items"
         )
     path = Path(options.data)
-    ratings = CommunicatorRanks(comm).share(
-        lambda: clicks.indexed(clicks.read_ratings(path), options.seed)
-    )
+    ratings = WorkGroup(comm).share(lambda: clicks.indexed(clicks.read_ratings(path), options.seed))
     return clicks.rated(ratings, options.seed)
 
 

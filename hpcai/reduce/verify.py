@@ -21,8 +21,8 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple, NoReturn, cast
 
 import numpy as np
+import xxhash
 
-from hpcai.checkpoint.shards import checksum
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import OnNode, split
@@ -68,7 +68,9 @@ class Fault(NamedTuple):
 
 def digest(array: Any) -> str:
     """Return the 128 bits of xxh3 of an array's bytes, as text."""
-    return checksum(np.ascontiguousarray(to_host(array)).reshape(-1).view(np.uint8).data)
+    return xxhash.xxh3_128_hexdigest(
+        np.ascontiguousarray(to_host(array)).reshape(-1).view(np.uint8).data
+    )
 
 
 def require_equal(comm: Communicator, arrays: Mapping[str, Array]) -> None:

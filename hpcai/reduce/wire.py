@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint.boxes import merge_slices
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.compress.codec import Codec
 from hpcai.core import log
+from hpcai.core.arena import merge_slices
 from hpcai.core.xp import Array
 from hpcai.ops.blocks import BLOCK, block_count
 from hpcai.ops.signature import takes

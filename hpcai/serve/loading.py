@@ -15,11 +15,11 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array
-from hpcai.data import chat
+from hpcai.data import chat, stored_tokenizer
 from hpcai.data.preprocessing import label_shape
 from hpcai.data.spec import DataSpec
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.inference import columns, scores, tokens
+from hpcai.inference import columns, scores
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.grammar import JsonGrammars
 from hpcai.inference.model import Restored, restore, with_sparse_kernels
@@ -99,10 +99,10 @@ def _load_language_model(
 
     world = restored.mesh.world
     if source:
-        tokenizer = tokens.load_bundled_tokenizer(source, engine.vocabulary)
-        template = world.on_root(lambda: tokens.load_bundled_template(source))
+        tokenizer = stored_tokenizer.load_bundled_tokenizer(source, engine.vocabulary)
+        template = world.on_root(lambda: stored_tokenizer.load_bundled_template(source))
     else:
-        tokenizer = tokens.load_tokenizer(path, engine.vocabulary)
+        tokenizer = stored_tokenizer.load_tokenizer(path, engine.vocabulary)
         template = world.on_root(lambda: chat.find(path))
 
     end_tokens = (template and template.end_tokens(tokenizer)) or restored.inputs.eos_token_ids

@@ -19,7 +19,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs.command import run_main
 from hpcai.core.arguments import Parser, local_path
 from hpcai.core.options import REQUIRED, option, positional
-from hpcai.inference.metrics import format_regression
+from hpcai.nn.metrics import format_regression
 from hpcai.shrink.methods import METHODS, OPTIONS
 from hpcai.shrink.smaller import Stage, smaller
 from hpcai.train.options.help import help_suffix

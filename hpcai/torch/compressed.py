@@ -19,6 +19,7 @@ import torch
 
 from hpcai.comm.base.levels import has_two_levels
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.compress.codec import Codec
 from hpcai.core import arena
 from hpcai.core.integers import round_up
@@ -199,11 +200,10 @@ class ParameterReducers:
             in place.
         """
         # Imported here, so that importing hpcai.torch does not import hpcai.data.
-        from hpcai.data.loading.ranks import CommunicatorRanks
 
         comm = self._enter()
         gathered = {name: comm.gather_object(entry) for name, entry in self._entries(comm)}
-        shared = CommunicatorRanks(comm).share(lambda: gathered)
+        shared = WorkGroup(comm).share(lambda: gathered)
         return {**self._loaded, **_map_leaves(shared, np.ndarray, _as_tensor)}
 
     def _entries(self, comm: Communicator) -> Iterator[tuple[str, Any]]:

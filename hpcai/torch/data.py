@@ -20,13 +20,13 @@ from torch.utils import data as torch_data
 from hpcai.comm.base import votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch.host import boot_id
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.core.arguments import integer, require
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
 from hpcai.data.loading import order
 from hpcai.data.loading.loader import MAX_BATCH, MAX_SEED, STATE_FORMAT, Loader
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.errors import DataError, UsageError
 from hpcai.run.data_loaders import empty_batch
 from hpcai.torch import samplers
@@ -40,10 +40,11 @@ BROADCAST_BYTES = 1 << 20
 """The bytes of one broadcast. Every rank receives them, though only one of a node keeps them."""
 
 
-class _GroupRanks(LoaderRanks):
+class _GroupRanks(WorkGroup):
     """The ranks of a process group that takes tensors on the CPU. Collective."""
 
     def __init__(self, group: Any):
+        super().__init__()
         self._group = group
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)

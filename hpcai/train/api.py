@@ -26,15 +26,15 @@ from hpcai.core.xp import Array, to_library
 from hpcai.data.array_scales import Scaler
 from hpcai.data.arrays import as_frame, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, unseen_warnings
+from hpcai.data.number_columns import with_all_inputs
 from hpcai.data.preprocessing import decode_labels
 from hpcai.data.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
-from hpcai.inference.number_columns import with_all_inputs
-from hpcai.inference.predictor import Predictor
 from hpcai.monitor import Sink, event, functions
 from hpcai.nn import quantized, untrained
 from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
+from hpcai.parallel.predictor import Predictor
 from hpcai.train import loop
 from hpcai.train.builders import device, parts, user_objects
 from hpcai.train.builders.teacher import flat_parameters

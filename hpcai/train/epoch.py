@@ -18,15 +18,14 @@ from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankMismatch
-from hpcai.inference.metrics import (
+from hpcai.nn.metrics import (
     MAX_LISTED,
     MetricAccumulator,
     RegressionMoments,
     class_metrics,
     regression_metrics,
 )
-from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
-from hpcai.inference.sampling import sample_text
+from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
@@ -37,6 +36,7 @@ from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import trace
+from hpcai.train.sampling import sample_text
 from hpcai.train.setup import data
 from hpcai.train.training import Training
 

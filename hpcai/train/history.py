@@ -128,7 +128,7 @@ class Evaluation(NamedTuple):
 
     loss: the mean, weighted if classes have weights.
     accuracy: a fraction; None without classes.
-    regression: the errors of all outputs together, in the target's unit (see inference/metrics.py).
+    regression: the errors of all outputs together, in the target's unit (see nn/metrics.py).
     outputs: the same errors for each output.
     counts: the counts behind the per-class metrics, for this rank's samples only.
     """

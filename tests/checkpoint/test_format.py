@@ -29,6 +29,7 @@ from hpcai.checkpoint import (
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core import arena
+from hpcai.core.arena import merge_slices
 from hpcai.errors import CheckpointError
 from hpcai.run import saving
 from hpcai.run.folder import RunFolder
@@ -226,7 +227,7 @@ def test_only_the_intersection_of_two_layouts_is_copied(seed):
     begin, end = sorted(rng.integers(0, mine.size + 1, 2))
     shared = boxes.intersections(theirs.parts, mine.parts, [slice(int(begin), int(end))])
     needed = np.zeros(theirs.size, bool)
-    for run in boxes.merge_slices(one.run for one in shared):
+    for run in merge_slices(one.run for one in shared):
         needed[run] = True
     into = np.full(mine.size, np.nan)
     for one in shared:
@@ -256,7 +257,7 @@ def test_a_slice_needs_only_the_rows_that_it_touches():
     scalar = boxes.part("s", (), [], 10)
     assert [*scalar.rows([slice(0, 10), slice(11, 12)])] == []
     assert [*scalar.rows([slice(0, 1), slice(10, 11)])] == [()]
-    assert boxes.merge_slices([slice(0, 5), slice(1, 2), slice(7, 7)]) == [slice(0, 5)]
+    assert merge_slices([slice(0, 5), slice(1, 2), slice(7, 7)]) == [slice(0, 5)]
 
 
 BITWISE = {

@@ -11,10 +11,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.data import text
 from hpcai.data.__main__ import main
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.tokenizer import bpe, corpus, words
 from hpcai.errors import UsageError
 
@@ -50,7 +50,7 @@ WRITERS = {
 
 def counted(*places, column=None):
     texts = corpus.listing([str(place) for place in places], column, places[0].with_name("absent"))
-    return threads.run(2, lambda comm: bpe.count_words(CommunicatorRanks(comm), texts)[0])[0]
+    return threads.run(2, lambda comm: bpe.count_words(WorkGroup(comm), texts)[0])[0]
 
 
 @pytest.mark.parametrize("name", WRITERS)

@@ -164,7 +164,7 @@ def test_all_samples_are_predicted_whatever_fits_at_a_time(tmp_path, monkeypatch
     run = hpcai.fit(model, samples, steps=5, run_dir=str(tmp_path / "run"), **options)
     each = np.concatenate([run.scores(sample[None]) for sample in x])
     for most in (7, 23, 100):
-        monkeypatch.setattr("hpcai.inference.predictor.BATCH_SIZE", most)
+        monkeypatch.setattr("hpcai.parallel.predictor.BATCH_SIZE", most)
         assert np.allclose(run.scores(x), each, atol=1e-5)
         if model == "mlp":
             assert (run.predict(x) == each.argmax(1)).all()

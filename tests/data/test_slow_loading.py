@@ -12,9 +12,9 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import patience, timeouts
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log, progress
 from hpcai.data import files, sources
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.loading.storage import Storage
 from hpcai.data.loading.survey import find_broken
 from hpcai.errors import DataError, StallError, UsageError
@@ -65,7 +65,7 @@ def test_short_work_costs_one_vote_and_prints_nothing(monkeypatch, capsys):
 
     def program(comm):
         before = comm.calls
-        CommunicatorRanks(comm).on_all(int)
+        WorkGroup(comm).on_all(int)
         return comm.calls - before
 
     assert threads.run(2, program) == [1, 1]
@@ -121,7 +121,7 @@ def test_only_work_without_a_sign_of_progress_stalls(sign, lines, serves_threads
     began = threading.Event()
     ping = threading.Semaphore(0)
     pong = threading.Semaphore(0)
-    monkeypatch.setattr(CommunicatorRanks, "_timeout_s", lambda self: 0.05)
+    monkeypatch.setattr(WorkGroup, "_timeout_s", lambda self: 0.05)
     # a late meeting counts as one heartbeat, so a stall takes 25 of them
     monkeypatch.setattr(timeouts, "SUSPENDED_S", 0)
 
@@ -146,7 +146,7 @@ def test_only_work_without_a_sign_of_progress_stalls(sign, lines, serves_threads
 
     def program(comm):
         try:
-            CommunicatorRanks(comm).on_all(read if comm.rank else int)
+            WorkGroup(comm).on_all(read if comm.rank else int)
         except StallError as error:
             # a busy machine has delayed the work's end
             is_late = released.is_set() and sign != "none"
@@ -172,7 +172,7 @@ def test_an_error_cancels_the_work_of_the_others(lines, serves_threads):
         pytest.fail("not canceled")
 
     def program(comm):
-        ranks = CommunicatorRanks(comm)
+        ranks = WorkGroup(comm)
         with pytest.raises(DataError, match="broken"):
             ranks.on_all(fail if comm.rank == 1 else read)
         ranks.on_all(progress.advance)
@@ -183,7 +183,7 @@ def test_an_error_cancels_the_work_of_the_others(lines, serves_threads):
 def test_the_work_may_not_call_collectives():
     def program(comm):
         with pytest.raises(UsageError, match="barrier while the loading of data"):
-            CommunicatorRanks(comm).on_root(comm.barrier)
+            WorkGroup(comm).on_root(comm.barrier)
         comm.barrier()
 
     threads.run(2, program)

@@ -3,8 +3,8 @@
 import pytest
 
 from hpcai.data import text
+from hpcai.data.stored_tokenizer import load_tokenizer as of_model
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.inference.tokens import load_tokenizer as of_model
 
 TEXTS = ["", "plain", "Zürich für 5 €", "日本語と🙂🙂", "a\u0301 \n\t"]
 

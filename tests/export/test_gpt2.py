@@ -10,13 +10,13 @@ import pytest
 
 from hpcai.checkpoint import weights
 from hpcai.data import text as tokens
+from hpcai.data.stored_tokenizer import load_tokenizer as of_model
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
-from hpcai.inference.tokens import load_tokenizer as of_model
 from tests.serve.trained import GPT, text, trained
 
 torch = pytest.importorskip("torch")

@@ -12,6 +12,7 @@ from hpcai import fit
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core import arena
+from hpcai.data.stored_tokenizer import load_tokenizer
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError
 from hpcai.export import pretrained
@@ -19,7 +20,6 @@ from hpcai.export.__main__ import main
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
-from hpcai.inference.tokens import load_tokenizer
 from hpcai.nn import grouped, models
 from tests.export import tiny
 from tests.serve.trained import on_mesh, text

@@ -9,13 +9,13 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint.pretrained import hub
+from hpcai.data.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, DataError
 from hpcai.export.__main__ import main as export
 from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.grammar import JsonGrammars
 from hpcai.inference.model import restore
-from hpcai.inference.tokens import load_tokenizer
 from hpcai.shrink.smaller import smaller
 from tests.checkpoint.test_pretrained_folders import folder_of
 

@@ -10,7 +10,7 @@ import hpcai
 from hpcai import nn
 from hpcai.comm import threads
 from hpcai.data.dataset import Dataset
-from hpcai.inference import metrics
+from hpcai.nn import metrics
 from hpcai.train import loop
 from hpcai.train.reporting import curve
 from tests.train import mine

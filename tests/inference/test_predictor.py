@@ -5,9 +5,9 @@ any mesh.
 import numpy as np
 import pytest
 
-from hpcai.inference import predictor
-from hpcai.inference.metrics import MetricAccumulator
 from hpcai.inference.model import restore
+from hpcai.nn.metrics import MetricAccumulator
+from hpcai.parallel import predictor
 from tests.serve import trained
 
 X = np.random.default_rng(0).integers(0, 17, (50, 8, 8))

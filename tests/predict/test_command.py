@@ -94,7 +94,7 @@ def test_memory_that_runs_out_ends_all_ranks_with_one_line(tmp_path, ready):
         import sys
         import numpy as np
         import hpcai
-        from hpcai.inference.predictor import Predictor
+        from hpcai.parallel.predictor import Predictor
         from hpcai.predict import __main__
         def forward(*arguments):
             if hpcai.init().rank >= int(sys.argv[1]):

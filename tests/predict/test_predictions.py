@@ -506,7 +506,7 @@ def test_bytes_are_told_from_parts_of_them(tmp_path):
 
 def test_scores_that_are_not_finite_raise(tmp_path, monkeypatch):
     path, _ = trained(tmp_path, "softmax", points())
-    monkeypatch.setattr("hpcai.inference.predictor.gather_columns", lambda tp, y: y * np.nan)
+    monkeypatch.setattr("hpcai.parallel.predictor.gather_columns", lambda tp, y: y * np.nan)
     with pytest.raises(NonFiniteError, match="has scores that are not finite"):
         hpcai.predictions(path, np.zeros((3, 2)))
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from hpcai import fit
+from hpcai.data.stored_tokenizer import load_bundled_tokenizer
 from hpcai.export.__main__ import main as export
-from hpcai.inference.tokens import load_bundled_tokenizer
 from hpcai.registry import changes, history, pieces, policy
 from hpcai.registry.__main__ import main
 from hpcai.registry.folder import Registry

@@ -7,9 +7,9 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.comm.work_group import WorkGroup
 from hpcai.data.loading import listing
 from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.predict.predictions import predictions
 from hpcai.run.tracked.kinds import loader_position
 from tests.released import folders
@@ -49,7 +49,7 @@ def test_a_state_keeps_its_files(tmp_path, rule, kind, files, fingerprint):
         loader, tracked = (hpcai.data.loader(source, 4, comm) for _ in range(2))
         state = {"format": 1, "seed": 0, "epoch": 0, "position": 0, "window": 0}
         state["samples"] = 4 * len(files)
-        state["files"] = fingerprint or loader.listed(rule, LoaderRanks()).fingerprint
+        state["files"] = fingerprint or loader.listed(rule, WorkGroup()).fingerprint
         tracked.go_to(loader_position(tracked, loader.from_state(state).state()))
         assert order(loader) == order(tracked) == files
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import itertools
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -12,24 +13,22 @@ from pathlib import Path
 Modules = dict[str, ast.Module]
 """Syntax trees by dotted module name; a package is named `package.__init__`."""
 
+TIERS = {
+    "core": ("errors released", "core", "ops monitor", "comm compress", "reduce"),
+    "training": ("nn optim", "checkpoint", "run data parallel", "strategies embeddings", "train"),
+    "bridges": ("torch coupling",),
+    "tools": (
+        "inference stage rl recommend",
+        "predict export generate",
+        "report shrink submit doctor registry",
+        "serve bench __main__",
+    ),
+}
+"""The layers of each tier, from the lowest."""
+
 LAYERS = {
     package: layer
-    for layer, packages in enumerate(
-        (
-            "errors released",
-            "core",
-            "ops monitor stage",
-            "comm compress nn optim",
-            "checkpoint",
-            "reduce parallel coupling data",
-            "run",
-            "strategies inference torch embeddings",
-            "train rl recommend predict export generate",
-            "report shrink submit doctor registry",
-            "serve bench __main__",
-        ),
-        1,
-    )
+    for layer, packages in enumerate(itertools.chain(*TIERS.values()), 1)
     for package in packages.split()
 }
 """A package imports only packages of lower layers."""

@@ -11,8 +11,8 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.inference import predictor
 from hpcai.nn import memory
+from hpcai.parallel import predictor
 from hpcai.predict import work
 from hpcai.train import epoch
 from tests.train import planned

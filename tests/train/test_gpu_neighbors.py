@@ -9,7 +9,7 @@ import hpcai
 from hpcai import nn
 from hpcai.comm import threads
 from hpcai.embeddings.tables import Embeddings
-from hpcai.inference.metrics import MetricAccumulator
+from hpcai.nn.metrics import MetricAccumulator
 from hpcai.reduce import robust
 from hpcai.reduce.named import by_name
 from hpcai.reduce.verify import Verified

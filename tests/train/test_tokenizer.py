@@ -9,8 +9,8 @@ import pytest
 
 import hpcai
 from hpcai.data import text as tokens
+from hpcai.data.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.inference.tokens import load_tokenizer
 from hpcai.train.setup import data
 
 pytestmark = pytest.mark.slow

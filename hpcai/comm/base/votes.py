@@ -6,9 +6,13 @@ All are collective, and cost a rank O(log P) memory and messages. Use them inste
 
 from __future__ import annotations
 
+import contextlib
 import operator
 from collections.abc import Callable, Hashable
 from typing import Any, Protocol, TypeVar
+
+from hpcai.comm.base import pickles
+from hpcai.errors import HpcaiError, RankMismatch, UsageError
 
 T = TypeVar("T")
 Key = TypeVar("Key", bound=Hashable)
@@ -40,6 +44,32 @@ def first(comm: Voters, value: T | None) -> T | None:
     candidate = (comm.rank, value) if value else None
     _, first_value = comm.allreduce_object(candidate, of_lower_rank)
     return first_value
+
+
+def on_all(comm: Voters, work: Callable[[], T], same_error: bool = False) -> T:
+    """Return this rank's result of `work`, or raise its error, or that of the lowest failed rank.
+
+    same_error: a rank that has failed raises the lowest rank's error too, so that all ranks reach
+        the same handler.
+    """
+    failure = None
+    try:
+        result = work()
+    except Exception as error:
+        if isinstance(error, HpcaiError | OSError):
+            failure = first(comm, (comm.rank, pickles.picklable_error(error)))
+        else:
+            # a bug may have ended `work` between its collectives
+            with contextlib.suppress(RankMismatch, UsageError):
+                failure = first(comm, (comm.rank, pickles.error_of_rank(error, comm.rank)))
+        if not same_error or failure is None or failure[0] == comm.rank:
+            raise
+    else:
+        failure = first(comm, None)
+        if failure is None:
+            return result
+    _, first_error = failure
+    raise first_error
 
 
 def distinct(comm: Voters, value: Key) -> dict[Key, int]:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes
@@ -25,7 +26,6 @@ from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.cursor import BlockCursor
 from hpcai.data.loading.index import Broken, SourceIndex
 from hpcai.data.loading.order import OrderWindow
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.loading.reading import NUMBER, TASK_BYTES, ReadAhead, stored_columns
 from hpcai.data.loading.store import MAX_TRANSIT_BYTES, SampleStore, StoreFull, release_freed_memory
 from hpcai.errors import DataError
@@ -100,7 +100,7 @@ class Feed:
     """
 
     def __init__(
-        self, index: SourceIndex, ranks: LoaderRanks, memory: int, cache: bool, lent: int = 0
+        self, index: SourceIndex, ranks: WorkGroup, memory: int, cache: bool, lent: int = 0
     ):
         self.index = index
         self.ranks = ranks
@@ -117,7 +117,7 @@ class Feed:
         self._cursor = BlockCursor(index)
         self._has_warned = False
 
-    def replace(self, index: SourceIndex, ranks: LoaderRanks) -> Feed:
+    def replace(self, index: SourceIndex, ranks: WorkGroup) -> Feed:
         """Return a feed that takes over this one's memory, for other samples or ranks.
 
         Not collective.
@@ -464,7 +464,7 @@ def _concatenate(parts: Sequence[Share]) -> Share:
 
 
 def make_feeds(
-    indexes: Sequence[SourceIndex], ranks: LoaderRanks, memory: int, cache: bool = True
+    indexes: Sequence[SourceIndex], ranks: WorkGroup, memory: int, cache: bool = True
 ) -> list[Feed]:
     """Return a feed for each index, all within one memory limit. Not collective.
 

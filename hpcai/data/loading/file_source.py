@@ -10,6 +10,7 @@ import numpy as np
 
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import sharding
@@ -18,7 +19,6 @@ from hpcai.data.loading import order
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.feed import Feed, Share, ShareBounds
 from hpcai.data.loading.index import SourceIndex
-from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
 from hpcai.data.loading.store import release_freed_memory
 from hpcai.data.source import BatchDivision, SampleSource, take_samples
 from hpcai.data.transforms import Transform
@@ -74,7 +74,7 @@ class FileSource(SampleSource):
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
         index, memory, lent = state["feed"]
-        self.feed = Feed(index, LoaderRanks(), memory, False, lent)
+        self.feed = Feed(index, WorkGroup(), memory, False, lent)
 
     def __len__(self) -> int:
         return self.feed.index.samples
@@ -188,11 +188,11 @@ class FileSource(SampleSource):
         self._close()
         self._is_asynchronous = asynchronous
         readers = comm.split_by_node() if asynchronous and len(comm.layout.nodes) > 1 else comm
-        if getattr(self.feed.ranks, "comm", None) is not readers:
+        if self.feed.ranks.comm is not readers:
             self.feed.release()
             self.feed = Feed(
                 self.feed.index,
-                CommunicatorRanks(readers),
+                WorkGroup(readers),
                 self.feed.memory,
                 self._may_cache,
                 self.feed.lent,

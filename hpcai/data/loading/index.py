@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import xxhash
 
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import progress
 from hpcai.core.text import counted, did_you_mean, name_list, one_line, printable
 from hpcai.core.xp import Array
@@ -29,7 +30,6 @@ from hpcai.data.loading.formats.folders import ImageFolder
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.formats.mds import Mds
 from hpcai.data.loading.listing import Listing, each_split
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.loading.shard_list import ShardList
 from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
@@ -339,7 +339,7 @@ def _try_read(
 
 
 def build(
-    places: Sequence[str], options: ReadOptions, storage: Storage, ranks: LoaderRanks
+    places: Sequence[str], options: ReadOptions, storage: Storage, ranks: WorkGroup
 ) -> SourceIndex:
     """Return the index of the split that the options name. See `build_splits`."""
     indexes = build_splits(places, options, storage, ranks, lambda listing: [options.split])
@@ -351,7 +351,7 @@ def build_splits(
     places: Sequence[str],
     options: ReadOptions,
     storage: Storage,
-    ranks: LoaderRanks,
+    ranks: WorkGroup,
     choose: Callable[[Listing], Sequence[str | None]] = each_split,
 ) -> dict[str, SourceIndex]:
     """Return an index for each of "train", "test" and "validation" that exists, else for "all".
@@ -390,7 +390,7 @@ def _unused_arrays(listing: Listing, indexes: dict[str, SourceIndex]) -> Iterato
         )
 
 
-def _build_split(listing: Listing, reader: FileFormat, ranks: LoaderRanks) -> SourceIndex:
+def _build_split(listing: Listing, reader: FileFormat, ranks: WorkGroup) -> SourceIndex:
     """Return the index of the reader's split.
 
     Collective. Only rank 0 has the listing and the lists of shards.
@@ -439,7 +439,7 @@ def _list_shards(listing: Listing, reader: FileFormat) -> list[FileShard | Broke
 
 
 def _scan_shards(
-    reader: FileFormat, shards: list[FileShard], ranks: LoaderRanks
+    reader: FileFormat, shards: list[FileShard], ranks: WorkGroup
 ) -> list[FileShard | Broken]:
     """Find the columns and blocks of each shard, in parallel; see `_map_shards`."""
     variants: dict[tuple[FileColumn, ...], tuple[FileColumn, ...]] = {}
@@ -487,7 +487,7 @@ def _check_recorded_count(
 
 
 def _map_shards(
-    work: Callable[[FileShard], T], shards: list[FileShard], ranks: LoaderRanks
+    work: Callable[[FileShard], T], shards: list[FileShard], ranks: WorkGroup
 ) -> list[T]:
     """Divide rank 0's shards among the ranks, and return the result of `work` for each on rank 0.
 
@@ -515,7 +515,7 @@ def _map_shards(
     return [by_rank[number % ranks.size][number // ranks.size] for number in range(len(shards))]
 
 
-def _checksums(reader: FileFormat, shards: list[FileShard], ranks: LoaderRanks) -> Array:
+def _checksums(reader: FileFormat, shards: list[FileShard], ranks: WorkGroup) -> Array:
     """Return the checksum of each shard, or 0 for one that gets none. As `_map_shards`."""
     count = max(1, ranks.broadcast_object(len(shards)))
     step = math.ceil(count / changes.FOLDER_SHARDS) if reader.splits_by_folder else 1
@@ -528,7 +528,7 @@ def _checksums(reader: FileFormat, shards: list[FileShard], ranks: LoaderRanks) 
     return checksums
 
 
-def _duplicate_warnings(indexes: list[SourceIndex], ranks: LoaderRanks) -> list[str]:
+def _duplicate_warnings(indexes: list[SourceIndex], ranks: WorkGroup) -> list[str]:
     """Return on rank 0 a warning about files that are copies of others. Collective.
 
     Images and sounds are compared only with `verify`, since that opens every file whose size is not

@@ -15,6 +15,7 @@ from typing import Any
 from hpcai.comm.base import sameness
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import job
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import counted, format_bytes, short_repr
 from hpcai.core.xp import Array
@@ -27,7 +28,6 @@ from hpcai.data.loading.feed import Feed, ShareBounds
 from hpcai.data.loading.formats.format import LISTINGS, ReadOptions
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
-from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
 from hpcai.data.loading.storage import Storage
 from hpcai.errors import DataError, UsageError
 
@@ -175,7 +175,7 @@ def loader(
     return result
 
 
-def _unclaimed_memory(default: int, ranks: LoaderRanks) -> int:
+def _unclaimed_memory(default: int, ranks: WorkGroup) -> int:
     """Return the part of the default limit that this process's other loaders leave. Collective."""
     with _defaults_lock:
         others = dict(_defaults)
@@ -185,17 +185,17 @@ def _unclaimed_memory(default: int, ranks: LoaderRanks) -> int:
     return ranks.allreduce_object(min(default, max(free, MIN_DEFAULT_MEMORY)), min)
 
 
-def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
+def memory_limit(memory: int | str | None, ranks: WorkGroup) -> int:
     """Return the bytes that each rank may use; see `loader`. Collective. Raises: UsageError."""
     return _parse_bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
 
 
-def _ranks_of(comm: Any) -> LoaderRanks:
+def _ranks_of(comm: Any) -> WorkGroup:
     """Return the ranks for a `comm` argument.
 
     Raises: UsageError under torchrun without `comm`, where each process would get all samples.
     """
-    if isinstance(comm, LoaderRanks):
+    if isinstance(comm, WorkGroup):
         return comm
     communicator = job.default(comm)
     world_size = os.environ.get("WORLD_SIZE", "1")
@@ -205,7 +205,7 @@ def _ranks_of(comm: Any) -> LoaderRanks:
             f"expected ranks of MPI, got 1 of the {world_size} that $WORLD_SIZE names, so each "
             "would get all samples; under torchrun give comm=hpcai.torch.data.ranks()"
         )
-    return CommunicatorRanks(communicator)
+    return WorkGroup(communicator)
 
 
 def _transform_list(transform: Any) -> list[transforms.Transform]:
@@ -492,7 +492,7 @@ class Loader:
         self.go_to(position)
         return self
 
-    def listed(self, rule: str, ranks: LoaderRanks) -> indexing.SourceIndex:
+    def listed(self, rule: str, ranks: WorkGroup) -> indexing.SourceIndex:
         """Return the source's index by one of LISTINGS. Collective over `ranks`."""
         index = self.feed.index
         if rule == index.format.options.listing:
@@ -500,7 +500,7 @@ class Loader:
         options = index.format.options._replace(listing=rule)
         return indexing.build(index.places, options, index.format.storage, ranks)
 
-    def find_files(self, fingerprint: str, ranks: LoaderRanks) -> None:
+    def find_files(self, fingerprint: str, ranks: WorkGroup) -> None:
         """Take the files and order of a state, if a release lists them so. As `listed`."""
         for rule in LISTINGS:
             if fingerprint in ("", self.feed.index.fingerprint):
@@ -524,7 +524,7 @@ class Loader:
 
         Not collective.
         """
-        feed = self.feed.replace(self.feed.index, CommunicatorRanks(comm))
+        feed = self.feed.replace(self.feed.index, WorkGroup(comm))
         feed.broken = self.feed.broken
         self._close()
         self.feed = feed

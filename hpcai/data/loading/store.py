@@ -16,13 +16,13 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm.work_group import ALIGNMENT, NodeBuffer, WorkGroup
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import lazy_arrow
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.index import Broken
-from hpcai.data.loading.ranks import ALIGNMENT, LoaderRanks, NodeBuffer
 from hpcai.data.loading.reading import INTACT, NUMBER, ReadAhead, ReadPlan, num_rows
 from hpcai.errors import DataError
 
@@ -54,7 +54,7 @@ class SampleStore:
 
     def __init__(
         self,
-        ranks: LoaderRanks,
+        ranks: WorkGroup,
         columns: Sequence[FileColumn],
         bytes_per_rank: int,
         limit: int,

@@ -11,13 +11,13 @@ from typing import TypeVar
 
 import numpy as np
 
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.xp import Array
 from hpcai.data.loading.batches import Decoder
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.feed import Feed, Share
 from hpcai.data.loading.index import Broken, SourceIndex, describe_broken
 from hpcai.data.loading.order import numbering, ranges, unshuffled
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.loading.reading import ReadAhead, ReadPlan, num_rows
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ DECODED_AT_ONCE = 16
 
 def survey(
     index: SourceIndex,
-    ranks: LoaderRanks,
+    ranks: WorkGroup,
     work: Callable[[Rows, Array, list[tuple[int, Broken]]], T],
     combine: Callable[[T, T], T],
     empty: T,
@@ -69,7 +69,7 @@ def survey(
     yield ranks.allreduce_object(local_result, combine)
 
 
-def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], Array]:
+def find_broken(index: SourceIndex, ranks: WorkGroup) -> tuple[list[Broken], Array]:
     """Read and decode every sample of an index that skips broken ones.
 
     Return the broken parts, and the sorted numbers of their samples. Collective.
@@ -93,7 +93,7 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
     return [*broken.values()], ranges(starts, starts + counts)
 
 
-def intact_index(index: SourceIndex, ranks: LoaderRanks, warnings: list[str]) -> SourceIndex:
+def intact_index(index: SourceIndex, ranks: WorkGroup, warnings: list[str]) -> SourceIndex:
     """Return the index without the broken samples, if it skips them.
 
     Add warnings about all that is left out. Collective.

@@ -147,7 +147,7 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
         inputs = fitting.fit_inputs(rows, label.name, options, sources[1:])
         numbers = fitting.number_columns(rows, label.name)
         if DataSpec.parse(inputs.encoding).inputs and {*numbers} != {*inputs.names}:
-            inputs.encoding["number_columns"] = numbers  # see inference/number_columns.py
+            inputs.encoding["number_columns"] = numbers  # see data/number_columns.py
         return inputs, label
 
     inputs, label = ranks.on_root(fit)

@@ -20,13 +20,13 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.arguments import integer, local_path, require_file
 from hpcai.core.files import atomic_write
 from hpcai.core.memory import available
 from hpcai.core.options import option, positional
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.text import FILE
 from hpcai.data.tokenizer import corpus, words
 from hpcai.errors import DataError, UsageError
@@ -90,7 +90,7 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
     output = Path(arguments.output)
     special = arguments.special_token
     _check_special_tokens(special, arguments.vocab_size)
-    ranks = CommunicatorRanks(comm)
+    ranks = WorkGroup(comm)
     texts = ranks.on_root(lambda: _checked_listing(arguments, output), "listing the files")
     counts, file_count = count_words(ranks, texts)
     total_words = counts.total()
@@ -144,7 +144,7 @@ def _checked_listing(arguments: TokenizerOptions, output: Path) -> corpus.Corpus
     return corpus.listing(arguments.texts, arguments.columns, output)
 
 
-def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter[str], int]:
+def count_words(ranks: WorkGroup, texts: corpus.Corpus) -> tuple[Counter[str], int]:
     """Count the words of a corpus. Collective.
 
     Returns: the counts on rank 0 (empty on the other ranks), and the number of files.

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.data import files, text
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.tokenizer import words
 from hpcai.errors import UsageError
 
@@ -119,7 +119,7 @@ def _head(path: Path) -> bytes:
         return content.read(text.HEAD_BYTES)
 
 
-def read_sources(corpus: Corpus, ranks: LoaderRanks, use: Callable[[list[str]], None]) -> int:
+def read_sources(corpus: Corpus, ranks: WorkGroup, use: Callable[[list[str]], None]) -> int:
     """Call `use` with this rank's texts of the sources, some at a time. Collective.
 
     Returns: the number of files in the sources.

@@ -8,37 +8,22 @@ from typing import TypeVar
 import numpy as np
 
 from hpcai.comm.base import votes
-from hpcai.comm.base.pickles import picklable_error
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.text import counted
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.run.tracked.tree import digest_of_all
 
 T = TypeVar("T")
 
 
-class StateRanks(CommunicatorRanks):
+class StateRanks(WorkGroup):
     """All methods are collective. `on_all` raises the same error on all ranks."""
 
-    def on_all(self, work: Callable[[], T], activity: str = "") -> T:
-        """Run `work` on all ranks, and raise the lowest rank's error on all.
+    comm: Communicator
 
-        Unlike a loader's, it has no heartbeat, since a user's `state_dict` may call collectives.
-        So `activity` is unused. Returns this rank's result.
-        """
-        if self.size == 1:
-            return work()
-        try:
-            result = work()
-        except Exception as error:
-            report = (self.rank, picklable_error(error))
-            first_rank, first_error = votes.first(self, report)  # type: ignore[misc]
-            if first_rank == self.rank:
-                raise
-            raise first_error from None
-        if failure := votes.first(self, None):
-            _, first_error = failure
-            raise first_error
-        return result
+    def on_all(self, work: Callable[[], T], activity: str = "") -> T:
+        """Run `work` without a heartbeat, since a user's `state_dict` may call collectives."""
+        return work() if self.size == 1 else votes.on_all(self.comm, work, same_error=True)
 
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return for each of these lengths its sum over the lower ranks, and over all ranks.

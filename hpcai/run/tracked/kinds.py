@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.nests import MAX_DEPTH, KeyPath, format_path
 from hpcai.core.text import one_line
-from hpcai.data.loading.loader import Loader
 from hpcai.errors import UsageError
 from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.tracked import arrays
@@ -243,15 +243,13 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
     )
 
 
-def loader_position(loader: Loader, state: Members) -> dict[str, int]:
+def loader_position(loader: Any, state: Members) -> dict[str, int]:
     """Give a loader the files of a state, and return the position in them. Not collective."""
-    from hpcai.data.loading.ranks import LoaderRanks  # here, since only loaders need it
-
-    loader.find_files(state.get("files", ""), LoaderRanks())
+    loader.find_files(state.get("files", ""), WorkGroup())
     return loader.position_in(state)
 
 
-def _join_loader(source: Loader, content: None, members: Members) -> Loader:
+def _join_loader(source: Any, content: None, members: Members) -> Any:
     source.go_to(loader_position(source, members))
     return source
 
@@ -310,7 +308,7 @@ KINDS: dict[str, StateKind] = {
         is_random=True,
     ),
     LOADER: StateKind(
-        _subclass_of(Loader),
+        lambda cls: arrays.is_subclass(cls, "hpcai.data.loading.loader", "Loader"),
         lambda value: (None, value.state()),
         _join_loader,
         needs_source=True,

@@ -7,7 +7,6 @@ from typing import Any
 
 from hpcai.comm.base import votes
 from hpcai.core import log
-from hpcai.data.loading.loader import Loader
 from hpcai.errors import CheckpointError, DataError, RanksLost
 from hpcai.run.tracked import arrays, generators, kinds, merging
 from hpcai.run.tracked.declarations import Declaration
@@ -35,7 +34,7 @@ class StateCopy:
         self._declarations = declarations
         self._trees: dict[str, StateNode] = {}
         self._reducers: dict[str, Any] = {}
-        self._loaders: list[Loader] | None = None
+        self._loaders: list[Any] | None = None
         self._unbindable_path = ""  # the path of a loader that cannot be bound to other ranks
         self._put_back_generators = generators.keep(generators.global_ones(on_gpu=True).values())
         spares = {} if before is None else before._trees
@@ -75,7 +74,7 @@ class StateCopy:
         for loader in self._loaders or ():
             loader.rebind(ranks.comm)
 
-    def _find_loaders(self) -> list[Loader]:
+    def _find_loaders(self) -> list[Any]:
         """Return the loaders that all ranks share, and note one that cannot be rebound."""
         found = []
         for name, tree in self._trees.items():
@@ -122,11 +121,11 @@ class StateCopy:
         return merging.allreduce_trees(ranks, rule, [on_host], on_host, name, common)
 
 
-def loader_within(value: Any) -> Loader | None:
-    """Return the loader that an object is, or wraps as the classes of hpcai.torch.data do."""
+def loader_within(value: Any) -> Any:
+    """Return the loader that an object is, or wraps as hpcai.torch.data does; else None."""
     for holder in (value, getattr(value, "dataset", None)):
         loader = getattr(holder, "loader", holder)
-        if isinstance(loader, Loader):
+        if kinds.KINDS[kinds.LOADER].matches(type(loader)):
             return loader
     return None
 

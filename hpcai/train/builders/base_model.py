@@ -14,11 +14,11 @@ from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.base import votes
 from hpcai.comm.launch.launcher import launch
+from hpcai.comm.work_group import broadcast_to_nodes
 from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array, to_library
 from hpcai.data.dataset import Dataset
-from hpcai.data.loading.ranks import broadcast_to_nodes
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import lora, models
 from hpcai.nn.layers import Params

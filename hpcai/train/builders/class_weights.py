@@ -10,12 +10,12 @@ import numpy as np
 
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.text import counted, did_you_mean, name_list
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.data.files import printable
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
 from hpcai.nn.external import is_external
@@ -132,7 +132,7 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
     count_local_labels = partial(_count_into, counts, dataset, np.arange(start, stop))
     if dataset.source().in_files:
         # Only for files: users' objects may call collectives, which on_all does not allow.
-        CommunicatorRanks(comm).on_all(count_local_labels, "counting the classes")
+        WorkGroup(comm).on_all(count_local_labels, "counting the classes")
         return comm.allreduce(counts)
     failure = None
     try:

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs.rank_failure import run_and_agree
 from hpcai.comm.launch import host
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import commands
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.errors import LaunchError, RankFailed, UsageError
 from hpcai.ops import blas
 from hpcai.train.history import Progress
@@ -147,7 +147,7 @@ def _share_dataset(
     For data in files new ranks get the index, so they neither list nor scan the files.
     """
     if comm.broadcast_object(in_files):
-        return CommunicatorRanks(comm).share(load)
+        return WorkGroup(comm).share(load)
     return broadcast_dataset(comm, load)
 
 

@@ -23,9 +23,9 @@ from hpcai.comm.jobs import job
 from hpcai.comm.jobs.rank_failure import Membership, run_and_agree
 from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import handlers
 from hpcai.data.dataset import Dataset
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.errors import RanksLost
 from hpcai.nn.losses import append_sample_weights
 from hpcai.train.elastic import newcomers
@@ -72,7 +72,7 @@ def training_ranks(
     """Return the communicator of the ranks that train; None on a spare rank. Collective."""
     if not plan.failures.spare_ranks:
         return comm
-    CommunicatorRanks(comm).on_all(lambda: warm_up(plan, dataset), "warming up")
+    WorkGroup(comm).on_all(lambda: warm_up(plan, dataset), "warming up")
     ranks = comm.split(0 if comm.rank < membership.target_size else None)
     if ranks is not None:
         job.adopt(ranks)

@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.data.dataset import Dataset
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.sparse import SparseRows
 from hpcai.errors import UsageError
 from hpcai.parallel import mesh
@@ -152,7 +152,7 @@ def _with_data(
         )
 
     # The context decides the windows, and their number then decides the final defaults.
-    context = CommunicatorRanks(comm).on_root(choose_context)
+    context = WorkGroup(comm).on_root(choose_context)
     dataset, _ = _load(_override(options, provisional | context), origins, comm, ranks)
     shortened = _override(options, context)
     defaults = comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset))
@@ -175,7 +175,7 @@ def _load(
         dataset = data.load(settings, origins, comm)
         # The call is made for its checks and notes. All ranks have the data set, so return only
         # its name, which on_root broadcasts.
-        CommunicatorRanks(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)
+        WorkGroup(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)
         return dataset, {"auto_options": ()}
     dataset = data.broadcast_dataset(
         comm,
@@ -183,7 +183,7 @@ def _load(
         lambda: load_local(options, origins),
         function=data.function_of(settings),
     )
-    chosen = CommunicatorRanks(comm).on_root(lambda: small_table.choose(options, origins, dataset))
+    chosen = WorkGroup(comm).on_root(lambda: small_table.choose(options, origins, dataset))
     return dataset, chosen
 
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.inference.metrics import escape_mathtext
 from hpcai.monitor.steps import lines
+from hpcai.nn.metrics import escape_mathtext
 
 UNITS = {
     "softmax_cross_entropy": "nats a sample",

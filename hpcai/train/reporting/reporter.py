@@ -23,10 +23,10 @@ from hpcai.core.log import notice
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
 from hpcai.data.dataset import Dataset, constant_score
-from hpcai.inference import metrics
 from hpcai.monitor import energy, journal
 from hpcai.monitor.event import Kind
 from hpcai.monitor.steps import KEPT_STEPS
+from hpcai.nn import metrics
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.run import Run
 from hpcai.run.step_log import read_summary, write_summary

@@ -9,7 +9,7 @@ from typing import Any
 from hpcai.comm.base.levels import has_two_levels
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
-from hpcai.inference.metrics import MAX_SHOWN, format_amount, format_regression
+from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression
 from hpcai.parallel import matrices
 from hpcai.reduce.counting import Sent, node_bytes, sent_bytes
 from hpcai.strategies.strategy import find_state

@@ -16,18 +16,18 @@ from hpcai.checkpoint.pretrained import hub
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog import liveness
+from hpcai.comm.work_group import SHARED_BYTES, WorkGroup, broadcast_to_nodes
 from hpcai.core import progress
 from hpcai.data import arrays, chat, conversations, old_checkpoints, scaled_samples, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents, contents, describe_change, with_old_class_numbers
 from hpcai.data.like import load_like
-from hpcai.data.loading.ranks import SHARED_BYTES, CommunicatorRanks, broadcast_to_nodes
 from hpcai.data.options import DataOptions
 from hpcai.data.sparse import SparseRows
+from hpcai.data.stored_tokenizer import load_tokenizer
 from hpcai.data.text import BYTES, FILE, Tokens, read_tokenizer
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.inference.tokens import load_tokenizer
 from hpcai.train.builders import user_objects
 from hpcai.train.builders.device import arrays_of
 from hpcai.train.checkpoints.identity import TEMPLATE_TIME
@@ -309,7 +309,7 @@ def broadcast_dataset(
         elsewhere: makes such objects on the other ranks; by default `load`.
         function: see `function_of`.
     """
-    ranks = CommunicatorRanks(comm)
+    ranks = WorkGroup(comm)
     loaded: list[Dataset] = []  # stays empty except on rank 0; on_root would broadcast a result
 
     def describe() -> tuple[Dataset, bool, bool]:
@@ -372,7 +372,7 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
             ) from None
 
     try:
-        samples, lengths = CommunicatorRanks(comm).on_all(make)
+        samples, lengths = WorkGroup(comm).on_all(make)
     except DataError:
         if local_error is None:
             raise

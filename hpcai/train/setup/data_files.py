@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.work_group import WorkGroup
 from hpcai.data import old_checkpoints, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.text import BYTES, FILE, Tokens, require_one_vocabulary
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.checkpoints.origins import Origins
@@ -194,7 +194,7 @@ def _open(
     from hpcai.data.loading.formats.format import ReadOptions
     from hpcai.data.loading.storage import Storage
 
-    ranks = CommunicatorRanks(comm)
+    ranks = WorkGroup(comm)
     memory_bytes = loader.memory_limit(settings.loader.memory, ranks)
     ignored = tuple(settings.reading.ignore)
     reading = ReadOptions(

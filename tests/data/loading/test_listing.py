@@ -14,9 +14,9 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.comm.work_group import WorkGroup
 from hpcai.data.loading import index, listing
 from hpcai.data.loading.formats import format
-from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.loading.storage import Storage
 from hpcai.errors import DataError
 from tests.data.loading import files
@@ -138,9 +138,7 @@ def test_all_splits_come_from_one_listing(tmp_path, monkeypatch):
         Storage, "find", lambda self, place: calls.append(place) or find(self, place)
     )
     arguments = [str(tmp_path)], format.ReadOptions(1 << 20), Storage()
-    for indexes in threads.run(
-        3, lambda comm: index.build_splits(*arguments, CommunicatorRanks(comm))
-    ):
+    for indexes in threads.run(3, lambda comm: index.build_splits(*arguments, WorkGroup(comm))):
         assert [*indexes] == ["test", "validation"]
         unmarked, copies = indexes["test"].left_out
         assert "extra.parquet" in unmarked

@@ -9,9 +9,9 @@ import pyarrow.parquet as pq
 import pytest
 
 import hpcai
-from hpcai.comm import threads
+from hpcai.comm import threads, work_group
 from hpcai.data import sharding, transforms
-from hpcai.data.loading import order, ranks
+from hpcai.data.loading import order
 from hpcai.data.loading.index import SourceIndex
 from hpcai.errors import DataError, UsageError
 from tests.data.loading import files
@@ -91,7 +91,7 @@ def test_the_ranks_together_read_each_block_once(tmp_path, monkeypatch, per_node
 
 def test_ranks_without_room_in_shared_memory_use_messages(source, monkeypatch):
     files.divide_finely(monkeypatch)
-    monkeypatch.setattr(ranks, "_free_bytes", lambda handle: 0)
+    monkeypatch.setattr(work_group, "_free_bytes", lambda handle: 0)
     by_rank = threads.run(
         3, lambda comm: [files.check(share) for share in hpcai.data.loader(source, 16, comm)]
     )
@@ -262,10 +262,13 @@ def test_a_state_is_for_its_files_wherever_they_lie(source, tmp_path):
 @pytest.mark.parametrize("per_node", [1, 2, 3])
 def test_a_broadcast_array_exists_once_on_each_node(monkeypatch, per_node):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
-    monkeypatch.setattr(ranks, "BROADCAST_BYTES", 100)
+    monkeypatch.setattr(work_group, "BROADCAST_BYTES", 100)
     x = np.arange(330.0).reshape(30, 11)
     copies = threads.run(
-        3, lambda comm: ranks.broadcast_to_nodes(comm, None if comm.rank else x, x.shape, x.dtype)
+        3,
+        lambda comm: work_group.broadcast_to_nodes(
+            comm, None if comm.rank else x, x.shape, x.dtype
+        ),
     )
     assert all(np.array_equal(copy, x) for copy in copies)
     copies[0][0, 0] = 7

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.comm import threads
+from hpcai.comm import threads, work_group
 from hpcai.comm.communicator import Communicator
 from hpcai.data import node_cache
-from hpcai.data.loading import ranks, reading
+from hpcai.data.loading import reading
 from hpcai.data.loading.formats.npy import Npy
 from hpcai.data.loading.storage import FoundFile, Storage
 from hpcai.errors import DataError
@@ -26,9 +26,9 @@ from tests.support.nodes import on_nodes
 @pytest.fixture
 def shares_everything(monkeypatch):
     files.divide_finely(monkeypatch)
-    monkeypatch.setattr(ranks, "SHARED_BYTES", 1)
-    monkeypatch.setattr(ranks, "BROADCAST_BYTES", 1000)
-    monkeypatch.setattr(ranks, "_has_warned", threading.Event())
+    monkeypatch.setattr(work_group, "SHARED_BYTES", 1)
+    monkeypatch.setattr(work_group, "BROADCAST_BYTES", 1000)
+    monkeypatch.setattr(work_group, "_has_warned", threading.Event())
     monkeypatch.setattr(node_cache, "MIN_BYTES", 1)
 
 
@@ -73,14 +73,14 @@ def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_nod
     gathered = set()
     peers = collections.defaultdict(set)
     allgather = Communicator.allgather_object
-    alltoall = ranks.CommunicatorRanks.alltoall
+    alltoall = work_group.WorkGroup.alltoall
     monkeypatch.setattr(
         Communicator,
         "allgather_object",
         lambda comm, value: gathered.add(comm.size) or allgather(comm, value),
     )
     monkeypatch.setattr(
-        ranks.CommunicatorRanks,
+        work_group.WorkGroup,
         "alltoall",
         lambda self, parts: peers[self.rank].update(parts) or alltoall(self, parts),
     )
@@ -100,7 +100,9 @@ def test_ranks_that_cannot_share_get_copies_and_one_warning(
     source, monkeypatch, capfd, shares_everything, lacking
 ):
     own = threading.local()
-    monkeypatch.setattr(ranks, "_free_bytes", lambda handle: 0 if own.rank in lacking else 1 << 40)
+    monkeypatch.setattr(
+        work_group, "_free_bytes", lambda handle: 0 if own.rank in lacking else 1 << 40
+    )
 
     def program(comm):
         own.rank = comm.rank
@@ -115,14 +117,16 @@ def test_ranks_that_cannot_share_get_copies_and_one_warning(
 def test_copies_that_do_not_fit_are_refused_on_all_ranks(
     monkeypatch, shares_everything, free, fits
 ):
-    monkeypatch.setattr(ranks, "_free_bytes", lambda handle: 0)
-    monkeypatch.setattr(ranks.memory, "available", lambda: free)
+    monkeypatch.setattr(work_group, "_free_bytes", lambda handle: 0)
+    monkeypatch.setattr(work_group.memory, "available", lambda: free)
     x = np.arange(100.0)
 
     def program(comm):
         try:
             return (
-                ranks.broadcast_to_nodes(comm, None if comm.rank else x, x.shape, x.dtype).tolist()
+                work_group.broadcast_to_nodes(
+                    comm, None if comm.rank else x, x.shape, x.dtype
+                ).tolist()
                 == x.tolist()
             )
         except DataError as error:
@@ -160,7 +164,7 @@ def test_a_rank_holds_no_memory_for_each_file(tmp_path, monkeypatch, shares_ever
     listing = [FoundFile(f"{tmp_path}/class-{i % 10}/{i:07d}.png", 1000) for i in range(count)]
     monkeypatch.setattr(Storage, "find", lambda self, place: sorted(listing))
     monkeypatch.setattr(Storage, "read", lambda *arguments: b"")
-    monkeypatch.setattr(ranks, "BROADCAST_BYTES", 1 << 20)
+    monkeypatch.setattr(work_group, "BROADCAST_BYTES", 1 << 20)
     files.alone(tmp_path, columns=["label"])  # the imports
 
     def program(comm):

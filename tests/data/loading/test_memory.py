@@ -11,10 +11,10 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.comm.work_group import WorkGroup
 from hpcai.data.loading import columns, feed, loader, order, reading, store, survey
 from hpcai.data.loading.formats import arrow
 from hpcai.data.loading.index import SourceIndex
-from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.errors import DataError
 from tests.data.loading import files, laws
 
@@ -212,7 +212,7 @@ def test_footers_are_kept_by_their_size(tmp_path):
 def test_splits_share_one_limit(tmp_path, memory, cached):
     write_groups(tmp_path / "a.parquet", np.arange(10_000).reshape(20, -1))
     alone = files.alone(tmp_path, memory=memory)
-    feeds = feed.make_feeds([alone.feed.index] * 3, LoaderRanks(), memory)
+    feeds = feed.make_feeds([alone.feed.index] * 3, WorkGroup(), memory)
     assert [part.caches for part in feeds] == [number < cached for number in range(3)]
     assert feeds[0].default_window() == alone.window
 
@@ -221,7 +221,7 @@ def test_loaders_share_the_default_limit(tmp_path, monkeypatch):
     write_groups(tmp_path / "a.parquet", np.arange(10_000).reshape(20, -1))
     monkeypatch.setattr(loader, "_defaults", weakref.WeakKeyDictionary())
     monkeypatch.setattr(loader, "MIN_DEFAULT_MEMORY", 1)
-    monkeypatch.setattr(LoaderRanks, "memory_per_rank", lambda self: 500_000)
+    monkeypatch.setattr(WorkGroup, "memory_per_rank", lambda self: 500_000)
     loaders = [files.alone(tmp_path) for _ in range(3)]
     assert [batches.cached for batches in loaders] == [True, True, False]
     loaders.clear()

@@ -5,8 +5,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.comm import threads
-from hpcai.data.loading import ranks
+from hpcai.comm import threads, work_group
 from hpcai.errors import UsageError
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
@@ -185,7 +184,7 @@ def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monke
 
 
 def test_sparse_rows_are_read_once_and_held_once_a_node(tmp_path, monkeypatch):
-    monkeypatch.setattr(ranks, "SHARED_BYTES", 1)
+    monkeypatch.setattr(work_group, "SHARED_BYTES", 1)
     (tmp_path / "a.svm").write_text(
         "".join(f"{i % 2} {1 + i}:1 {50 + i % 2}:2\n" for i in range(40))
     )

@@ -11,9 +11,9 @@ import numpy as np
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace, to_host, to_library
-from hpcai.inference.metrics import MetricAccumulator, RegressionMoments
 from hpcai.nn import models
 from hpcai.nn.layers import Params
+from hpcai.nn.metrics import MetricAccumulator, RegressionMoments
 from hpcai.nn.models import Model
 from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch, Pipeline, Stages

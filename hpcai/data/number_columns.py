@@ -21,7 +21,7 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
         return _from_numbers(x, encoding["number_columns"], encoding)
     fields = encoding.get("input_arrays", ())
     if fields and isinstance(x, Mapping):  # as a Dataset of xarray is
-        names = match_columns(fields, [*x], "x")
+        names: Any = match_columns(fields, [*x], "x")
         parts = [as_array("x", name, x[name], impute=encoding.get("impute")) for name in names]
         if len({part.shape for part in parts}) > 1:
             raise DataError(f"x: expected one shape in {name_list(names)}, got several")

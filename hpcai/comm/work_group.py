@@ -1,4 +1,4 @@
-"""The ranks of a loader, and the memory that those on one node share."""
+"""Ranks that do slow work together, such as loading, and share its result on each node."""
 
 from __future__ import annotations
 
@@ -44,15 +44,19 @@ _has_warned = threading.Event()
 """Set once this process has warned of ranks that cannot share memory."""
 
 
-class LoaderRanks:
-    """The few collectives that a loader needs. This base class implements them for a single rank.
+class WorkGroup:
+    """The ranks of a communicator; without one, this rank alone. All methods are collective.
 
-    All methods are collective.
+    A single rank neither copies nor pickles its values. torch/data.py has a subclass that
+    communicates through a process group of PyTorch.
     """
 
-    rank = 0
-    size = 1
-    layout = NodeLayout([0])
+    def __init__(self, comm: Communicator | None = None):
+        self.comm: Any = comm
+        self.rank = comm.rank if comm else 0
+        self.size = comm.size if comm else 1
+        self.layout = comm.layout if comm else NodeLayout([0])
+        self._messages: Communicator | None = None
 
     @property
     def node_ranks(self) -> Sequence[int]:
@@ -61,32 +65,68 @@ class LoaderRanks:
 
     def broadcast_object(self, value: T) -> T:
         """Return rank 0's value."""
-        return value
+        return self.comm.broadcast_object(value) if self.size > 1 else value
 
     def gather_object(self, value: T) -> list[T] | None:
         """Return every rank's value on rank 0, and None on the others."""
-        return [value]
+        return self.comm.gather_object(value) if self.size > 1 else [value]
 
     def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
         """As Communicator.allreduce_object."""
-        return value
+        return self.comm.allreduce_object(value, combine) if self.size > 1 else value
 
     def allgather_on_node(self, value: T) -> list[T]:
         """Return the value of each rank of this node."""
-        return [value]
+        if len(self.layout.nodes) == 1:
+            return self.comm.allgather_object(value) if self.size > 1 else [value]
+        # a rank that is in another call gets an error here, where the node's call would wait
+        votes.all_true(self.comm, True)  # called only for that check
+        return self.comm.split_by_node().allgather_object(value)
 
     def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
         """Copy rank 0's bytes into those of the ranks that take part.
 
         Rank 0 must take part, and `content` has the same length on all ranks.
         """
+        receivers = self.comm.split(0 if takes_part else None)
+        for start in range(0, len(content), BROADCAST_BYTES):
+            if receivers is not None:
+                receivers.broadcast(content[start : start + BROADCAST_BYTES])
+            self.comm.barrier()
+
+    @property
+    def messages(self) -> Communicator:
+        """A duplicate communicator, whose messages cannot mix with the program's.
+
+        The first use is collective.
+        """
+        self._messages = self._messages or self.comm.split(0)
+        assert self._messages is not None
+        return self._messages
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
         """Send each part to the rank that is its key, and return the received buffers by sender.
 
-        No part may be addressed to this rank.
+        No part may be addressed to this rank. Unlike `alltoallv`, it needs no joined copy of them.
         """
-        return {}
+        if self.size == 1:
+            return {}
+        comm = self.messages
+        sizes = np.zeros((self.size, 1), np.int64)
+        sizes[list(parts), 0] = [len(part) for part in parts.values()]
+        comm.alltoall(sizes)  # in place: now the sizes of the parts that this rank receives
+        received = {
+            rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()
+        }
+        sent = {rank: np.frombuffer(part, np.uint8) for rank, part in parts.items()}
+        pending = []
+        for post, buffers in ((comm.irecv, received), (comm.isend, sent)):
+            for rank, buffer in buffers.items():
+                for start in range(0, len(buffer), MESSAGE_BYTES):
+                    pending.append(post(buffer[start : start + MESSAGE_BYTES], rank))
+        for message in pending:
+            message.wait()
+        return received
 
     def on_all(self, work: Callable[[], T], activity: str = LOADING) -> T:
         """Return this rank's result of `work`.
@@ -99,7 +139,12 @@ class LoaderRanks:
         if self.size == 1 and patience.is_working():
             return work()
         slow = patience.SlowWork(self, work, self._timeout_s(), activity)
-        self._run(slow)
+        if self.size == 1:
+            slow.run_here(contextlib.nullcontext())
+        elif self.comm and self.comm.transport.serves_threads():
+            slow.run_here(self.comm.guard.lent())
+        else:
+            slow.run_on_thread()
         if slow.failure:
             failed_rank, error = slow.failure
             if failed_rank != self.rank:
@@ -107,13 +152,7 @@ class LoaderRanks:
         return slow.result()
 
     def _timeout_s(self) -> float:
-        return timeouts.timeout_s()
-
-    def _run(self, slow: patience.SlowWork[T]) -> None:
-        if self.size == 1:
-            slow.run_here(contextlib.nullcontext())
-        else:
-            slow.run_on_thread()
+        return min(self.comm.transport.timeout_s if self.comm else math.inf, timeouts.timeout_s())
 
     def on_root(self, work: Callable[[], T], activity: str = LOADING) -> T:
         """Return rank 0's result of `work`, or raise its error. See `on_all`."""
@@ -145,83 +184,6 @@ class LoaderRanks:
     def memory_per_rank(self) -> int:
         """Return the minimum over all ranks of a rank's share of its node's free bytes."""
         return self.allreduce_object(memory.available() // len(self.node_ranks), min)
-
-
-class CommunicatorRanks(LoaderRanks):
-    """The ranks of a communicator."""
-
-    def __init__(self, comm: Communicator):
-        self.comm = comm
-        self.rank = comm.rank
-        self.size = comm.size
-        self.layout = comm.layout
-        self._messages: Communicator | None = None
-
-    def _timeout_s(self) -> float:
-        return min(self.comm.transport.timeout_s, timeouts.timeout_s())
-
-    def _run(self, slow: patience.SlowWork[T]) -> None:
-        if self.size > 1 and self.comm.transport.serves_threads():
-            slow.run_here(self.comm.guard.lent())
-        else:
-            super()._run(slow)
-
-    def broadcast_object(self, value: T) -> T:
-        """See LoaderRanks."""
-        return self.comm.broadcast_object(value) if self.size > 1 else value
-
-    def gather_object(self, value: T) -> list[T] | None:
-        """See LoaderRanks."""
-        return self.comm.gather_object(value) if self.size > 1 else [value]
-
-    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
-        """See LoaderRanks."""
-        return self.comm.allreduce_object(value, combine) if self.size > 1 else value
-
-    def allgather_on_node(self, value: T) -> list[T]:
-        """See LoaderRanks."""
-        if len(self.layout.nodes) == 1:
-            return self.comm.allgather_object(value)
-        # a rank that is in another call gets an error here, where the node's call would wait
-        votes.all_true(self.comm, True)  # called only for that check
-        return self.comm.split_by_node().allgather_object(value)
-
-    def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
-        """See LoaderRanks."""
-        receivers = self.comm.split(0 if takes_part else None)
-        for start in range(0, len(content), BROADCAST_BYTES):
-            if receivers is not None:
-                receivers.broadcast(content[start : start + BROADCAST_BYTES])
-            self.comm.barrier()
-
-    @property
-    def messages(self) -> Communicator:
-        """A duplicate communicator, whose messages cannot mix with the program's.
-
-        The first use is collective.
-        """
-        self._messages = self._messages or self.comm.split(0)
-        assert self._messages is not None
-        return self._messages
-
-    def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        """See LoaderRanks."""
-        comm = self.messages
-        sizes = np.zeros((self.size, 1), np.int64)
-        sizes[list(parts), 0] = [len(part) for part in parts.values()]
-        comm.alltoall(sizes)  # in place: now the sizes of the parts that this rank receives
-        received = {
-            rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()
-        }
-        sent = {rank: np.frombuffer(part, np.uint8) for rank, part in parts.items()}
-        pending = []
-        for post, buffers in ((comm.irecv, received), (comm.isend, sent)):
-            for rank, buffer in buffers.items():
-                for start in range(0, len(buffer), MESSAGE_BYTES):
-                    pending.append(post(buffer[start : start + MESSAGE_BYTES], rank))
-        for message in pending:
-            message.wait()
-        return received
 
 
 class _PackedValue(NamedTuple):
@@ -268,7 +230,7 @@ class NodeBuffer:
         private_mask: a bit for each rank that has private memory though its node has other ranks.
     """
 
-    def __init__(self, ranks: LoaderRanks, bytes_per_rank: int):
+    def __init__(self, ranks: WorkGroup, bytes_per_rank: int):
         members = ranks.node_ranks
         node = SimpleNamespace(rank=members.index(ranks.rank), exchange=ranks.allgather_on_node)
         handle = mapping.open_without_name(node)
@@ -344,11 +306,11 @@ def broadcast_to_nodes(
     """
     content = None if source is None else source.reshape(-1).view(np.uint8)
     nbytes = math.prod(shape) * dtype.itemsize
-    shared = _broadcast_bytes_to_nodes(CommunicatorRanks(comm), content, nbytes)
+    shared = _broadcast_bytes_to_nodes(WorkGroup(comm), content, nbytes)
     return shared.view(dtype).reshape(shape)
 
 
-def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: int) -> Array:
+def _broadcast_bytes_to_nodes(ranks: WorkGroup, source: Array | None, nbytes: int) -> Array:
     """Give all ranks rank 0's bytes, in one shared copy a node if possible. Collective."""
     shared = NodeBuffer(ranks, nbytes // len(ranks.node_ranks))
     is_writer = shared.group[0] == ranks.rank
@@ -370,7 +332,7 @@ def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: 
     return target
 
 
-def _require_room_for_copies(ranks: LoaderRanks, shared: NodeBuffer, nbytes: int) -> None:
+def _require_room_for_copies(ranks: WorkGroup, shared: NodeBuffer, nbytes: int) -> None:
     """Raise DataError if this node's copies do not fit, since the OOM killer gives no message."""
     sharing_ranks = len(shared.sharing(ranks.node_ranks))
     copies = len(ranks.node_ranks) - max(0, sharing_ranks - 1)
