@@ -37,8 +37,15 @@ TARGET_FACTOR = 4
 They need closer limits than inputs, since their sizes are their weights in the loss.
 """
 
+FAR_TARGETS = 100
+"""Targets that lie further from a model's mean, in its deviations, get a warning."""
+
+MAX_CHANNELS = 256
 MIN_GRID = 8
 """A shorter dim of a field holds channels."""
+
+UNIT_FACTOR = 30
+"""Slices of a field whose deviations differ by more than this factor may have different units."""
 
 INSPECTED_ROWS = 1024
 """The most samples that decide whether to standardize, or on which a field's scales are fitted."""
@@ -75,17 +82,39 @@ def grid_axes(shape: tuple[int, ...]) -> tuple[int, ...]:
     )
 
 
+def _spread(x: Array, axes: tuple[int, ...]) -> tuple[Array, Array]:
+    """Return the deviation from the mean sample along these axes, and where most values vary."""
+    with np.errstate(all="ignore"):
+        distance = np.abs(x - x.mean(0, np.float64))
+        distance[np.isnan(distance)] = 0
+        deviation = np.sqrt(np.square(distance).mean(axes))
+        return deviation, distance.mean(axes) > deviation / 2
+
+
+def _shared_axes(x: Array) -> tuple[int, ...]:
+    """Return the `grid_axes` of samples, except a first or last one along which the unit changes.
+
+    A field may also fade at its boundary, or toward cells that few samples reach.
+    """
+    axes = grid_axes(x.shape[1:])
+    for axis in sorted({1, x.ndim - 1} & {*axes}, reverse=True):
+        deviation, varies_often = _spread(x, (*range(axis), *range(axis + 1, x.ndim)))
+        inner = deviation[1:-1]
+        has_units = deviation.max() > UNIT_FACTOR * inner[inner > 0].min(initial=np.inf)
+        if has_units and varies_often[deviation > 0].all() and len(inner) < MAX_CHANNELS:
+            return tuple(other for other in axes if other != axis)
+    return axes
+
+
 def far_features(x: Array) -> Array:
     """Return for each feature or channel of samples whether it is far from 1 in size or spread."""
-    axes = (0, *grid_axes(x.shape[1:]))
     x = x[:: stride(len(x), x.shape[1:])].astype(np.float64)
+    axes = (0, *_shared_axes(x))
     with np.errstate(all="ignore"):
         size = np.abs(x).mean(axes)
         extent = np.ptp(x, axes)
-        distance = np.abs(x - x.mean(0))
-        deviation = np.sqrt(np.square(distance).mean(axes))
-        # A pixel that is rarely set has a small deviation too, and is learned well.
-        varies_often = distance.mean(axes) > deviation / 2
+    # A pixel that is rarely set has a small deviation too, and is learned well.
+    deviation, varies_often = _spread(x, axes)
     # Many small features, as those of an embedding, add up to enough.
     is_narrow = LARGE * deviation < np.maximum(size, size.size**-0.5)
     return (size > LARGE) | ((extent > 0) & ((extent < 2 * SMALL) | (is_narrow & varies_often)))
@@ -98,14 +127,15 @@ def fit_scales(x: Array) -> dict[str, Any]:
     a channel share their deviation, since some hardly vary, as at a boundary.
     """
     shape = x.shape[1:]
-    axes = grid_axes(shape)
+    inspected = x[:: stride(len(x), shape)]
+    axes = _shared_axes(inspected)
     if not axes:
         scale = _fit_along(x)
     elif prod(shape) > MAX_ENCODED_COLUMNS:
-        scale = _fit_along(x[:: stride(len(x), shape)], axes)
+        scale = _fit_along(inspected, axes)
     else:
         mean = _fit_along(x).restore(0)
-        scale = _fit_along(x[:: stride(len(x), shape)] - mean, axes)
+        scale = _fit_along(inspected - mean, axes)
         scale = scale._replace(mean=np.ldexp(mean, -scale.exponent))
     flat = scale.flat(scale.mean.shape)
     return {
@@ -151,11 +181,21 @@ def array_label(y: Array, impute: str | None = None) -> dict[str, Any]:
     sizes = np.concatenate([units, np.abs(scale.restore(0)).ravel()])
     are_near_one = sizes.max() < TARGET_FACTOR and units.min(initial=1) > 1 / TARGET_FACTOR
     if impute:
-        label["impute"] = impute
+        label["masked"] = int(np.isnan(y).all(0).sum())
     elif are_near_one or ((y == 0) | (y == 1)).all():
         return label
     fields["scales"] = without_zero_deviation(fields["scales"], float(units.min(initial=1)))
     return label | fields
+
+
+def far_target_warning(z: Array) -> tuple[str, ...]:
+    """Return a warning if targets, in the scales of a checkpoint, seem to have another unit."""
+    distance = np.median(np.abs(z), 0).max()
+    warning = (
+        f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; give "
+        "y in their unit"
+    )
+    return (warning,) if distance > FAR_TARGETS else ()
 
 
 def unscaled_label(shape: tuple[int, ...]) -> dict[str, Any]:
@@ -203,5 +243,5 @@ class Scaler:
     def targets(self, where: str, y: Array) -> Array:
         """Return regression targets as (n, outputs) f64. Raises: DataError."""
         label = self.encoding["label"]
-        require_finite(where, y, "impute" in label, can_impute=label["kind"] == "array")
+        require_finite(where, y, "masked" in label, can_impute=label["kind"] == "array")
         return self._target_scale.apply(flat_targets(y, label))

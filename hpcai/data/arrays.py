@@ -764,12 +764,12 @@ def from_samples(
             )
         if not len(samples):
             raise DataError(f"{name}: {split} has no samples; expected at least one")
-    x, _ = take_samples((train,), np.zeros(1, np.int64), np.float64, allows_masks=True)
+    x, y = take_samples((train,), np.zeros(1, np.int64), np.float64, allows_masks=True)
     rows = np.zeros((0, int(np.prod(x.shape[1:]))))
     labels = np.zeros(0, np.int64)
-    return Dataset(
-        name, rows, labels, rows, labels, x.shape[1:], classes, samples=tuple(named.values())
-    )
+    dataset = Dataset(name, rows, labels, rows, labels, x.shape[1:], classes)
+    unit = (1.0,) * y.size if y.size > 1 and not classes else 1.0
+    return dataset._replace(samples=tuple(named.values()), target_unit=unit)
 
 
 def _from_objects(objects: Array) -> Array:

@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data import arrays
-from hpcai.data.array_scales import INSPECTED_ROWS
+from hpcai.data.array_scales import INSPECTED_ROWS, far_target_warning
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import UNSCALED, Task, decode_labels, encoded, label_unit, scale_of
@@ -30,16 +30,13 @@ from hpcai.data.spec import (
 MAX_GROWTH = 10
 """Unnamed inputs count as in a model's unit if they exceed its training data by at most this."""
 
-FAR_TARGETS = 100
-"""Targets that lie further from the model's mean, in its standard deviations, get a warning."""
-
 
 def load_like(load: Callable[[DataOptions], Dataset], options: DataOptions) -> Dataset:
     """Return the data set that `load` reads, like the model of `options.like` if there is one."""
     dataset = load(options)
     if options.like is None:
         return dataset
-    model = DataSpec.parse(options.like)
+    model = DataSpec.parse(options.like, options.impute)
     before = DataSpec.of(dataset)
     dataset = read_like(dataset, model, options.task)
     after = DataSpec.of(dataset)
@@ -257,14 +254,7 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
     dataset = _with_label(dataset, label, rescaled)
     if dataset.samples is not None:
         return dataset
-    distance = np.median(np.abs(dataset.y_test))
-    if distance > FAR_TARGETS:
-        warning = (
-            f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; "
-            "give y in their unit"
-        )
-        return dataset._replace(warnings=(*dataset.warnings, warning))
-    return dataset
+    return dataset._replace(warnings=dataset.warnings + far_target_warning(dataset.y_test))
 
 
 def _targets(dataset: Dataset) -> dict[str, Array]:

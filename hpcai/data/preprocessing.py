@@ -433,7 +433,13 @@ def flat_targets(values: Array, label: Mapping[str, Any]) -> Array:
     expected, actual = ([n for n in dims if n != 1] for dims in (shape, values.shape[1:]))
     if actual not in (expected, [prod(shape)]):
         raise DataError(f"expected targets of the shape {shape}, got {values.shape[1:]}")
-    return _exact_floats(values).reshape(len(values), prod(shape))
+    flat = _exact_floats(values).reshape(len(values), prod(shape))
+    if "masked" in label and (np.isnan(flat).sum(1) != label["masked"]).any():
+        raise DataError(
+            "expected targets that are missing in all samples or in none, got one that only some "
+            "lack; leave these samples out, since a model would learn what fills the gap"
+        )
+    return flat
 
 
 def require_finite(where: str, x: Array, impute: Any = None, can_impute: bool = True) -> None:
@@ -446,7 +452,7 @@ def require_finite(where: str, x: Array, impute: Any = None, can_impute: bool = 
         row = f" in row {place[0]:,} (from 0)" if len(x) > 1 else ""
         advice = "fill it, or leave its row out"
         if can_impute and np.isnan(x[place]):
-            advice += "; training with --impute mean fills missing values, masked ones too"
+            advice += "; a new model with --impute mean takes missing values"
         raise DataError(f"{where} has {x[place]}{row}; expected finite numbers: {advice}")
 
 

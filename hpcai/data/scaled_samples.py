@@ -2,55 +2,89 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
+from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import array_scales
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import label_unit
+from hpcai.data.preprocessing import UNSCALED, encoded, label_unit
 from hpcai.data.source import Samples, take_samples
 from hpcai.data.spec import DataSpec, label_like
 from hpcai.data.table.indices import fill_warning
 
-FITTED_SAMPLES = 128
-"""Scales are fitted on few samples, since each may be costly to compute."""
+PROBED_SAMPLES = 128
+FITTED_SAMPLES = 2048
+"""Few samples decide whether scales are needed, since each may be costly. More are then fitted."""
+
+OUTLIER = 1000
+"""An input that is this many deviations from its mean gets a warning."""
 
 
 def fit_encoding(dataset: Dataset, options: DataOptions) -> Dataset:
     """Return a data set of such objects with an encoding, if a built-in model needs one."""
     if not dataset.samples or dataset.encoding or dataset.context or dataset.features:
         return dataset
-    model = DataSpec.parse(options.like or {})
+    model = DataSpec.parse(options.like or {}, options.impute)
     if options.like and not model.shape:  # an old checkpoint, whose run scaled nothing
         return dataset
     total = dataset.train_samples
-    count = min(FITTED_SAMPLES, total // array_scales.stride(total, dataset.shape))
-    index = np.sort(np.random.Generator(np.random.Philox(0)).choice(total, count, replace=False))
-    x, y = take_samples(dataset.samples, index, np.float64, allows_masks=bool(options.impute))
-    if np.isinf(x).any() or np.isinf(y).any():
-        return dataset  # training skips such steps, and says so
-    fields = {}
-    if options.like is None and x.dtype.kind == "f":
-        fields = array_scales.input_scales(x, options.impute, is_complete=False)
-    elif "scale_shape" in model.encoding and model.shape == dataset.shape:
-        fields = model.input_scales
-    dataset = dataset._replace(
-        notes=(*dataset.notes, array_scales.STANDARDIZED) if fields else dataset.notes,
-        warnings=(*dataset.warnings, *fill_warning("x", x), *fill_warning("y", y)),
-    )
-    if not dataset.classes and y.dtype.kind == "f":
-        plain = array_scales.unscaled_label((1,))
-        label = array_scales.array_label(y, options.impute)
-        # For a model of a table or of arrays, the object may have standardized its targets itself.
-        if label != plain or "sampled" in model.encoding:
-            label = label_like(model, label)
-        if label != plain:
-            fields["label"] = label
-            dataset = dataset._replace(target_unit=label_unit(label))
-    if not fields:
-        return dataset
-    return with_encoding(dataset._replace(encoding={"label": None, "sampled": True} | fields))
+    rng = np.random.Generator(np.random.Philox(0))
+    index = rng.choice(total, min(total, FITTED_SAMPLES), replace=False)
+    if array_scales.grid_axes(dataset.shape):
+        index = index[:: array_scales.stride(len(index), dataset.shape)]
+    for count in (PROBED_SAMPLES, FITTED_SAMPLES):
+        chosen = np.sort(index[:count])
+        x, y = take_samples(dataset.samples, chosen, np.float64, allows_masks=bool(options.impute))
+        if np.isinf(x).any() or np.isinf(y).any() or (dataset.classes and y.size > len(y)):
+            return dataset  # tokens, or samples that training will report
+        fields = _input_fields(x, model, options.impute)
+        is_regression = not dataset.classes and (y.dtype.kind == "f" or y.ndim > 1)
+        label = _label(y, model, options.impute) if is_regression else None
+        if model.shape or not (fields or label):
+            break
+    warnings = (*dataset.warnings, *fill_warning("x", x), *fill_warning("y", y))
+    if label:
+        warnings += array_scales.far_target_warning(encoded(y, label))
+        dataset = dataset._replace(target_unit=label_unit(label))
+    if fields:
+        dataset = dataset._replace(notes=(*dataset.notes, array_scales.STANDARDIZED))
+    if fields or label:
+        dataset = dataset._replace(encoding={"label": label, "sampled": True} | fields)
+    return with_encoding(dataset._replace(warnings=warnings))
+
+
+def _input_fields(x: Array, model: DataSpec, impute: str | None) -> dict[str, Any]:
+    """Return the scales of the inputs, if any: those of the checkpoint's model, or fitted ones."""
+    if not model.shape:
+        fields = array_scales.input_scales(x, impute, is_complete=False)
+        as_floats = {"scales": [UNSCALED], "scale_shape": []}
+        return fields if fields or x.dtype.kind == "f" else as_floats
+    if not model.scales or (model.shape != x.shape[1:] and len(model.scales) != x[0].size):
+        return {}
+    z = array_scales.Scaler(model.input_scales | {"shape": model.shape}).inputs("x of take()", x)
+    return model.input_scales if _is_raw(x, z, model) else {}
+
+
+def _label(y: Array, model: DataSpec, impute: str | None) -> dict[str, Any] | None:
+    """Return the encoding of regression targets; None for a single one that stays as it is."""
+    label = label_like(model, array_scales.array_label(y, impute))
+    if model.shape and not _is_raw(y, encoded(y, label), model):
+        label |= array_scales.unscaled_label(y.shape[1:])
+    return None if label == array_scales.unscaled_label((1,)) else label
+
+
+def _is_raw(values: Array, scaled: Array, model: DataSpec) -> bool:
+    """Return whether values need a model's scales. An object may have applied them itself."""
+
+    def misfit(z: Array) -> float:
+        with np.errstate(all="ignore"):
+            return float(np.abs(z.mean(0)).mean() + np.abs(np.log(z.std(0).mean())))
+
+    return "sampled" in model.encoding or not misfit(values) < min(1, misfit(scaled))
 
 
 def with_encoding(dataset: Dataset) -> Dataset:
@@ -70,6 +104,7 @@ class ScaledSamples:
         self.samples = samples
         self.scaler = array_scales.Scaler(spec.encoding)
         self.spec = spec
+        self._may_warn = "scales" in spec.encoding
 
     def __len__(self) -> int:
         return len(self.samples)
@@ -80,4 +115,10 @@ class ScaledSamples:
         x, y = take_samples((self.samples,), index, np.float64, allows_masks=imputes)
         if x.shape[1:] == self.spec.shape:  # ObjectSource reports any other
             x = self.scaler.inputs("x of take()", x)
+        if self._may_warn and np.abs(x).max(initial=0) > OUTLIER:
+            self._may_warn = False
+            log.warn(
+                f"take() returned an input that is over {OUTLIER:,} standard deviations from the "
+                "samples on which the scales were fitted; scale x to sizes near 1 yourself"
+            )
         return x, self.scaler.targets("y of take()", y) if self.spec.label else y

@@ -55,8 +55,13 @@ class DataSpec(NamedTuple):
     encoding: Mapping[str, Any] = {}
 
     @classmethod
-    def parse(cls, stored: Mapping[str, Any]) -> DataSpec:
-        """Return the spec of a checkpoint's inputs and encoding, merged as in DataOptions.like."""
+    def parse(cls, stored: Mapping[str, Any], impute: str | None = None) -> DataSpec:
+        """Return the spec of a checkpoint's inputs and encoding, merged as in DataOptions.like.
+
+        impute: that of a run which starts from the checkpoint.
+        """
+        if impute:
+            stored = {**stored, "impute": impute}
         fields = {
             name: stored[name]
             for name in ("classes", "scale", "shift", "context", "features")

@@ -10,6 +10,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.arrays import require_scale
+from hpcai.data.preprocessing import array_scale
 from hpcai.data.spec import DataSpec, match_columns
 from hpcai.data.table.names import source_name
 from hpcai.errors import DataError
@@ -33,7 +34,19 @@ def input_reader(encoding: Mapping[str, Any]) -> tuple[InputReader, list[dict[st
         metadata = [tensor_metadata(name, datatype, -1) for name, datatype in datatypes.items()]
         return partial(_read_columns, encoding, [*datatypes]), metadata
     spec = DataSpec.parse(encoding)
-    return partial(_read_rows, spec), [tensor_metadata("input", "FP32", -1, *spec.shape)]
+    datatype = "FP64" if input_dtype(encoding) is np.float64 else "FP32"
+    return partial(_read_rows, spec), [tensor_metadata("input", datatype, -1, *spec.shape)]
+
+
+def input_dtype(encoding: Mapping[str, Any]) -> Any:
+    """Return the dtype of the input `input`: f64 if f32 would lose its differences."""
+    if "scale_shape" in encoding:
+        scale = array_scale(encoding)
+        with np.errstate(all="ignore"):
+            steps = np.spacing((np.abs(scale.restore(0)) + 10 * scale.unit).astype(np.float32))
+        if not (steps < scale.unit / 100)[scale.unit > 0].all():
+            return np.float64
+    return np.float32 if encoding.get("scale", 1) == 1 else np.uint8
 
 
 def unseen_categories(

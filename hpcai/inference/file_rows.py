@@ -142,6 +142,9 @@ class FileParts:
         first_sample = self._source.values(np.arange(1))
         if not self.spec.context:
             self._choose_columns(first_sample, labeled)
+        trained_on = self.spec.encoding.get(fitting.ARRAYS, self._inputs)
+        if trained_on != self._inputs and restored.mesh.world.rank == 0:
+            log.warn(f"{name_list(self._inputs)} is taken for the model's {name_list(trained_on)}")
         self._source.encoded(functools.partial(self._encode, {}), first_sample, np.arange(1))
         self.kept = {name: column[:0] for name, column in self._kept_cells(np.arange(1)).items()}
 

@@ -27,8 +27,9 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
             raise DataError(f"x: expected one shape in {name_list(names)}, got several")
         return np.stack(parts, -1) if parts[1:] else parts[0]
     # The files of arrays, unlike tables, have no order of their own.
-    names = fields or (encoding.get("files", {}).get("sorted") and encoding.get("input_columns"))
-    if names and names[1:] and not is_frame(as_frame(x)):
+    names = DataSpec.parse(encoding).inputs if encoding.get("files", {}).get("sorted") else []
+    names = fields or names
+    if names[1:] and not is_frame(as_frame(x)):
         warnings.warn(
             f"the last dim of x is taken for {name_list(names)}, in this order; a dict of arrays "
             "is matched by name",

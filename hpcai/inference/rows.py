@@ -268,7 +268,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     _require_no_table_options(selection)
     named = {"x": as_samples("data", x, restored.encoding)}
     if y is not None:
-        named["y"] = as_array("data", "y", y, impute=restored.encoding.get("impute"))
+        named["y"] = as_array("data", "y", y, impute=True)
     count, take = _open_arrays("data", named, restored, selection)
     return PartedData(_split_into_parts(count, take, restored))
 
@@ -456,7 +456,8 @@ def _open_arrays(
     arrays.require_scale(f"{name}: x", x, encoding["scale"], encoding)
     target = None
     if "y" in named and selection.labeled:
-        arrays.check_pair(name, named, min_rows=0, impute=encoding.get("impute"))
+        imputes = "impute" in encoding or "masked" in DataSpec.parse(encoding).label
+        arrays.check_pair(name, named, min_rows=0, impute=imputes)
         target = _encode_targets(name, named["y"], encoding)
     rows = arrays.flat_rows(name, "x", Scaler(encoding).inputs(f"{name}: x", x))
     # `batch_into` reads only the shape and the scaling of this data set.

@@ -8,6 +8,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.data import array_scales
+from hpcai.data.preprocessing import array_scale
 from hpcai.errors import DataError
 
 pd = pytest.importorskip("pandas")
@@ -125,8 +126,9 @@ def test_three_targets_in_their_units(container):
 @pytest.mark.parametrize("container", ARRAYS)
 def test_a_field_from_a_field_resumes_and_keeps_its_shape(container):
     data = store(container, HEAT, PRESSURE)
-    fit(data, epochs=2, lr=0.003)
-    trained = fit(data, ranks=2, epochs=6, lr=0.003)
+    first = fit(data, epochs=2, lr=0.003)
+    trained = fit(data, ranks=2, epochs=6, lr=0.003, resume="auto")
+    assert trained.history[:2] == first.history
     expected = trained.predict(HEAT)
     assert r2(PRESSURE, expected) > 0.98
     written = predict(data if isinstance(data, str) else (HEAT, PRESSURE), output="out.npz")
@@ -157,6 +159,7 @@ def test_named_fields_are_channels():
     assert_alike(by_name[..., 1], columns["prediction_p"])
     with pytest.warns(UserWarning, match="is taken for heat, wind, in this order"):
         assert_alike(trained.predict(np.stack([HEAT, 1e-9 * PRESSURE], -1)), by_name)
+    Path("data/spare.npy").unlink()
     tested = predict("data", rows="test").summary
     assert tested["test_loss"] == pytest.approx(trained.summary["test_loss"], rel=1e-4)
     Path("data/wind.npy").unlink()
@@ -234,6 +237,45 @@ def test_large_samples_have_scales_by_channel(shape, grid):
 )
 def test_the_spread_decides(x, is_far):
     assert array_scales.far_features(x).any() == is_far
+
+
+@pytest.mark.parametrize("container", ARRAYS)
+def test_no_target_is_invented(container):
+    y = Y.copy()
+    y[::2, 1] = np.nan
+    with pytest.raises(DataError, match="got one that only some lack"):
+        fit(store(container, X, y), impute="mean")
+
+
+@pytest.mark.parametrize("container", ARRAYS)
+def test_weights_for_targets_in_another_unit_get_a_warning(container):
+    fit((Z, Z), epochs=1, run_dir="first")
+    trained = fit(store(container, Z, Y), weights="first", epochs=1)
+    assert "give y in their unit" in str(trained.data.warnings)
+
+
+def test_an_object_that_standardizes_its_samples_is_not_scaled_again():
+    fit((X, Y[:, 0]), epochs=3, run_dir="first")
+    x, y = ((a - a.mean(0)) / a.std(0) for a in (X, Y[:, :1]))
+    assert fit(store("take", x, y), weights="first", epochs=1, lr=1e-9).summary["test_r2"] > 0.95
+
+
+def test_an_object_may_have_integers_and_rare_values():
+    counts = (5 * Z).astype(int)
+    assert fit(store("take", counts, 100 * counts), epochs=3).summary["test_r2"] > 0.95
+    x = Z * [1, 1, 1e-6]
+    x[7::200, 2] = 1
+    assert fit(store("take", x, Z[:, :1]), epochs=3).summary["test_r2"] > 0.95
+
+
+def test_many_channels_are_told_from_a_fading_field():
+    rng = np.random.default_rng(2)
+    units = 10.0 ** np.arange(8)
+    scale = array_scale(array_scales.fit_scales(rng.normal(size=(200, 12, 8)) * units))
+    assert scale.unit[0] == pytest.approx(units, rel=0.1)
+    bell = np.exp(-np.square(np.arange(16) - rng.normal(8, 1, (200, 1))))
+    scale = array_scale(array_scales.fit_scales(bell[:, None] * bell[..., None]))
+    assert np.ptp(scale.unit) == 0
 
 
 def test_a_transposed_field_is_refused():

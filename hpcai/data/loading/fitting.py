@@ -27,6 +27,7 @@ from hpcai.data.preprocessing import (
     MAX_REQUESTED_CLASSES,
     UNSCALED,
     are_classes,
+    encoded,
     is_number,
     joined_label,
     make_targets,
@@ -106,7 +107,7 @@ class FileOptions(NamedTuple):
     @property
     def model(self) -> DataSpec:
         """The spec of the checkpoint's model; without a shape if there is none."""
-        return DataSpec.parse(self.reading.like or {})
+        return DataSpec.parse(self.reading.like or {}, self.reading.impute)
 
     @property
     def has_table_options(self) -> bool:
@@ -324,7 +325,11 @@ def _regression_label(rows: TrainingRows, names: list[str], options: FileOptions
             f"column {name!r} has floats, so this is a regression; --task classification takes "
             "its values as classes",
         )
-    return FittedLabel(name, values[0].size, label_like(options.model, label), warnings=warnings)
+    label = label_like(options.model, label)
+    z = encoded(values, label)
+    if options.model.shape and not options.for_own_model:
+        warnings += array_scales.far_target_warning(z)
+    return FittedLabel(name, values[0].size, label, warnings=warnings)
 
 
 def _is_regression(cells: Array, name: str, options: FileOptions) -> bool:

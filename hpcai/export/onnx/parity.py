@@ -15,8 +15,8 @@ from hpcai.data.preprocessing import array_scale, encoded
 from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError
 from hpcai.export.onnx import graph
-from hpcai.export.onnx.samples import Encoding, input_dtype
-from hpcai.inference.columns import input_reader
+from hpcai.export.onnx.samples import Encoding
+from hpcai.inference.columns import input_dtype, input_reader
 from hpcai.inference.model import Restored
 from hpcai.inference.scores import scores
 from hpcai.ops.reference.sparse import packed

@@ -18,6 +18,7 @@ from hpcai.data.preprocessing import (
 )
 from hpcai.data.spec import DataSpec
 from hpcai.export.onnx.graph import Graph
+from hpcai.inference.columns import input_dtype
 
 Encoding = Mapping[str, Any]
 """A checkpoint's description of its data (see inference.model.Restored)."""
@@ -50,17 +51,6 @@ def read(graph: Graph, encoding: Encoding) -> str:
     if shift:
         x = graph.add("Add", x, graph.constant(np.float32(shift)))
     return x
-
-
-def input_dtype(encoding: Encoding) -> Any:
-    """Return the dtype of the input `input`."""
-    if "scale_shape" in encoding:
-        scale = array_scale(encoding)
-        with np.errstate(all="ignore"):
-            steps = np.spacing((np.abs(scale.restore(0)) + 10 * scale.unit).astype(np.float32))
-        if not (steps < scale.unit / 100)[scale.unit > 0].all():
-            return np.float64
-    return np.float32 if encoding["scale"] == 1 else np.uint8
 
 
 def _standardize(graph: Graph, x: str, scale: Scale, imputes: bool) -> str:

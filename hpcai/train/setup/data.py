@@ -164,7 +164,7 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
     else:
         folder = Path(settings.folder) if settings.folder else None
         dataset = sources.load_dataset(settings.source, folder, reading)
-    if settings.for_own_model and not reading.impute:
+    if settings.for_own_model and not reading.impute and "sampled" not in (reading.like or {}):
         return dataset
     dataset = scaled_samples.fit_encoding(arrays.with_flat_labels(dataset), reading)
     return dataset if reading.like else arrays.standardize_if_needed(dataset, reading.impute)
