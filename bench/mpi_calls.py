@@ -111,6 +111,25 @@ def number(comm: Communicator, world: Any, n: int) -> Sides:
     return Sides(lambda: comm.allreduce(0.5), lambda: world.allreduce(0.5), np.zeros(0))
 
 
+def messages(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, n)
+    out = np.zeros_like(x)
+    right = (comm.rank + 1) % comm.size
+    left = (comm.rank - 1) % comm.size
+
+    def by_hpcai() -> None:
+        request = comm.isend(x, right)
+        comm.recv(out, left)
+        request.wait()
+
+    def by_mpi() -> None:
+        request = world.Isend(x, right)
+        world.Recv(out, left)
+        request.Wait()
+
+    return Sides(by_hpcai, by_mpi, out)
+
+
 def allgatherv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
     counts = np.linspace(n / 2, 3 * n / 2, comm.size).astype(np.int64)
     x = values(comm, counts[comm.rank])
@@ -185,6 +204,8 @@ ROWS = {
     "reduce_scatter-out": Row(reduce_scatter),
     "bor-out": Row(bitwise),
     "number": Row(number, to_bytes=SIZES[0]),
+    "short-messages": Row(messages, to_bytes=4 << 10),
+    "long-messages": Row(messages, from_bytes=16 << 10),
     "allgatherv-known": Row(partial(allgatherv, is_known=True)),
     "alltoallv-known": Row(partial(alltoallv, is_known=True)),
     "allgatherv-changing": Row(changing_allgatherv),

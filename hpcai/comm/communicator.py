@@ -119,6 +119,8 @@ class Communicator:
         self.layout = self.dispatch.layout
         self.guard: CallGuard = self.dispatch.guard
         self.messages: list[message.Message] = []
+        self.mailbox: Any = None  # until the first message; see `message.mailbox`
+        self._sent = message.SendRequest(self)
         self.gpu_messages = GpuMessages(transport, self.layout)
         self.program_mpi: Any = None  # see `mpi`
         self._node: Communicator | None = None
@@ -775,7 +777,7 @@ class Communicator:
         Raises: ValueError (no other rank, no lane, too long), TypeError (dtype of
             objects, no plain array).
         """
-        return message.begin(self, message.isend, x, to, lane)
+        return self._send(message.isend, x, to, lane)
 
     def irecv(self, x: Array, source: int, lane: int = 0) -> Pending:
         """Start to receive into `x` from rank `source`.
@@ -801,14 +803,27 @@ class Communicator:
         Returns: the message in flight; you need not wait for it.
         Raises: as `isend`.
         """
-        return message.begin(self, message.send, x, to, lane)
+        return self._send(message.send, x, to, lane)
+
+    def _send(self, start: Callable[..., Any], x: Array, to: int, lane: int) -> Pending:
+        self.guard.admit(start.__name__)
+        if self.messages:
+            message.drop_ended(self.messages)
+        status = self.mailbox.send(x, to, lane) if self.mailbox else NOT_HERE
+        return message.take_over(self, status, start, x, to, lane) if status else self._sent
 
     def recv(self, x: Array, source: int, lane: int = 0) -> Array:
         """Receive into `x` from rank `source`, and return `x`; for JAX, a new array.
 
         Arguments and errors as `irecv` and its `wait`.
         """
-        request: Any = self.irecv(x, source, lane)
+        status = NOT_HERE
+        if self.mailbox and not self.transport.expected:  # earlier receives come first
+            self.guard.admit("irecv")
+            status = self.mailbox.receive(x, source, lane)
+            if not status:
+                return x
+        request: Any = message.take_over(self, status, message.irecv, x, source, lane)
         new = request.wait()
         return x if new is None else new
 

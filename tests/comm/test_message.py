@@ -1,4 +1,5 @@
 import threading
+import time
 from unittest.mock import Mock
 
 import numpy as np
@@ -332,3 +333,32 @@ def test_an_inbox_returns_the_ranks_whose_messages_came_and_names_the_others(mon
         inbox.wait()
     assert clock.naps[0] == message.YIELD_S
     assert clock.naps[-1] == message.NAP_S
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_mailbox_keeps_the_order_and_hands_over_what_it_cannot_end(comm):
+    pair = comm.split(comm.rank // 2)
+    if pair.size < 2:
+        return
+    peer = 1 - pair.rank
+    for length in (1, 0, 5, message.INLINE_BYTES, message.INLINE_BYTES + 1):
+        for lane in (0, 1):
+            sent = [pair.isend(np.full(length, i, "u1"), peer, lane) for i in range(3)]
+            first, second, third = np.full((3, length), 9, "u1")
+            pair.recv(first, peer, lane)
+            earlier = pair.irecv(second, peer, lane)
+            pair.recv(third, peer, lane)
+            for request in (earlier, *sent):
+                request.wait()
+            assert [part.sum() for part in (first, second, third)] == [0, length, 2 * length]
+    for other in (np.ones((3, 2)), np.ones((2, 3), "i8"), np.ones(100_000)):
+        pair.send(other, peer)
+        with pytest.raises(RankMismatch, match=r"receives 48 bytes, float64\[2, 3\]"):
+            pair.recv(np.zeros((2, 3)), peer)
+    time.sleep(0.01 * pair.rank)  # the other rank's receive outlasts its polls
+    pair.send(np.arange(3), peer)
+    assert pair.recv(np.zeros(3, int), peer).tolist() == [0, 1, 2]
+    pair.barrier()
+    assert all(request.advance() for request in pair.messages)
+    assert not pair.transport.in_flight[0]
+    assert not pair.mailbox or not pair.mailbox.handed_over

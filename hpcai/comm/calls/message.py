@@ -6,6 +6,8 @@ A short array travels in its header's message. A long array's receive starts onl
 has arrived: Open MPI 5 crashes if a long message meets a shorter array. The communicator keeps
 messages until they have ended, even if nobody waits for them. A GPU array's header is followed by a
 ticket, which says how its bytes will travel (see gpu/messages.py).
+
+Sends and blocking receives of short numpy arrays try the kernels first (network/mailbox.hpp).
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import struct
 import time
 import zlib
 from collections.abc import Callable
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -24,16 +26,18 @@ from hpcai.comm.base.protocols import Pending, Transport, start_channel, start_e
 from hpcai.comm.calls import operands
 from hpcai.comm.calls.borrowed import BorrowedRequest, BufferedReceive
 from hpcai.comm.checking import checks
+from hpcai.comm.executors import native as native_executor
 from hpcai.comm.gpu import messages as gpu
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
+from hpcai.comm.transport.shared_memory.node import LINK_FAILED, NOT_HERE
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.comm.watchdog.guard import CallGuard
 from hpcai.core import eager
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, copy_into, gpu_of, namespace
 from hpcai.errors import RankMismatch
-from hpcai.ops import foreign
+from hpcai.ops import foreign, native
 
 MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
@@ -76,24 +80,19 @@ class MessageComm(Protocol):
     guard: CallGuard
     gpu_messages: gpu.GpuMessages
     messages: list[Message]
+    mailbox: Any
 
 
 @eager.methods()
 class SendRequest:
     """An array in flight to another rank; call `wait()` before you change the array."""
 
-    def __init__(self, comm: MessageComm, x: Array, to: int, lane: int):
+    def __init__(self, comm: MessageComm, *parts: Pending, x: Array | None = None):
+        """x: a long array, which is kept alive while in flight."""
         self._guard = comm.guard
-        self._transport = transport = comm.transport
-        self._x: Array | None = None  # a long array is kept alive while in flight
-        self._parts: tuple[Pending, ...]
-        if x.nbytes <= INLINE_BYTES:
-            packet = np.frombuffer(header(x) + x.tobytes("A"), _BYTE)
-            self._parts = (transport.send(packet, to, HEADERS + lane),)
-        else:
-            self._x = x
-            header_sent = transport.send(np.frombuffer(header(x), _BYTE), to, HEADERS + lane)
-            self._parts = (header_sent, transport.send(_bytes(x), to, ARRAYS + lane))
+        self._transport = comm.transport
+        self._parts = parts
+        self._x = x
 
     def done(self) -> bool:
         """Return whether `wait` would return at once."""
@@ -193,12 +192,14 @@ class ReceiveRequest:
         lane: int,
         as_bytes: bool = False,
         on_gpu: gpu.GpuDestination | None = None,
+        started: tuple[Pending, Array] | None = None,
     ):
         """Start the receive.
 
         Args:
             as_bytes: accept an array of another dtype or shape that has as many bytes.
             on_gpu: writes `x` if it is a GPU array.
+            started: the receive of the header and its packet, from the mailbox.
         """
         self._comm = comm
         self._source = source
@@ -207,9 +208,11 @@ class ReceiveRequest:
         self._x: Array | None = x  # kept alive while in flight
         self._array: Pending | None = None
         self._problem: RankMismatch | None = None
-        self._packet = np.empty(_HEADER.size + INLINE_BYTES, _BYTE)
         transport = comm.transport
-        self.header_here = transport.receive(self._packet, source, HEADERS + lane)
+        if started is None:
+            packet = np.empty(_HEADER.size + INLINE_BYTES, _BYTE)
+            started = transport.receive(packet, source, HEADERS + lane), packet
+        self.header_here, self._packet = started
         self._on_gpu = on_gpu
         if on_gpu is not None:
             self.header_here = on_gpu.ready(self.header_here)
@@ -379,6 +382,8 @@ def begin(
                 return BufferedReceive(on_copy, functools.partial(operands.like, copy, x))
             return on_copy
     comm.guard.admit(start.__name__)
+    if comm.mailbox is None:
+        comm.mailbox = mailbox(comm.transport)
     drop_ended(comm.messages)
     if type(x) is np.ndarray:
         started = start(comm, x, peer, lane)
@@ -387,6 +392,42 @@ def begin(
             started = start(comm, x, peer, lane)
     comm.messages.append(started)
     return started
+
+
+def mailbox(transport: Any) -> Any:
+    """Return the kernels' fast path for a transport's short messages; False if they have none."""
+    if native_executor.why_not(transport):
+        return False
+    binding = native_executor.binding(transport, HEADERS)
+    return native.kernels().Mailbox(*binding, transport.rank, INLINE_BYTES, header)
+
+
+def take_over(
+    comm: MessageComm, status: int, start: Callable[..., Message], x: Array, peer: int, lane: int
+) -> Pending:
+    """Continue a message that the mailbox has not completed, or begin one that it has not taken."""
+    if status == NOT_HERE:
+        return begin(comm, start, x, peer, lane)
+    transport: Any = comm.transport
+    activity = "a receive" if start is irecv else "a send"
+    if status == LINK_FAILED:
+        with transport.failing(activity):
+            raise transport.MPI.Exception(comm.mailbox.error)
+    handle, packet = comm.mailbox.handed_over[-1]
+    pending = transport.adopt(handle, packet, peer, activity)
+    comm.mailbox.handed_over.pop()
+    request: Message
+    if start is irecv:
+        request = ReceiveRequest(
+            comm, x, peer, lane, started=(pending, np.frombuffer(packet, _BYTE))
+        )
+    else:
+        request = SendRequest(comm, pending)
+        if start is send:
+            request.move()
+    drop_ended(comm.messages)
+    comm.messages.append(request)
+    return request
 
 
 def drop_ended(messages: list[Message]) -> None:
@@ -425,7 +466,7 @@ def isend(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     x = _checked("isend", comm, x, to, lane)
     if namespace(x) is not np:
         return _send_from_gpu(comm, x, int(to), int(lane))
-    return SendRequest(comm, x, int(to), int(lane))
+    return _send_from_host(comm, x, int(to), int(lane))
 
 
 def send(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
@@ -434,18 +475,27 @@ def send(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     if namespace(x) is not np:
         sent = _send_from_gpu(comm, x, int(to), int(lane), copies=True)
     elif x.nbytes > INLINE_BYTES:
-        sent = SendRequest(comm, x.copy("A"), int(to), int(lane))
+        sent = _send_from_host(comm, x.copy("A"), int(to), int(lane))
     else:  # a short array is copied into its header's message
-        sent = SendRequest(comm, x, int(to), int(lane))
+        sent = _send_from_host(comm, x, int(to), int(lane))
     sent.move()
     return sent
+
+
+def _send_from_host(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
+    transport = comm.transport
+    if x.nbytes <= INLINE_BYTES:
+        packet = np.frombuffer(header(x) + x.tobytes("A"), _BYTE)
+        return SendRequest(comm, transport.send(packet, to, HEADERS + lane))
+    header_sent = transport.send(np.frombuffer(header(x), _BYTE), to, HEADERS + lane)
+    return SendRequest(comm, header_sent, transport.send(_bytes(x), to, ARRAYS + lane), x=x)
 
 
 def _send_from_gpu(
     comm: MessageComm, x: Array, to: int, lane: int, copies: bool = False, defers: bool = False
 ) -> SendRequest | GpuSendRequest:
     if not x.nbytes:
-        return SendRequest(comm, np.empty(x.shape, x.dtype), to, lane)
+        return _send_from_host(comm, np.empty(x.shape, x.dtype), to, lane)
     return GpuSendRequest(comm, x, to, lane, copies, defers)
 
 

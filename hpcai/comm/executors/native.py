@@ -135,6 +135,14 @@ def why_not(transport: Transport) -> str:
     return reason
 
 
+def binding(transport: MpiTransport, lane: int) -> tuple[Any, ...]:
+    """Return what the kernels need to send on a lane of a transport that they can serve."""
+    MPI = transport.MPI
+    library = [*(abi.functions(MPI) or ()), transport.comm.handle, MPI.BYTE.handle]
+    members = [] if transport.members == range(transport.size) else list(transport.members)
+    return library, abi.handle_bytes(MPI), transport.first_tag + lane, transport.size, members
+
+
 class NativeExecutor:
     """Runs one rank's schedules over MPI. native: the kernels' object, which has the fast path."""
 
@@ -143,17 +151,9 @@ class NativeExecutor:
         self.transport = transport
         self.node = node
         self._connections: tcp_ring.TcpConnections | None = None
-        MPI = transport.MPI
-        functions = abi.functions(MPI)
-        assert functions is not None
-        members = [] if transport.members == range(transport.size) else list(transport.members)
         is_oversubscribed = launch().local_size > host.node_cores()
         self.native = native.kernels().Executor(
-            [*functions, transport.comm.handle, MPI.BYTE.handle],
-            abi.handle_bytes(MPI),
-            transport.first_tag + LANE,
-            transport.size,
-            members,
+            *binding(transport, LANE),
             None if node is None else node.native,
             is_oversubscribed,
             host.has_spare_core(),

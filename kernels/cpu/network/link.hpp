@@ -22,6 +22,8 @@ public:
     virtual int test(int slot, bool& complete) = 0;
     // Leave the core for so long, or until a message can move.
     virtual void pause(double seconds) { sleep_for(seconds); }
+    // MPI's request in a slot, as mpi4py numbers it.
+    virtual std::uintptr_t handle(int) const { return 0; }
 };
 
 // What Python has found out about the MPI library that mpi4py has loaded, and about the
@@ -61,6 +63,7 @@ public:
         complete = flag;
         return error;
     }
+    std::uintptr_t handle(int slot) const override { return std::uintptr_t(requests_[slot]); }
 
 private:
     using Send = int (*)(const void*, int, Handle, int, int, Handle, Handle*);

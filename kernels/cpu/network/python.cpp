@@ -10,6 +10,7 @@
 #include "../node/python.hpp"
 #include "../signature.hpp"
 #include "executor.hpp"
+#include "mailbox.hpp"
 
 namespace nb = nanobind;
 
@@ -71,19 +72,30 @@ Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
     return run(executor, *routine, digest, buffers, {arguments[1], arguments[4]});
 }
 
-void construct(PythonExecutor* self, const std::array<Address, 5>& library, int handle_bytes,
-               int tag, int size, std::vector<int> members, nb::handle node, bool crowded,
-               bool has_spare_core) {
+// library: the addresses of MPI_Isend, MPI_Irecv and MPI_Test, the communicator, and MPI_BYTE.
+using Library = std::array<Address, 5>;
+
+std::unique_ptr<Link> mpi_link(const Library& library, int handle_bytes, int tag,
+                               std::vector<int> members) {
     const auto [isend, irecv, test, comm, byte] = library;
     MpiBinding binding{isend, irecv, test, comm, byte, tag, std::move(members)};
-    std::unique_ptr<Link> link;
-    if (handle_bytes == sizeof(int))
-        link = std::make_unique<MpiLink<int>>(std::move(binding));
-    else
-        link = std::make_unique<MpiLink<void*>>(std::move(binding));
-    new (self) PythonExecutor(std::move(link), node.is_none() ? nullptr : &node_of(node), crowded,
-                              has_spare_core);
+    if (handle_bytes == sizeof(int)) return std::make_unique<MpiLink<int>>(std::move(binding));
+    return std::make_unique<MpiLink<void*>>(std::move(binding));
+}
+
+void construct(PythonExecutor* self, const Library& library, int handle_bytes, int tag, int size,
+               std::vector<int> members, nb::handle node, bool crowded, bool has_spare_core) {
+    new (self) PythonExecutor(mpi_link(library, handle_bytes, tag, std::move(members)),
+                              node.is_none() ? nullptr : &node_of(node), crowded, has_spare_core);
     self->size = size;
+}
+
+void construct_mailbox(Mailbox* self, const Library& library, int handle_bytes, int tag, int size,
+                       const std::vector<int>& members, int rank, std::size_t inline_bytes,
+                       nb::object header_of) {
+    new (self) Mailbox({mpi_link(library, handle_bytes, tag, members),
+                        mpi_link(library, handle_bytes, tag + 1, members)},
+                       rank, size, inline_bytes, std::move(header_of));
 }
 
 template <class Record>
@@ -145,6 +157,13 @@ void serve_python(PythonExecutor& executor, unsigned long main_thread, nb::dict 
 void add_executor(nb::module_& module) {
     module.def("set_computing", [](bool computing) { Executor::computing = computing; });
     nb::class_<Compiled>(module, "Routine");
+    const auto any = nb::arg().none();
+    nb::class_<Mailbox>(module, "Mailbox")
+        .def("__init__", &construct_mailbox)
+        .def("send", &Mailbox::send, any, any, any)
+        .def("receive", &Mailbox::receive, any, any, any)
+        .def_ro("error", &Mailbox::error)
+        .def_ro("handed_over", &Mailbox::handed_over);
     using E = PythonExecutor;
     nb::class_<E>(module, "Executor")
         .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),

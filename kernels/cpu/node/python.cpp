@@ -104,7 +104,8 @@ Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject
            const unsigned char* source = nullptr) {
     PyThreadState* state = PyEval_SaveThread();
     if (source && (work.kind != BROADCAST || work.rank == work.root)) {
-        const auto [from, to] = work.kind == ALLGATHER ? work.part(work.rank) : Range{0, work.bytes()};
+        const auto [from, to] =
+            work.kind == ALLGATHER ? work.part(work.rank) : Range{0, work.bytes()};
         std::memcpy(work.x + from, source, to - from);
     }
     const Status status = node.collective(work, key);
@@ -238,6 +239,15 @@ int numa_node_of(Address address) {
 }  // namespace
 
 Node& node_of(nb::handle node) { return nb::cast<PythonNode&>(node); }
+
+bool read_plain_array(PyObject* object, bool writes, PlainArray& array) {
+    auto* x = reinterpret_cast<PyArrayObject*>(object);
+    if (Py_TYPE(object) != &PyArray_Type || dtype_code(x) < 0) return false;
+    if (!(writes ? PyArray_ISCARRAY(x) : PyArray_ISCARRAY_RO(x))) return false;
+    const std::int64_t key[kKey] = {dtype_code(x), PyArray_SIZE(x), shape_code(x)};
+    array = {data_of(x), std::size_t(PyArray_NBYTES(x)), digest_of(key)};
+    return true;
+}
 
 // A subclass of numpy's array may mean something else by its elements.
 bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* arguments,

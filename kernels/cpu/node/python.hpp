@@ -16,6 +16,14 @@ constexpr int kShapeBits = 61;
 void add_node(nanobind::module_& module);
 Node& node_of(nanobind::handle node);
 
+// A numpy array of numbers in C order. form: a digest of its dtype and shape.
+struct PlainArray {
+    unsigned char* data;
+    std::size_t bytes;
+    std::uint64_t form;
+};
+bool read_plain_array(PyObject* object, bool writes, PlainArray& array);
+
 // A call that needs no checks in Python.
 struct PlainCall {
     std::int64_t key[kKey] = {};
