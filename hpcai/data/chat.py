@@ -16,7 +16,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -147,25 +146,6 @@ class ChatTemplate(NamedTuple):
             token for token in closing if token in tokens.special and token not in ends
         )
 
-    def with_answer_mask(
-        self, tokens: Tokens, messages: Messages, limit: float = inf, **variables: Any
-    ) -> tuple[Array, Array]:
-        """Return a conversation's tokens, (n,) i64, and a mask of the assistant's, (n,) bool.
-
-        An answer includes the text that ends its turn, so that a model learns to stop. Answers with
-        the weight 0 are not marked.
-
-        Args:
-            tokens: the tokenizer.
-            messages: the conversation.
-            limit: stop marking after the first answer that reaches beyond this many tokens, since
-                each answer costs a rendering of the full text.
-            variables: for the template.
-
-        Raises: as `render`; UsageError if the template leaves an answer out.
-        """
-        return self.masked(tokens, self.render(messages, **variables), messages, limit, variables)
-
     def masked(
         self,
         tokens: Tokens,
@@ -174,7 +154,21 @@ class ChatTemplate(NamedTuple):
         limit: float,
         variables: Mapping[str, Any],
     ) -> tuple[Array, Array]:
-        """Like `with_answer_mask`, for messages that are already rendered as `text`."""
+        """Return a conversation's tokens, (n,) i64, and a mask of the assistant's, (n,) bool.
+
+        An answer includes the text that ends its turn, so that a model learns to stop. Answers with
+        the weight 0 are not marked.
+
+        Args:
+            tokens: the tokenizer.
+            text: the messages as `render` gives them.
+            messages: the conversation.
+            limit: stop marking after the first answer that reaches beyond this many tokens, since
+                each answer costs a rendering of the full text.
+            variables: for the template.
+
+        Raises: as `render`; UsageError if the template leaves an answer out.
+        """
         encoded = tokens.encode(text)
         mask = np.zeros(len(encoded), bool)
         for index, message in enumerate(messages):
@@ -334,12 +328,9 @@ def _normalize_message(message: Mapping[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
-    """Return the length of the common prefix."""
-    for position, (a, b) in enumerate(zip(first, second, strict=False)):
-        if a != b:
-            return position
-    return min(len(first), len(second))
+def _common_prefix_length(first: Any, second: Any) -> int:
+    """Return the length of the common prefix of two texts, or of two tuples of tokens."""
+    return len(os.path.commonprefix([first, second]))  # noqa: RUF071
 
 
 class _Sandbox:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -73,15 +75,18 @@ class Audit:
         if not any(message.get("tool_calls") for message in line.messages):
             return line
         best = line
-        fewest_lost = None
-        for spelling in _spellings(line):
+        fewest_lost = math.inf
+        # A missing content is "" or null, and arguments are objects or texts; the usual way first.
+        for empty, spell in itertools.product(("", None), (_as_object, _as_text)):
+            messages = [_respell_calls(message, spell, empty) for message in line.messages]
+            spelling = line._replace(messages=messages)
             lost = self._lost_in_probe(*_replace_with_markers(spelling))
             if lost is None:
                 continue
             lost_count = sum(span.field == "tool_calls" for span in lost)
             if lost_count == 0:
                 return spelling
-            if fewest_lost is None or lost_count < fewest_lost:
+            if lost_count < fewest_lost:
                 best = spelling
                 fewest_lost = lost_count
         return best
@@ -275,17 +280,6 @@ def _describe(span: TextSpan, line: Line) -> str:
     if span.message < 0:
         return f"the field {span.field}"
     return f"{short_repr(span.field)} of {line.messages[span.message]['role']} messages"
-
-
-def _spellings(line: Line) -> Iterator[Line]:
-    """Yield the equivalent spellings of a line's tool calls, the usual one first.
-
-    Arguments are objects or texts, and a missing content is "" or null.
-    """
-    for empty in ("", None):
-        for spell in (_as_object, _as_text):
-            messages = [_respell_calls(message, spell, empty) for message in line.messages]
-            yield line._replace(messages=messages)
 
 
 def _respell_calls(message: Fields, spell: Callable[[Any], Any], empty: str | None) -> Fields:

@@ -220,6 +220,13 @@ def take(
     return dataset.source(train).read(index, rows, phase)
 
 
+def empty_dataset(name: str, shape: tuple[int, ...], classes: int) -> Dataset:
+    """Return a data set whose arrays have no rows, as one with `samples` has."""
+    rows = np.zeros((0, int(np.prod(shape))))
+    labels = np.zeros(0, np.int64)
+    return Dataset(name, rows, labels, rows, labels, shape, classes)
+
+
 def constant_score(dataset: Dataset) -> float | None:
     """Return the test score of a baseline that ignores its input.
 

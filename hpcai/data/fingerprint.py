@@ -9,7 +9,7 @@ import numpy as np
 import xxhash
 
 from hpcai.core.xp import Array
-from hpcai.data.dataset import Dataset, take
+from hpcai.data.dataset import Dataset
 from hpcai.data.preprocessing import parse_integer
 from hpcai.ops import foreign
 
@@ -50,10 +50,10 @@ def contents(dataset: Dataset) -> Contents:
     encoding = dataset.encoding or {}
     classes = (encoding.get("label") or {}).get("values", [])
     if names := [value for value in classes if isinstance(value, str)]:
-        fields["names of classes"] = xxhash.xxh3_128("\0".join(names).encode()).hexdigest()
+        fields["names of classes"] = xxhash.xxh3_128_hexdigest("\0".join(names).encode())
     if columns := encoding.get("columns"):
         text = json.dumps(columns)
-        fields["names or scales of columns"] = xxhash.xxh3_128(text.encode()).hexdigest()
+        fields["names or scales of columns"] = xxhash.xxh3_128_hexdigest(text.encode())
     if dataset.sample_weights is not None:
         fields["sample weights"] = _digest(dataset.sample_weights)
     return fields | {
@@ -75,13 +75,12 @@ def _describe_objects(dataset: Dataset) -> Contents:
         "classes": dataset.classes,
         "values a sample": list(dataset.shape),
     }
-    parts = [("training", dataset, dataset.train_samples), ("test", dataset, dataset.test_samples)]
+    sources = {"training": dataset.source(), "test": dataset.source(train=False)}
     if dataset.validates:
-        count = dataset.validating.test_samples
-        parts.append(("validation", dataset.validating, count))
-        fields["validation samples"] = count
-    for split, part, count in parts:
-        x, target = take(part, np.array([0, count - 1]), np.empty(0), train=split == "training")
+        sources["validation"] = dataset.validating.source(train=False)
+        fields["validation samples"] = len(sources["validation"])
+    for split, source in sources.items():
+        x, target = source.read(np.array([0, len(source) - 1]), np.empty(0))
         fields |= {
             f"first or last {split} input": _digest(x),
             f"first or last {split} target": _digest(target),
@@ -127,7 +126,7 @@ def describe_change(then: Contents, now: Contents) -> str:
     counts = [
         f"{_format_count(then.get(name))} {name} (now {_format_count(now[name])})"
         for name in names
-        if _is_count(now.get(name))
+        if isinstance(now.get(name), (int, list))
     ]
     return ", ".join(counts) or " and ".join(f"other {name}" for name in names)
 
@@ -146,10 +145,6 @@ def _digest(array: Array, *parameters: Any) -> str:
     digest = xxhash.xxh3_128(f"{array.dtype.str} {array.shape} {parameters}".encode())
     digest.update(np.ravel(array).view("u1").data)
     return str(digest.hexdigest())
-
-
-def _is_count(value: Any) -> bool:
-    return isinstance(value, (int, list))
 
 
 def _format_count(count: Any) -> str:

@@ -183,8 +183,18 @@ def _read_array(
             ) from None
         with member:
             shape, is_fortran, dtype = _read_header(where, member, info.file_size)
-            values = _read_into(where, member, np.empty(prod(shape), dtype))
-        return values.reshape(shape[::-1]).T if is_fortran else values.reshape(shape)
+            values = np.empty(prod(shape), dtype)
+            content = values.view(np.uint8)
+            offset = 0
+            while part := member.read(_PART_BYTES):  # the member's end verifies its checksum
+                content[offset : offset + len(part)] = np.frombuffer(part, np.uint8)
+                offset += len(part)
+        if offset < len(content):
+            raise DataError(
+                f"{where} ends after {offset:,} of {counted(len(content), 'byte')}; get the file "
+                "again"
+            )
+        return values.reshape(shape, order="F" if is_fortran else "C")
 
 
 def _read_header(
@@ -219,22 +229,3 @@ def _read_header(
             f"{counted(promised, 'byte')}, and has {actual:,}; write it anew"
         )
     return shape, is_fortran, dtype
-
-
-def _read_into(where: str, member: IO[bytes], values: Array) -> Array:
-    """Fill `values` with the rest of the member, and return them.
-
-    The end of the member verifies its checksum.
-
-    Raises: DataError.
-    """
-    content = values.view(np.uint8)
-    offset = 0
-    while part := member.read(_PART_BYTES):
-        content[offset : offset + len(part)] = np.frombuffer(part, np.uint8)
-        offset += len(part)
-    if offset < len(content):
-        raise DataError(
-            f"{where} ends after {offset:,} of {counted(len(content), 'byte')}; get the file again"
-        )
-    return values

@@ -118,5 +118,4 @@ def _order_on_device(n: int, seed: int, epoch: int, xp: Any) -> Array:
         _on_device.key = _on_device.order = None  # the next order takes the memory of the last
         _on_device.order = order(n, seed, epoch, xp)
         _on_device.key = key
-    permutation: Array = _on_device.order
-    return permutation
+    return _on_device.order

@@ -163,8 +163,7 @@ class RowSource(SampleSource):
 
     def new_buffer(self, samples: int, dtype: Any) -> Array:
         """See SampleSource."""
-        buffer: Array = namespace(self.x).empty((samples, self.x.shape[-1]), dtype)
-        return buffer
+        return namespace(self.x).empty((samples, self.x.shape[-1]), dtype)
 
 
 @dataclass
@@ -189,8 +188,7 @@ class TextSource(SampleSource):
 
     def new_buffer(self, samples: int, dtype: Any) -> Array:
         """See SampleSource."""
-        buffer: Array = namespace(self.tokens).empty((0, 0), dtype)
-        return buffer
+        return namespace(self.tokens).empty((0, 0), dtype)
 
     def _phase(self, step: int, division: BatchDivision) -> int:
         epoch = step // sharding.steps_per_epoch(len(self), division.batch)

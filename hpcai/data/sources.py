@@ -276,9 +276,7 @@ def place_of(spec: str, folder: str | None) -> str:
     """
     require(spec)
     place = os.path.expanduser(spec.partition(":")[2])
-    data_folder: str | Path | None = folder
-    if not data_folder:
-        _name, data_folder = read_environment()
+    data_folder = folder or read_environment()[1]
     if data_folder and not os.path.exists(place):
         in_folder = os.path.join(data_folder, place)
         if os.path.exists(in_folder):

@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.core.xp import Array
-from hpcai.data.dataset import Dataset
+from hpcai.data.dataset import Dataset, empty_dataset
 from hpcai.data.preprocessing import Targets
 from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import SLOTS, frequent_features, unpacked
@@ -132,24 +132,11 @@ def sparse_dataset(
     labels[rows.train] = y.train
     labels[rows.others] = y.test
     matrix = matrix._replace(labels=labels)
-    test_rows = len(rows.others) - rows.held
-    parts = [
-        SparseRows(matrix, index)
-        for index in (rows.train, rows.others[:test_rows], rows.others[test_rows:])
-    ]
-    shape = (parts[0].longest,)
-    no_labels = np.zeros(0, np.int64)
-    empty = np.zeros((0, *shape))
-    samples = tuple(parts if rows.held else parts[:2])
-    dataset = Dataset(
-        name,
-        empty,
-        no_labels,
-        empty,
-        no_labels,
-        shape,
-        y.classes,
+    test, validation = np.split(rows.others, [len(rows.others) - rows.held])
+    parts = tuple(SparseRows(matrix, index) for index in (rows.train, test, validation))
+    return empty_dataset(name, (parts[0].longest,), y.classes)._replace(
         target_unit=y.unit,
         warnings=y.warnings,
+        samples=parts if rows.held else parts[:2],
+        features=features,
     )
-    return dataset._replace(samples=samples, features=features)

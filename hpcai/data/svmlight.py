@@ -68,12 +68,11 @@ def dataset(
     """
     cells, _, labels = matrix
     train, others = hold_out(len(labels))
-    kept = np.arange(len(train))
     held = np.zeros(0, np.int64)
     if validation:
         kept, held = validation_split(len(train), validation, labels[train])
-    others = np.concatenate([others, train[held]])
-    train = train[kept]
+        others = np.concatenate([others, train[held]])
+        train = train[kept]
     y = make_targets(labels[train], labels[others], task)
     features = matrix.features
     samples = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)

@@ -123,18 +123,17 @@ def read_tokenizer(
     Raises: as `parse_tokenizer`; OSError.
     """
     if path.name != FILE or not path.is_file():
-        return parse_tokenizer(path.read_bytes(), str(path), with_settings, vocabulary)
-    if as_released:
-        beside = path.with_name(CONFIG_FILE)
-        config = folder.json_object(beside.read_bytes() if beside.is_file() else None, beside)
-        added = json.dumps({"added_tokens_decoder": config.get("added_tokens_decoder", {})})
-        return parse_tokenizer(
-            path.read_bytes(), str(path), with_settings, vocabulary, added.encode()
-        )
-    contents = folder.read(path.parent, (FILE, CONFIG_FILE))
-    return parse_tokenizer(
-        contents[FILE], str(path), with_settings, vocabulary, contents.get(CONFIG_FILE, b"")
-    )
+        raw = path.read_bytes()
+        config = b""
+    elif as_released:
+        added = folder.optional_object(path.with_name(CONFIG_FILE)).get("added_tokens_decoder", {})
+        raw = path.read_bytes()
+        config = json.dumps({"added_tokens_decoder": added}).encode()
+    else:
+        contents = folder.read(path.parent, (FILE, CONFIG_FILE))
+        raw = contents[FILE]
+        config = contents.get(CONFIG_FILE, b"")
+    return parse_tokenizer(raw, str(path), with_settings, vocabulary, config)
 
 
 def parse_tokenizer(

@@ -332,7 +332,12 @@ def _column_transform(
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
         """Return the batch with the new column. Samples of different shapes go one at a time."""
-        values = _column(name, batch, column)
+        if column not in batch:
+            raise DataError(
+                f"{name}: expected a column {column!r}, got {name_list([*batch]) or 'none'}; name "
+                "yours with column="
+            )
+        values = np.asarray(batch[column])
         if not len(values):
             has_shape = values.ndim - 1 in _DIMS[kind] and 0 not in values.shape[1:]
             if values.dtype == object or not has_shape:
@@ -346,15 +351,6 @@ def _column_transform(
         return batch | {column: as_column([np.asarray(result) for result in results])}
 
     return Transform(description, run, random)
-
-
-def _column(name: str, batch: Mapping[str, Array], column: str) -> Array:
-    if column not in batch:
-        raise DataError(
-            f"{name}: expected a column {column!r}, got {name_list([*batch]) or 'none'}; name "
-            "yours with column="
-        )
-    return np.asarray(batch[column])
 
 
 def _to_integers(fractions: Array, bound: Any) -> Array:
@@ -442,8 +438,16 @@ def crop(
             images = _crop_or_pad(images, padded, fill)
         return _random_windows(images, shape, seeds)
 
-    settings: dict[str, Any] = {"size": window, "padding": int(padding), "fill": float(fill)}
-    return _column_transform("crop", column, "images", work, random=True, **settings)
+    return _column_transform(
+        "crop",
+        column,
+        "images",
+        work,
+        random=True,
+        size=window,
+        padding=int(padding),
+        fill=float(fill),
+    )
 
 
 @_picklable
@@ -538,12 +542,16 @@ def resized_crop(
             out[i] = resampling.resized(window, *target)[0]
         return out
 
-    settings: dict[str, Any] = {
-        "size": target,
-        "least_area": float(min_area),  # this key is part of the fingerprint in checkpoints
-        "stretch": float(stretch),
-    }
-    return _column_transform("resized_crop", column, "images", work, random=True, **settings)
+    return _column_transform(
+        "resized_crop",
+        column,
+        "images",
+        work,
+        random=True,
+        size=target,
+        least_area=float(min_area),  # this key is part of the fingerprint in checkpoints
+        stretch=float(stretch),
+    )
 
 
 @_picklable
@@ -644,8 +652,15 @@ def normalize(
             operation(rows, operand, out=rows)
         return out
 
-    settings: dict[str, Any] = {"mean": [*map(float, means)], "std": [*map(float, stds)]}
-    return _column_transform("normalize", column, "arrays", work, random=False, **settings)
+    return _column_transform(
+        "normalize",
+        column,
+        "arrays",
+        work,
+        random=False,
+        mean=[*map(float, means)],
+        std=[*map(float, stds)],
+    )
 
 
 @_picklable
@@ -659,8 +674,9 @@ def fixed_length(length: int, fill: float = 0, column: str = "sound") -> Transfo
     def work(sounds: Array, _: Array) -> Array:
         return _crop_or_pad(sounds, (length,), fill)
 
-    settings: dict[str, Any] = {"length": int(length), "fill": float(fill)}
-    return _column_transform("fixed_length", column, "sounds", work, random=False, **settings)
+    return _column_transform(
+        "fixed_length", column, "sounds", work, random=False, length=int(length), fill=float(fill)
+    )
 
 
 @_picklable
@@ -678,8 +694,9 @@ def shift(max_shift: int, fill: float = 0, column: str = "sound") -> Transform:
         return _random_windows(padded, sounds.shape[1:2], seeds)
 
     # The key "most" is part of the fingerprint in checkpoints.
-    settings: dict[str, Any] = {"most": int(max_shift), "fill": float(fill)}
-    return _column_transform("shift", column, "sounds", work, random=True, **settings)
+    return _column_transform(
+        "shift", column, "sounds", work, random=True, most=int(max_shift), fill=float(fill)
+    )
 
 
 @_picklable
@@ -710,8 +727,16 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
             sample[:, first_band:stop_band] = value
         return out
 
-    settings: dict[str, Any] = {"frames": int(frames), "bands": int(bands), "fill": float(fill)}
-    return _column_transform("mask", column, "spectrograms", work, random=True, **settings)
+    return _column_transform(
+        "mask",
+        column,
+        "spectrograms",
+        work,
+        random=True,
+        frames=int(frames),
+        bands=int(bands),
+        fill=float(fill),
+    )
 
 
 @_picklable
@@ -801,14 +826,18 @@ def log_mel(
             out[i] = spectra.log_mel(sound if sound.ndim == 1 else sound.mean(1), bank, hop, floor)
         return out
 
-    settings: dict[str, Any] = {
-        "sample_rate": int(sample_rate),
-        "bands": int(bands),
-        "window": int(window),
-        "hop": int(hop),
-        "floor": float(floor),
-    }
-    at_rate = _column_transform("log_mel", column, "sounds", work, random=False, **settings)
+    at_rate = _column_transform(
+        "log_mel",
+        column,
+        "sounds",
+        work,
+        random=False,
+        sample_rate=int(sample_rate),
+        bands=int(bands),
+        window=int(window),
+        hop=int(hop),
+        floor=float(floor),
+    )
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
         """Check the sounds' rates if the batch has them, and return it with the spectrograms."""

@@ -61,7 +61,6 @@ def validation_split(
     strata = np.zeros(n) if labels is None else labels
     values, group, sizes = np.unique(strata, return_inverse=True, return_counts=True)
     if len(values) * 2 > n:  # regression targets, or texts that name single samples
-        values = values[:1]
         group = np.zeros(n, np.int64)
         sizes = np.array([n])
     ranked = order[np.argsort(group[order], kind="stable")]
@@ -80,9 +79,8 @@ def _quotas(sizes: Array, count: int) -> Array:
     order = np.argsort(quotas - exact, kind="stable")
     while quotas.sum() < count and (quotas < sizes - 1).any():
         # one pass, unless many groups have one sample each
-        for i in order:
-            if quotas.sum() < count and quotas[i] < sizes[i] - 1:
-                quotas[i] += 1
+        with_room = order[(quotas < sizes - 1)[order]]
+        quotas[with_room[: count - quotas.sum()]] += 1
     return quotas
 
 
@@ -154,5 +152,4 @@ class Subset:
 
     def take(self, index: Array) -> tuple[Any, Any]:
         """Return (x, target) of these samples of the subset."""
-        batch: tuple[Any, Any] = self.source.take(self.index[index])
-        return batch
+        return self.source.take(self.index[index])

@@ -168,15 +168,19 @@ def test_each_thread_gets_its_own_text():
 )
 def test_the_mask_has_the_answers_and_their_ends(source, answers):
     template = chat.ChatTemplate(source, SPECIAL)
-    tokens, mask = template.with_answer_mask(BYTES, TALK)
+    tokens, mask = masked(template, BYTES)
     assert BYTES.decode(tokens.tolist()) == template.render(TALK)
     assert BYTES.decode(tokens[mask].tolist()) == answers
     assert mask[-3:].tolist() == [True] * 3  # the last "ja", not the question before it
 
 
+def masked(template, tokens):
+    return template.masked(tokens, template.render(TALK), TALK, float("inf"), {})
+
+
 def test_a_template_without_the_answers_has_no_mask():
     with pytest.raises(UsageError, match="does not write message 3"):
-        chat.ChatTemplate("{{ messages[0].content }}").with_answer_mask(BYTES, TALK)
+        masked(chat.ChatTemplate("{{ messages[0].content }}"), BYTES)
 
 
 def test_texts_and_tokens_equal_those_of_transformers():
@@ -216,5 +220,5 @@ def test_texts_and_tokens_equal_those_of_transformers():
                     template._replace(source=source).render(messages, opened, mood="calm")
                     == expected
                 )
-    encoded, mask = template.with_answer_mask(tokens, TALK)
+    encoded, mask = masked(template, tokens)
     assert tokens.decode(encoded[mask].tolist()) == "hm|Ja <b><|im_end|>\nja<|im_end|>\n"

@@ -160,12 +160,9 @@ def from_arrow_type(name: str, arrow_type: pa.DataType) -> FileColumn:
         return from_arrow_type(name, arrow_type.storage_type)
     if types.is_dictionary(arrow_type):
         return from_arrow_type(name, arrow_type.value_type)
-    if (
-        types.is_integer(arrow_type)
-        or types.is_floating(arrow_type)
-        or types.is_boolean(arrow_type)
-        or _is_time(arrow_type)
-    ):
+    numeric = (types.is_integer, types.is_floating, types.is_boolean)
+    temporal = (types.is_timestamp, types.is_date, types.is_duration)
+    if any(check(arrow_type) for check in numeric + temporal):
         dtype = pa.array([], arrow_type).to_numpy(zero_copy_only=False).dtype
         return FileColumn(name, "numbers", dtype)
     if is_list(arrow_type):
@@ -175,19 +172,10 @@ def from_arrow_type(name: str, arrow_type: pa.DataType) -> FileColumn:
         if inner.kind == "numbers" and not inner.shape:
             return inner._replace(kind="list")
         return FileColumn(name, "object", inner.dtype, arrow_type=arrow_type)
-    if (
-        types.is_string(arrow_type)
-        or types.is_large_string(arrow_type)
-        or types.is_string_view(arrow_type)
-    ):
+    if arrow_type in (pa.string(), pa.large_string(), pa.string_view()):
         return FileColumn(name, "text")
-    binary = (
-        types.is_binary,
-        types.is_large_binary,
-        types.is_binary_view,
-        types.is_fixed_size_binary,
-    )
-    if any(check(arrow_type) for check in binary):
+    binary = (pa.binary(), pa.large_binary(), pa.binary_view())
+    if arrow_type in binary or types.is_fixed_size_binary(arrow_type):
         return FileColumn(name, "bytes")
     if types.is_null(arrow_type):
         return FileColumn(name, "null")
@@ -205,14 +193,6 @@ def is_list(arrow_type: pa.DataType) -> bool:
         pa.types.is_list(arrow_type)
         or pa.types.is_large_list(arrow_type)
         or pa.types.is_fixed_size_list(arrow_type)
-    )
-
-
-def _is_time(arrow_type: pa.DataType) -> bool:
-    return bool(
-        pa.types.is_timestamp(arrow_type)
-        or pa.types.is_date(arrow_type)
-        or pa.types.is_duration(arrow_type)
     )
 
 

@@ -57,7 +57,7 @@ class FileSource(SampleSource):
         self._may_cache = feed.caches
         self._is_asynchronous = False
         self._batches: Generator[Decoded] | None = None
-        self._next: tuple[int, BatchDivision] | None = None
+        self._next: tuple[int, int, BatchDivision] | None = None
         self._order: _EpochOrder | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -120,23 +120,19 @@ class FileSource(SampleSource):
     ) -> tuple[Array, Array, Array, int]:
         """See SampleSource."""
         fetch = self._fetch_alone if self._is_asynchronous else self._fetch_together
-        decoded = fetch(step, division, functools.partial(division.bounds, part))
+        epoch, step_in_epoch = divmod(step, sharding.steps_per_epoch(len(self), division.batch))
+        start = step_in_epoch * division.batch
+        decoded = fetch(epoch, start, division, functools.partial(division.bounds, part))
         x, target = self.encoded(self.convert, decoded.values, decoded.ids)
         if x.dtype.kind == "f":
             x = x.astype(buffer.dtype, copy=False)
         return x, target, decoded.ids, decoded.total
 
-    def _position(self, step: int, batch: int) -> tuple[int, int]:
-        """Return a step's epoch, and the number of that epoch's samples before it."""
-        epoch, step_in_epoch = divmod(step, sharding.steps_per_epoch(len(self), batch))
-        return epoch, step_in_epoch * batch
-
     def _fetch_together(
-        self, step: int, division: BatchDivision, share_bounds: ShareBounds
+        self, epoch: int, start: int, division: BatchDivision, share_bounds: ShareBounds
     ) -> Decoded:
-        """Return the step's decoded batch, reading ahead while steps are consecutive."""
-        epoch, start = self._position(step, division.batch)
-        if self._batches is None or not start or self._next != (step, division):
+        """Return the batch at `start`, reading ahead while steps are consecutive."""
+        if self._batches is None or self._next != (epoch, start, division):
             self._close()
             shares = self.feed.shares(
                 division.seed,
@@ -151,17 +147,16 @@ class FileSource(SampleSource):
             self._batches = self._decoder.ahead(shares, division.seed, epoch, self._workers)
         self._next = None  # an error ends the generator
         decoded = next(self._batches)
-        self._next = (step + 1, division)
+        self._next = (epoch, start + division.batch, division)
         if start + division.batch >= len(self) and not self.feed.caches:
             self._close()  # the evaluation needs the last window's memory
             release_freed_memory()
         return decoded
 
     def _fetch_alone(
-        self, step: int, division: BatchDivision, share_bounds: ShareBounds
+        self, epoch: int, start: int, division: BatchDivision, share_bounds: ShareBounds
     ) -> Decoded:
-        """Return the step's decoded batch without other ranks, for an asynchronous strategy."""
-        epoch, start = self._position(step, division.batch)
+        """Return the batch at `start` without other ranks, for an asynchronous strategy."""
         if self._order is None or (self._order.seed, self._order.epoch) != (division.seed, epoch):
             self._order = _EpochOrder(self.feed.index, division.seed, epoch, self.window)
         total = min(division.batch, len(self) - start)
@@ -217,9 +212,16 @@ class _EpochOrder:
         self.epoch = epoch
         windows = order.windows(index.rows, index.sizes, seed, epoch, window, index.size + 1)
         self._stops = np.array([part.stop for part in windows])
-        self._lookup = functools.lru_cache(maxsize=2)(
-            lambda number: _window_lookup(index, windows[number], seed)
-        )
+
+        @functools.lru_cache(maxsize=2)
+        def lookup(number: int) -> Callable[[Array], Array]:
+            """Return a function that maps the positions within a window to sample numbers."""
+            window = windows[number]
+            permute = order.permutation(window.stop - window.start, seed, window.stream)
+            to_index_ids = order.numbering(index.starts, window.blocks)
+            return lambda positions: to_index_ids(permute(positions - window.start))
+
+        self._lookup = lookup
 
     def ids(self, positions: Array) -> Array:
         """Return the samples at these positions."""
@@ -229,12 +231,3 @@ class _EpochOrder:
             inside = windows == window
             ids[inside] = self._lookup(window)(positions[inside])
         return ids
-
-
-def _window_lookup(
-    index: SourceIndex, window: order.OrderWindow, seed: int
-) -> Callable[[Array], Array]:
-    """Return a function that maps an epoch's positions within this window to sample numbers."""
-    permute = order.permutation(window.stop - window.start, seed, window.stream)
-    to_index_ids = order.numbering(index.starts, window.blocks)
-    return lambda positions: to_index_ids(permute(positions - window.start))

@@ -29,6 +29,7 @@ from hpcai.data.loading.formats.folders import ImageFolder
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.formats.mds import Mds
 from hpcai.data.loading.listing import Listing, each_split
+from hpcai.data.loading.order import ranges
 from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.loading.shard_list import ShardList
 from hpcai.data.loading.splits import ALL
@@ -127,22 +128,18 @@ class SourceIndex:
         self.samples = int(self.starts[-1])
         self.size = int(self.sizes.sum())
         if not self.samples:
-            raise self._no_samples_error()
+            context = self.format.options.context
+            length = f" of {context} + 1 tokens" if context else ""
+            message = f"{self.name}: expected at least one sample{length}, got none"
+            if self.broken:
+                message += f": {self.broken[0].place} is broken: {self.broken[0].reason}"
+            raise DataError(message)
         files = "\0".join(
             f"{file.name}\0{file.size}" for shard in self.shards for file in shard.files
         )
         block_lengths = self.rows.astype("<i8").tobytes()
-        self.fingerprint = str(xxhash.xxh3_64(os.fsencode(files) + block_lengths).hexdigest())
-        self.digest = str(xxhash.xxh3_64(self.checksums.astype("<u8").tobytes()).hexdigest())
-
-    def _no_samples_error(self) -> DataError:
-        message = f"{self.name}: expected at least one sample"
-        if self.format.options.context:
-            message += f" of {self.format.options.context} + 1 tokens"
-        message += ", got none"
-        if self.broken:
-            message += f": {self.broken[0].place} is broken: {self.broken[0].reason}"
-        return DataError(message)
+        self.fingerprint = xxhash.xxh3_64_hexdigest(os.fsencode(files) + block_lengths)
+        self.digest = xxhash.xxh3_64_hexdigest(self.checksums.astype("<u8").tobytes())
 
     @property
     def warnings(self) -> list[str]:
@@ -374,20 +371,19 @@ def build_splits(
         indexes[split or ALL] = _build_split(listing, reader, ranks)
     first_index = next(iter(indexes.values()))
     duplicate_warnings = _duplicate_warnings(list(indexes.values()), ranks)
-    first_index.left_out = ranks.on_root(
-        lambda: [*listing.warnings(splits), *duplicate_warnings, *_unused_arrays(listing, indexes)]
-    )
+
+    def all_warnings() -> list[str]:
+        warnings = [*listing.warnings(splits), *duplicate_warnings]
+        shards = (shard for index in indexes.values() for shard in index.shards)
+        if unused := {name for shard in shards for name in shard.unused}:
+            warnings.append(
+                f"{listing.name}: left out coordinates and arrays without numbers for each sample: "
+                f"{name_list(sorted(unused))}"
+            )
+        return warnings
+
+    first_index.left_out = ranks.on_root(all_warnings)
     return indexes
-
-
-def _unused_arrays(listing: Listing, indexes: dict[str, SourceIndex]) -> Iterator[str]:
-    """Yield a warning about the arrays that are not columns, if there are any."""
-    names = {name for index in indexes.values() for shard in index.shards for name in shard.unused}
-    if names:
-        yield (
-            f"{listing.name}: left out coordinates and arrays without numbers for each sample: "
-            f"{name_list(sorted(names))}"
-        )
 
 
 def _build_split(listing: Listing, reader: FileFormat, ranks: LoaderRanks) -> SourceIndex:
@@ -599,7 +595,7 @@ def _merge_shards(
     in_folders = [column for column in in_folders if column in columns]
     sizes += rows * sum(column.width for column in in_folders)
     shard_numbers = np.repeat(np.arange(len(shards)), counts)
-    block_numbers = np.arange(len(rows)) - np.repeat(np.cumsum(counts) - counts, counts)
+    block_numbers = ranges(np.zeros_like(counts), counts)
     filled = rows > 0
     index = SourceIndex(
         name,
@@ -617,7 +613,9 @@ def _merge_shards(
         checksums=checksums,
     )
     if not reader.streams_blocks:
-        _require_small_blocks(index)
+        largest = index.sizes.argmax()
+        shard = shards[index.shard_numbers[largest]]
+        reader.require_small(shard, int(index.block_numbers[largest]), index.sizes[largest])
     if reader.compresses_cells and any(column.kind != "numbers" for column in columns):
         index = dataclasses.replace(
             index, sizes=(index.sizes * _expansion_factor(index)).astype(np.int64)
@@ -649,7 +647,12 @@ def _choose_columns(
         if column_name not in merged or not reader.options.wants(column_name):
             continue
         column, first_path = merged[column_name]
-        lacking_path = _first_file_without(column_name, variants)
+        lacking = (
+            path
+            for columns, path in variants.items()
+            if all(other.name != column_name for other in columns)
+        )
+        lacking_path = next(lacking, None)
         final_column = reader.as_nullable(column) if lacking_path else column
         if final_column is None:
             raise DataError(
@@ -680,14 +683,6 @@ def _merge_columns(
     return merged
 
 
-def _first_file_without(name: str, variants: dict[tuple[FileColumn, ...], str]) -> str | None:
-    """Return the path of a file that lacks a column; None if all have it."""
-    for columns, path in variants.items():
-        if all(column.name != name for column in columns):
-            return path
-    return None
-
-
 def _expansion_factor(index: SourceIndex) -> float:
     """Estimate how many times larger blocks are in memory than their files state.
 
@@ -703,10 +698,3 @@ def _expansion_factor(index: SourceIndex) -> float:
         if growth <= 1:
             return 1.0
     return growth
-
-
-def _require_small_blocks(index: SourceIndex) -> None:
-    """Raise DataError if the largest block is too large to read at once."""
-    block = int(index.sizes.argmax())
-    shard = index.shards[index.shard_numbers[block]]
-    index.format.require_small(shard, int(index.block_numbers[block]), index.sizes[block])

@@ -225,7 +225,7 @@ class Listing:
         )
         self.notes = [file for file in self.left_out[NOTES] if file.path not in underscored]
         for file in hidden:
-            base = file.name.rpartition("/")[2].lower()
+            base = file.basename.lower()
             has_suffix = base.endswith(self.format_class.suffixes)
             has_samples = has_suffix and not base.startswith(("._", "cache-"))
             reason = "that are hidden or temporary" if has_samples else NOTES
@@ -238,12 +238,12 @@ class Listing:
         for file in self.files:
             real = real_paths.get(file.path, "")
             if counts[real] > 1:
-                column = file.name.rpartition("/")[2] if self.format_class is Npy else ""
+                column = file.basename if self.format_class is Npy else ""
                 groups[real, splits_named(file.name), column].append(file)
         links: set[str] = set()
         for (real, _, _), group in groups.items():
             originals = [file for file in group if real.endswith(f"/{file.name}")]
-            bases = {file.name.rpartition("/")[2] for file in group}
+            bases = {file.basename for file in group}
             # Otherwise the links point into a cache that stores equal content once.
             if originals or len(bases) == 1:
                 kept = (originals or group)[0]
@@ -271,7 +271,7 @@ class Listing:
             if record.entries.keys() & stale.keys() and record.file.name in stale:
                 continue
             unpacked = set(map(unpacked_name, record.entries))
-            reason = f"that {record.file.name.rpartition('/')[2]} does not list"
+            reason = f"that {record.file.basename} does not list"
             folder_start = bisect.bisect_left(names, record.folder)
             # The highest code point sorts after every name in the folder.
             folder_stop = bisect.bisect(names, f"{record.folder}\U0010ffff")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import operator
 import os
 import re
@@ -22,12 +23,13 @@ from hpcai.data.loading import index as indexing
 from hpcai.data.loading import listing, media, splits
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.columns import label_classes
-from hpcai.data.loading.feed import Feed, ShareBounds
+from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.formats.format import LISTINGS, ReadOptions
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
 from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
 from hpcai.data.loading.storage import Storage
+from hpcai.data.source import BatchDivision
 from hpcai.errors import DataError, UsageError
 
 STATE_FORMAT = 1
@@ -108,8 +110,6 @@ def loader(
             batch=(batch, integer(1, MAX_BATCH)),
             workers=(workers, integer(0, MAX_WORKERS)),
             timeout=(timeout, number(above=0, max=86400)),
-        )
-        require(
             drop_last=(drop_last, one_of(False, True)),
             cache=(cache, one_of(False, True)),
             skip_broken=(skip_broken, one_of(False, True)),
@@ -144,13 +144,13 @@ def loader(
     limit = memory_limit(memory, ranks)
     options = ReadOptions(
         block_limit=limit // 2,
-        columns=_column_names(columns),
+        columns=arguments["columns"],
         split=split,
         context=context and int(context),
         token_dtype=token_dtype,
         image_mode=image_mode,
         skip_broken=bool(skip_broken),
-        ignore=_column_names(ignore or None) or (),
+        ignore=arguments["ignore"] or (),
         is_ordered=not shuffle,
     )
     index = indexing.build(listing.source_paths(source), options, Storage(timeout), ranks)
@@ -390,7 +390,20 @@ class Loader:
 
     def _next(self) -> dict[str, Array]:
         """Return this rank's share of the next batch, and advance the position."""
-        self._batches = self._batches or self._from_position(self._share_bounds)
+        if self._batches is None:
+            ranks = self.feed.ranks
+            division = BatchDivision(self.batch, self.seed, ranks.size)
+            shares = self.feed.shares(
+                self.seed,
+                self.epoch,
+                self.window,
+                self.position,
+                self.position + self.remaining(),
+                self.batch,
+                functools.partial(division.bounds, ranks.rank),
+                self.decoder.is_slow,
+            )
+            self._batches = self.decoder.ahead(shares, self.seed, self.epoch, self.workers)
         try:
             decoded = next(self._batches)
         except BaseException:
@@ -403,27 +416,6 @@ class Loader:
             self._yielded_last = True
             self._report_broken()
         return decoded.values
-
-    def _share_bounds(self, total: int) -> tuple[int, int]:
-        """Return the (start, stop) of this rank's share in a global batch of `total` samples."""
-        rank = self.feed.ranks.rank
-        size = self.feed.ranks.size
-        return sharding.shard_start(total, rank, size), sharding.shard_start(total, rank + 1, size)
-
-    def _from_position(self, share_bounds: ShareBounds) -> Generator[Decoded]:
-        """Return the decoded batches from the present position to the end of the epoch."""
-        stop = self.position + self.remaining()
-        shares = self.feed.shares(
-            self.seed,
-            self.epoch,
-            self.window,
-            self.position,
-            stop,
-            self.batch,
-            share_bounds,
-            self.decoder.is_slow,
-        )
-        return self.decoder.ahead(shares, self.seed, self.epoch, self.workers)
 
     def _report_broken(self) -> None:
         """With skip_broken, warn on rank 0 if this epoch found more broken parts. Collective."""
@@ -542,11 +534,9 @@ class Loader:
                 f"{short_repr(state)}"
             )
         require(samples=(state["samples"], integer(min=0)))
-        if (state["samples"], state["files"]) != (current["samples"], current["files"]):
-            if state["samples"] != current["samples"]:
-                saved = counted(state["samples"], "sample")
-            else:
-                saved = "other names or sizes"
+        is_same_count = state["samples"] == self.samples
+        if not is_same_count or state["files"] != current["files"]:
+            saved = "other names or sizes" if is_same_count else counted(state["samples"], "sample")
             raise DataError(
                 f"{self.feed.index.name}: expected the files of the state, with {saved}, got "
                 f"{counted(self.samples, 'sample')}; restore the files, or begin a new epoch with "

@@ -29,7 +29,7 @@ def folder_values(file: DataFile) -> dict[str, str]:
 
 def columns_of(files: Sequence[DataFile]) -> tuple[FileColumn, ...]:
     """Return the columns that the files' folders hold, typed as pyarrow infers: int32 or text."""
-    one_per_folder = {file.name.rpartition("/")[0]: file for file in files}
+    one_per_folder = {file.folder: file for file in files}
     rows = [folder_values(file) for file in one_per_folder.values()]
     columns = []
     for name in dict.fromkeys(name for row in rows for name in row):

@@ -72,7 +72,7 @@ class ReadPlan(NamedTuple):
 
     def tasks_of(self, rank: int) -> list[int]:
         """Return the numbers of a rank's tasks."""
-        return list(np.flatnonzero(self.owners == rank).tolist())
+        return np.flatnonzero(self.owners == rank).tolist()
 
     def blocks_of(self, task: int) -> Array:
         """Return a task's blocks."""
@@ -101,16 +101,13 @@ def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
     parts = index.read(block)
     if skips:
         first_part = next(parts)
-        if isinstance(first_part, Broken):
-            yield from _placeholders(index, block, first_part)
-            return
         # A block is skipped entirely, since its parts depend on the memory. So read it to its end
         # first, keeping only the last part.
-        last_parts = collections.deque(parts, maxlen=1)
-        if last_parts and isinstance(last_parts[0], Broken):
-            yield from _placeholders(index, block, last_parts[0])
+        (last_part,) = collections.deque(parts, maxlen=1) or [first_part]
+        if isinstance(last_part, Broken):
+            yield from _placeholders(index, block, last_part)
             return
-        parts = index.read(block) if last_parts else iter([first_part])
+        parts = iter([first_part]) if last_part is first_part else index.read(block)
     start = int(index.starts[block])
     for rows in parts:
         progress.advance()

@@ -118,11 +118,10 @@ def read(
 
     def record_of(file: DataFile) -> ShardRecord:
         """Read and parse a record. Its entries get the record's folder as a prefix."""
-        base = file.name.rpartition("/")[2]
-        folder = file.name.removesuffix(base)
+        folder = file.name.removesuffix(file.basename)
         content = storage.read(file)
         try:
-            entries = readers[base](content, lambda name: folder + name in files)
+            entries = readers[file.basename](content, lambda name: folder + name in files)
         except (ValueError, LookupError, TypeError, AttributeError, OSError) as error:
             raise DataError(
                 f"{file.path}: expected the index of {format_class.name} shards: {one_line(error)}"
@@ -131,7 +130,7 @@ def read(
         full_names = {folder + name: count for name, count in entries.items()}
         return ShardRecord(file, folder, full_names, is_deep)
 
-    found = [file for name, file in files.items() if name.rpartition("/")[2] in readers]
+    found = [file for file in files.values() if file.basename in readers]
     found.sort(key=lambda file: file.name.count("/"))
     return (record for record in map(record_of, found) if record.entries)
 

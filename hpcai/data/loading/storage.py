@@ -13,7 +13,6 @@ import glob
 import io
 import itertools
 import os
-import queue
 import random
 import re
 import stat
@@ -21,6 +20,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from typing import Any, NamedTuple, TypeVar
 
 from hpcai.core import progress
@@ -112,6 +112,16 @@ class DataFile(NamedTuple):
     def is_remote(self) -> bool:
         """Whether fsspec reads the file."""
         return "://" in self.path
+
+    @property
+    def basename(self) -> str:
+        """The name without its folders."""
+        return self.name.rpartition("/")[2]
+
+    @property
+    def folder(self) -> str:
+        """The folders of the name, without a trailing slash."""
+        return self.name.rpartition("/")[0]
 
 
 def is_http(path: str) -> bool:
@@ -327,7 +337,10 @@ class Storage:
                 if isinstance(error, (FileNotFoundError, PermissionError)):
                     is_transient = False
                 if not is_transient or attempt == ATTEMPTS:
-                    raise _read_error(place(), error, attempt) from None
+                    is_absent = isinstance(error, FileNotFoundError)
+                    reason = "there is no such file" if is_absent else one_line(error)
+                    tries = f" in {counted(attempt, 'attempt')}" if attempt > 1 else ""
+                    raise StorageError(f"{place()} could not be read{tries}: {reason}") from None
             time.sleep(FIRST_PAUSE_S * 2 ** (attempt - 1) * _JITTER.uniform(0.5, 1))
         raise AssertionError
 
@@ -380,33 +393,23 @@ _JITTER = random.Random()
 """Spreads the ranks' attempts over time, and leaves the program's own random numbers alone."""
 
 
-def _read_error(place: str, error: Exception, attempts: int) -> StorageError:
-    reason = "there is no such file" if isinstance(error, FileNotFoundError) else one_line(error)
-    tries = f" in {counted(attempts, 'attempt')}" if attempts > 1 else ""
-    return StorageError(f"{place} could not be read{tries}: {reason}")
-
-
 def _call_with_timeout(timeout_s: float, request: Callable[[], T]) -> T:
     """Return the result of a request, or raise TimeoutError.
 
     A late request keeps running on a daemon thread.
     """
-    outcome: queue.SimpleQueue[tuple[Any, Exception | None]] = queue.SimpleQueue()
+    outcome = futures.Future[T]()
 
     def work() -> None:
         try:
-            outcome.put((request(), None))
+            outcome.set_result(request())
         except Exception as error:
-            outcome.put((None, error))
+            outcome.set_exception(error)
 
     threading.Thread(target=work, name="hpcai-request", daemon=True).start()
-    try:
-        result, error = outcome.get(timeout=timeout_s)
-    except queue.Empty:
-        raise TimeoutError(f"no answer within {timeout_s:g} s") from None
-    if error is not None:
-        raise error
-    return result
+    if not futures.wait([outcome], timeout_s).done:
+        raise TimeoutError(f"no answer within {timeout_s:g} s")
+    return outcome.result()
 
 
 def _remote_version(info: dict[str, Any]) -> int:

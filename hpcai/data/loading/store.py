@@ -234,8 +234,9 @@ class SampleStore:
         """
 
         def put(array: Array, start: int, values: Array) -> None:
-            self._memory.reserve(array[start : start + len(values)])
-            array[start : start + len(values)] = values
+            target = array[start : start + len(values)]
+            self._memory.reserve(target)
+            target[...] = values
 
         headroom = min(self._headroom, MAX_TRANSIT_BYTES)
         moved_bytes = 0
@@ -257,7 +258,7 @@ class SampleStore:
                     offsets, content = columnar.buffers(piece[name])
                     put(all_offsets, slot + 1, offsets[1:] + starts[i])
                     put(all_content, starts[i], content)
-                    put(null_mask, slot, piece[name].is_null().to_numpy(zero_copy_only=False))
+                    put(null_mask, slot, columnar.null_mask(piece[name]))
                     starts[i] += len(content)
                 slot += num_rows(piece)
                 moved_bytes += columnar.nbytes_of(piece)
@@ -331,8 +332,8 @@ class SampleStore:
         if self._numbers is not None:
             return columnar.take_rows(self._rows, np.searchsorted(self._numbers, numbers))
         if self.is_shared:
-            # This memory holds only some tasks; `_slots` has the row at which each begins in it.
             return columnar.take_rows(self._rows, numbers)
+        # This memory holds only some tasks; `_slots` has the row at which each begins in it.
         tasks = np.searchsorted(self._local_starts, numbers, "right") - 1
         return columnar.take_rows(
             self._rows, numbers - self._local_starts[tasks] + self._slots[tasks]
@@ -368,7 +369,7 @@ def _copy_to_mmap(rows: Rows) -> Rows:
     def copy_cells(cells: Any) -> Any:
         offsets, content = columnar.buffers(cells)
         return columnar.from_buffers(
-            copy_array(offsets), copy_array(content), cells.is_null().to_numpy(zero_copy_only=False)
+            copy_array(offsets), copy_array(content), columnar.null_mask(cells)
         )
 
     return {

@@ -86,8 +86,8 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
             found |= decoder.decode(share, seed=0, epoch=0).broken
         return found
 
-    results = survey(index, ranks, check, operator.or_, dict[int, Broken]())
-    broken = dict(sorted(item for found in results for item in found.items()))
+    [by_sample] = survey(index, ranks, check, operator.or_, dict[int, Broken]())
+    broken = dict(sorted(by_sample.items()))
     starts = np.array([*broken], np.int64)
     counts = np.array([part.samples for part in broken.values()], np.int64)
     return [*broken.values()], ranges(starts, starts + counts)

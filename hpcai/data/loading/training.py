@@ -11,7 +11,7 @@ import xxhash
 
 from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
-from hpcai.data.dataset import Dataset
+from hpcai.data.dataset import Dataset, empty_dataset
 from hpcai.data.fingerprint import FILE_CHECKSUMS
 from hpcai.data.loading import encoders, fitting, held_out
 from hpcai.data.loading.encoders import (
@@ -104,12 +104,6 @@ def _digest(value: Any) -> str:
     return str(xxhash.xxh3_64(ascii(value).encode()).hexdigest())
 
 
-def _empty_dataset(name: str, shape: tuple[int, ...], classes: int) -> Dataset:
-    rows = np.zeros((0, int(np.prod(shape))))
-    labels = np.zeros(0, np.int64)
-    return Dataset(name, rows, labels, rows, labels, shape, classes)
-
-
 def _token_dataset(
     sources: Sequence[FileSource], name: str, tokens: Callable[[], Tokens]
 ) -> Dataset:
@@ -122,7 +116,7 @@ def _token_dataset(
         inputs, _ = encoders.token_windows(name, tokenizer.size, first_samples)
         x = inputs.reshape(-1)
         context = first_samples[TOKENS].shape[1] - 1
-        return _empty_dataset(name, (context,), tokenizer.size)._replace(
+        return empty_dataset(name, (context,), tokenizer.size)._replace(
             context=context,
             bytes_a_token=max(1, len(tokenizer.decode(x.tolist()).encode())) / len(x),
             contents={"classes": tokenizer.size, "values a sample": [context]},
@@ -168,7 +162,13 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
             dtype = np.int64 if gives_integers else options.dtype
             encode = ArrayInputs(spec, inputs.names, inputs.first_dtype, dtype)
         source.gives_integers = gives_integers
-        targets = _target_encoder(source, label, spec)
+        targets: Callable[[Columns], Array]
+        if label.outputs:
+            targets = NumberTargets(label.name, spec)
+        else:
+            index = source.feed.index
+            declared = () if label.is_transformed else fitting.declared_classes(index, label.name)
+            targets = ClassTargets(label.name, spec.class_names, declared)
         missing_values = spec.encoding.get("missing")
         if missing_values:
             targets = functools.partial(
@@ -178,25 +178,13 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
     return dataset
 
 
-def _target_encoder(
-    source: FileSource, label: FittedLabel, spec: DataSpec
-) -> Callable[[Columns], Array]:
-    """Return the function from a batch of this source to its regression or class targets."""
-    if label.outputs:
-        return NumberTargets(label.name, spec)
-    declared = (
-        () if label.is_transformed else fitting.declared_classes(source.feed.index, label.name)
-    )
-    return ClassTargets(label.name, spec.class_names, declared)
-
-
 def _dataset_without_samples(inputs: FittedInputs, label: FittedLabel, name: str) -> Dataset:
     """Return the data set without its samples."""
     encoding = label.encoding or {}
     classes = [] if label.outputs else encoding["values"]
     task = "regression" if label.outputs else counted(len(classes), "class", "classes")
     num_classes = max(2, len(classes)) if classes else 0
-    return _empty_dataset(name, inputs.shape, num_classes)._replace(
+    return empty_dataset(name, inputs.shape, num_classes)._replace(
         scale=inputs.scale,
         shift=inputs.shift,
         target_unit=label_unit(encoding) if label.outputs else 1.0,

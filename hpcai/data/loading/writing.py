@@ -8,7 +8,7 @@ import io
 import json
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -82,7 +82,10 @@ def write(
             if chosen.any():
                 part = rows if chosen.all() else columnar.take_rows(rows, np.flatnonzero(chosen))
                 stem = partial / f"{name}-{number:05d}"
-                counts[name] = _write_shard(stem, feed.index.columns, part, tokenizing)
+                if tokenizing is None:
+                    counts[name] = _write_parquet(stem, feed.index.columns, part)
+                else:
+                    counts[name] = _write_tokens(stem, feed.index.columns[0], part, tokenizing)
         return counts
 
     try:
@@ -172,15 +175,6 @@ def _shards(
     )
     for batch_number, share in enumerate(shares):
         yield batch_number * size + rank, share.rows, share.ids
-
-
-def _write_shard(
-    stem: Path, columns: tuple[FileColumn, ...], rows: Rows, tokenizing: Tokenizing | None
-) -> int:
-    """Write a file, and return the number of its samples or tokens."""
-    if tokenizing is None:
-        return _write_parquet(stem, columns, rows)
-    return _write_tokens(stem, columns[0], rows, tokenizing)
 
 
 def _write_tokens(stem: Path, column: FileColumn, rows: Rows, tokenizing: Tokenizing) -> int:
@@ -283,6 +277,17 @@ def _cell_chunks(column: FileColumn, values: Any) -> Iterator[list[Any]]:
 
 def _objects_to_arrow(column: FileColumn, values: Any) -> pa.ChunkedArray:
     """Return objects in an Arrow type that round-trips them, else each as JSON or as .npy bytes."""
+
+    def convert(encode: Callable[[Any], Any], arrow_type: pa.DataType) -> pa.ChunkedArray:
+        """Return the encoded cells. Raises: ValueError unless the loader reads them back."""
+        chunks = []
+        for cells in _cell_chunks(column, values):
+            array = pa.array(map(encode, cells), arrow_type)
+            if not _is_same(columnar.objects_of(FileColumn("", "object"), array), cells):
+                raise ValueError("they would be read as other values")
+            chunks.append(array)
+        return pa.chunked_array(chunks)
+
     with contextlib.suppress(pa.ArrowException, OverflowError, ValueError, TypeError):
         arrow_type = column.arrow_type
         if arrow_type is None:
@@ -292,23 +297,15 @@ def _objects_to_arrow(column: FileColumn, values: Any) -> pa.ChunkedArray:
             arrow_type = pa.unify_schemas(schemas).types[0]
         # raises for a type that Parquet lacks
         pq.write_table(pa.table({column.name: pa.nulls(0, arrow_type)}), io.BytesIO())
-        chunks = [
-            _check_round_trip(pa.array(map(_to_list, cells), arrow_type), cells)
-            for cells in _cell_chunks(column, values)
-        ]
-        return pa.chunked_array(chunks)
+        return convert(_to_list, arrow_type)
     encoded = pa.struct(zip(columnar.ENCODED, (pa.large_string(), pa.large_binary()), strict=True))
     try:
-        chunks = [
-            _check_round_trip(pa.array(map(_encode_cell, cells), encoded), cells)
-            for cells in _cell_chunks(column, values)
-        ]
+        return convert(_encode_cell, encoded)
     except (TypeError, ValueError) as error:
         raise DataError(
             f"column {column.name!r}: expected values of one type that Parquet can hold: "
             f"{one_line(error)}; leave the column out with --columns"
         ) from None
-    return pa.chunked_array(chunks)
 
 
 def _infer_type(cells: list[Any]) -> pa.DataType:
@@ -333,13 +330,6 @@ def _encode_cell(cell: Any) -> tuple[str | None, bytes | None]:
     content = io.BytesIO()
     np.save(content, cell, allow_pickle=False)
     return None, content.getvalue()
-
-
-def _check_round_trip(array: pa.Array, cells: list[Any]) -> pa.Array:
-    """Return the array. Raises: ValueError unless the loader reads these cells from it."""
-    if not _is_same(columnar.objects_of(FileColumn("", "object"), array), cells):
-        raise ValueError("they would be read as other values")
-    return array
 
 
 def _is_same(first: Any, second: Any) -> bool:

@@ -229,7 +229,7 @@ def _to_mask(flags: Cells) -> Array:
     """Convert Arrow booleans to numpy, with False for null."""
     if flags.null_count:
         flags = flags.fill_null(False)
-    return np.asarray(flags.to_numpy(zero_copy_only=False))
+    return flags.to_numpy(zero_copy_only=False)
 
 
 @functools.lru_cache(maxsize=16)

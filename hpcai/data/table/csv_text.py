@@ -307,12 +307,15 @@ def _choose_delimiter(
         candidates = [mark for mark in _DELIMITERS if mark == "," or mark in text]
 
     score_header = header_scorer(expected)
+    comments = sum(line.startswith(COMMENT) for line in lines)
     rows: dict[str, NumberedRows] = {}
     scores: dict[str, _DelimiterScore] = {}
     parse_error = None
     for delimiter in candidates:
+        numbered = _split_rows(lines, Dialect(delimiter))
+        non_blank = ((number, row) for number, row in numbered if not layout.is_blank_row(row))
         try:
-            rows[delimiter] = _first_rows(lines, delimiter)
+            rows[delimiter] = list(islice(non_blank, TOP_ROWS + comments))
         except csv.Error as error:
             parse_error = parse_error or error
             continue
@@ -329,14 +332,6 @@ def _choose_delimiter(
         )
     best = max(scores, key=scores.__getitem__)
     return best, rows[best]
-
-
-def _first_rows(lines: list[str], delimiter: str) -> NumberedRows:
-    """Return the first TOP_ROWS rows that are not blank, and their comments. Raises: csv.Error."""
-    rows = _split_rows(lines, Dialect(delimiter))
-    non_blank = ((number, row) for number, row in rows if not layout.is_blank_row(row))
-    comments = sum(line.startswith(COMMENT) for line in lines)
-    return list(islice(non_blank, TOP_ROWS + comments))
 
 
 def _uncomment_header(
@@ -421,7 +416,7 @@ def _open_arff(path: Path, encoding: str) -> TextTable:
     by_lines = Dialect(SPACES, encoding)  # ignores quotes, so blocks end at any line break
     for block in _split_blocks(path, by_lines, skip_lines=0, block_bytes=BLOCK_BYTES):
         text = _as_utf8(path, block.text, block.lines_before).decode()
-        for line_number, line in enumerate(io.StringIO(text, newline=""), block.lines_before + 1):
+        for line_number, line in enumerate(_split_lines(text), block.lines_before + 1):
             if attribute := _ATTRIBUTE.match(line):
                 quoted_name, opening_brace = attribute.groups()
                 names += layout.names_in([quoted_name.strip("'\"").replace("\\'", "'")], ())

@@ -451,18 +451,15 @@ def _standardize(
         encoding += [column | scale.described(i) for i, column in enumerate(fields)]
     x = [np.zeros((len(selected), width), np.float32) for selected in (rows.train, rows.others)]
 
-    def copy(task: tuple[int, slice]) -> None:
-        """Copy some rows of all column groups into `x`; side 0 is training, and 1 the others."""
-        side, row_slice = task
+    def copy(begin: int) -> None:
+        """Copy some rows of all column groups into `x`."""
+        copied = slice(begin, begin + _COPIED_ROWS)
         for group, train, others in parts:
-            x[side][row_slice, group] = (others if side else train)[row_slice]
+            x[0][copied, group] = train[copied]
+            x[1][copied, group] = others[copied]
 
-    tasks = [
-        (side, slice(begin, begin + _COPIED_ROWS))
-        for side in (0, 1)
-        for begin in range(0, len(x[side]), _COPIED_ROWS)
-    ]
-    deque(in_threads(copy, tasks), maxlen=0)  # runs all tasks
+    begins = range(0, max(map(len, x)), _COPIED_ROWS)
+    deque(in_threads(copy, begins), maxlen=0)  # runs all copies
     warnings = []
     if constant:
         warnings.append(

@@ -6,13 +6,12 @@ What cannot be guessed is collected as problems, which the user resolves with op
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, name_list, printable
+from hpcai.core.text import counted, name_list, printable, quoted
 from hpcai.core.xp import Array
 from hpcai.data.options import ADVICE, DataOptions
 from hpcai.data.preprocessing import FEW_CLASSES, MAX_EXACT
@@ -580,11 +579,9 @@ def _suggested_flags(problems: list[Problem], options: DataOptions) -> str:
             values.setdefault(flag, current[flag]).append(value)
         else:
             values[flag] = [value]
-    return " ".join(_format_flag(flag, ",".join(parts)) for flag, parts in values.items())
-
-
-def _format_flag(flag: str, value: str) -> str:
-    if not value:
-        return flag
-    separator = "=" if value.startswith("-") else " "
-    return f"{flag}{separator}{shlex.quote(printable(value))}"
+    flags = []
+    for flag, parts in values.items():
+        value = ",".join(parts)
+        separator = "=" if value.startswith("-") else " "
+        flags.append(f"{flag}{separator}{quoted(value)}" if value else flag)
+    return " ".join(flags)

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-import shlex
 
 import numpy as np
 
-from hpcai.core.text import printable
+from hpcai.core.text import quoted
 from hpcai.core.xp import Array
 
 MIN_INDEX_ROWS = 12
@@ -101,16 +100,15 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     patterns = (_IDENTIFIER, _PERHAPS_IDENTIFIER, _CODE_NAME)
     has_id_name = any(pattern.search(name) for pattern in patterns)
     if has_id_name and high - low > 2 and (values[:1000] == np.floor(values[:1000])).all():
-        quoted = shlex.quote(printable(name))
         if 2 * len(np.unique(values)) > len(values):
             return (
                 "its numbers are read as a quantity; if they name the rows, give --ignore-columns "
-                f"{quoted}"
+                f"{quoted(name)}"
             )
-        kind = shlex.quote(printable(f"{name}=category"))
+        kind = quoted(f"{name}=category")
         return (
             f"its numbers are read as a quantity; if they are names, give --columns {kind} or "
-            f"--group-column {quoted}"
+            f"--group-column {quoted(name)}"
         )
     has_default_name = name in ("X", "V1", "column1")
     if has_default_name and (np.diff(values) >= 1).all() and not (values % 1).any():

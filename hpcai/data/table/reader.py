@@ -501,7 +501,13 @@ def _build_dataset(
         )
     weights = None
     if converted.weights is not None:
-        weights = _normalize_weights(table, converted.weights[rows.train])
+        weights = converted.weights[rows.train]
+        if not weights.any():
+            raise DataError(
+                f"{table}: all training rows have the weight 0; expected at least one larger weight"
+            )
+        weights /= weights.max()  # so that their sum cannot overflow
+        weights /= weights.mean()
     return dataset._replace(
         warnings=(*warnings, *y.warnings, *x.warnings, *leaks),
         notes=tuple(notes),
@@ -539,16 +545,6 @@ def _changed_split_warning(roles: ColumnRoles) -> list[str]:
         f"the checkpoint's run had {flag}; without it the test rows include rows that it learned "
         "from"
     ]
-
-
-def _normalize_weights(table: str, weights: Array) -> Array:
-    """Return the weights of the training rows with the mean 1. Raises: DataError."""
-    if not weights.any():
-        raise DataError(
-            f"{table}: all training rows have the weight 0; expected at least one larger weight"
-        )
-    weights = weights / weights.max()
-    return weights / weights.mean()
 
 
 def _reading_fields(

@@ -155,8 +155,14 @@ def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
         raise DataError(
             f"column {both[0]!r} is given to both --categorical-columns and --ignore-columns"
         )
+    header = [table.aliases.get(name, name) for name in table.header.names]
     for label in labels:
-        _require_unique_label(table, label)
+        places = [number for number, name in enumerate(header, 1) if name == label]
+        if len(places) > 1:
+            raise DataError(
+                f"{table.name}: columns {places[0]} and {places[1]} are both called {label!r}; "
+                "rename one"
+            )
         if label in (group, time, weight):
             raise DataError(
                 f"column {label!r} is the label, and cannot also give groups, times or weights"
@@ -178,7 +184,9 @@ def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
     # They override the kinds of the checkpoint or the file.
     like = _followed_encoding(options, names, labels)
     if like is None:
-        kinds = _declared_kinds(table, options)
+        kinds = dict.fromkeys(table.categorical, ("declared", ""))
+        if options.has_header and table.header.names[:1] == [""]:
+            kinds[names[0]] = "ignore", "an index: the first column has no name"
         if options.like is not None and options.like.get("label") is None:
             # A checkpoint without an encoding was trained on numbers only.
             kinds = dict.fromkeys(names, ("number", "as in the checkpoint")) | kinds
@@ -203,17 +211,6 @@ def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
     return ColumnRoles(labels, group, time, weight, kinds, like, notes, classes)
 
 
-def _require_unique_label(table: OpenTable, label: str) -> None:
-    """Raise DataError if several columns have the label's name."""
-    names = [table.aliases.get(name, name) for name in table.header.names]
-    places = [number for number, name in enumerate(names, 1) if name == label]
-    if len(places) > 1:
-        raise DataError(
-            f"{table.name}: columns {places[0]} and {places[1]} are both called {label!r}; "
-            "rename one"
-        )
-
-
 def _listed_classes(table: OpenTable, labels: Sequence[str], options: DataOptions) -> Sequence[str]:
     """Return the file's names of the classes, unless this run or the checkpoint uses numbers."""
     model = DataSpec.parse(options.like or {})
@@ -225,14 +222,6 @@ def _listed_classes(table: OpenTable, labels: Sequence[str], options: DataOption
 
 def _describe_columns(names: Sequence[str]) -> str:
     return f"its columns are {list_columns(names) or '(none: the file is empty)'}"
-
-
-def _declared_kinds(table: OpenTable, options: DataOptions) -> dict[str, tuple[str, str]]:
-    """Return the kinds that the file itself gives."""
-    kinds = dict.fromkeys(table.categorical, ("declared", ""))
-    if options.has_header and table.header.names[:1] == [""]:
-        kinds[table.names[0]] = "ignore", "an index: the first column has no name"
-    return kinds
 
 
 def _followed_encoding(

@@ -273,14 +273,14 @@ def _apply_tokenizer_class(
     config = json_object(files.get(CONFIG), folder / CONFIG)
     if "added_tokens_decoder" not in config:
         config |= json_object(files.get(SPECIAL), folder / SPECIAL)
-        added = _optional_object(folder / ADDED)
+        added = optional_object(folder / ADDED)
         config["added_tokens_decoder"] = {
             number: {"content": text} for text, number in added.items()
         }
     if isinstance(config.get("extra_special_tokens"), dict):
         config |= config.pop("extra_special_tokens")
 
-    model = _optional_object(folder / hub.CONFIG)
+    model = optional_object(folder / hub.CONFIG)
     declared = config.get("tokenizer_class") or model.get("tokenizer_class") or ""
     declared = declared.removesuffix("Fast")
     model_type = model.get("model_type", "")
@@ -375,7 +375,8 @@ def _added_tokens(present: list[Json], config: Json, vocabulary: Mapping[str, in
     return list(tokens.values())
 
 
-def _optional_object(path: Path) -> Json:
+def optional_object(path: Path) -> Json:
+    """Return the object in a file of JSON; an empty one if there is no such file."""
     return json_object(path.read_bytes() if path.is_file() else None, path)
 
 

@@ -194,16 +194,15 @@ class Parquet(FileFormat):
         names = set()
         for block in range(footer.num_row_groups):
             group = footer.row_group(block)
-            unknown = []
+            unknown = {}
             for leaf in optional:
                 statistics = group.column(leaf).statistics
                 if statistics is None or not statistics.has_null_count:
-                    unknown.append(leaf)
+                    unknown[leaf] = leaves[leaf]
                 elif statistics.null_count:
                     names.add(leaves[leaf].name)
             if unknown and group.num_rows:
-                unknown_leaves = {leaf: leaves[leaf] for leaf in unknown}
-                names.update(self._scan_for_nulls(file, footer, block, unknown_leaves))
+                names.update(self._scan_for_nulls(file, footer, block, unknown))
         return names
 
     def _scan_for_nulls(
@@ -254,7 +253,10 @@ class Parquet(FileFormat):
         for leaf, column in leaves.items():
             if column.kind != "numbers" or column.shape:
                 chunk = group.column(leaf)
-                peak_bytes += _decoding_bytes(chunk, column)
+                if column.kind == "object":
+                    peak_bytes += OBJECT_BYTES * chunk.num_values
+                elif column.kind == "list" or column.shape:
+                    peak_bytes += LEVEL_BYTES * chunk.num_values
                 if _is_repeating(chunk, column):
                     dictionary_columns.append(column.name)
                 else:
@@ -320,13 +322,6 @@ def _cell_bytes(group: Any, leaves: dict[int, FileColumn]) -> int:
             else:
                 size += chunk.num_values * column.dtype.itemsize
     return size
-
-
-def _decoding_bytes(chunk: Any, column: FileColumn) -> int:
-    """Return about the memory that decoding a column chunk takes beside its result."""
-    if column.kind == "object":
-        return int(OBJECT_BYTES * chunk.num_values)
-    return int(LEVEL_BYTES * chunk.num_values) if column.kind == "list" or column.shape else 0
 
 
 def _is_repeating(chunk: Any, column: FileColumn) -> bool:

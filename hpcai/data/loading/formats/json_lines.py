@@ -9,6 +9,7 @@ import codecs
 import contextlib
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -54,7 +55,7 @@ class JsonLines(FileFormat):
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         columns: dict[str, FileColumn] = {}
-        value_counts: dict[str, int] = {}
+        value_counts = Counter[str]()
         rows = []
         sizes = []
         starts = [(0, 1)]  # each block's byte offset and first line number
@@ -67,7 +68,7 @@ class JsonLines(FileFormat):
             for column, num_values in found:
                 known = columns.setdefault(column.name, column)
                 columns[column.name] = common_column(known, column) or self.common(known, column)
-                value_counts[column.name] = value_counts.get(column.name, 0) + num_values
+                value_counts[column.name] += num_values
             rows.append(num_rows)
             sizes.append(len(content) + num_rows * len(found) * _OBJECT_BYTES)
             starts.append((offset + len(content), line + content.count(b"\n")))

@@ -83,8 +83,8 @@ class Mds(FileFormat):
         Raises: DataError.
         """
         entries: dict[str, tuple[int, Any]] = {}
-        indexes = [file for file in listed if file.name.rpartition("/")[2] == INDEX]
-        folders = dict.fromkeys(file.name.rpartition("/")[0] for file in files)
+        indexes = [file for file in listed if file.basename == INDEX]
+        folders = dict.fromkeys(file.folder for file in files)
         for index in sorted(indexes, key=lambda file: len(file.name)):
             for position, entry in enumerate(json.loads(self.storage.read(index))["shards"]):
                 for name in names_of(entry):
@@ -97,13 +97,11 @@ class Mds(FileFormat):
 
         def sort_key(file: DataFile) -> tuple[int, int]:
             position_in_index, _ = entries[file.name]
-            return order[file.name.rpartition("/")[0]], position_in_index
+            return order[file.folder], position_in_index
 
-        shards = []
-        for file in sorted(files, key=sort_key):
-            _, entry = entries[file.name]
-            shards.append(FileShard((file,), layout=entry))
-        return shards
+        return [
+            FileShard((file,), layout=entries[file.name][1]) for file in sorted(files, key=sort_key)
+        ]
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""

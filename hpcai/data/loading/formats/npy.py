@@ -68,8 +68,7 @@ class Npy(FileFormat):
         for file in files:
             column, number = _parse_name(file)
             if self.options.wants(column):
-                folder = file.name.rpartition("/")[0]
-                groups.setdefault((folder, file.split, number), []).append(file)
+                groups.setdefault((file.folder, file.split, number), []).append(file)
         if not groups:
             return super().shards(files, listed)
         # Only shards follow their numbers. Models may know the columns x1, x10, x2 by position.

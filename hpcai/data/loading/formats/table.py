@@ -50,14 +50,13 @@ def is_note(file: DataFile, format_class: type[FileFormat]) -> bool:
     """Return whether a file's name is that of documentation or metadata for this format."""
     if format_class.splits_by_folder and file.name.lower().endswith(_SIDECARS):
         return True
-    return bool(_NOTE.fullmatch(file.name.rpartition("/")[2]))
+    return bool(_NOTE.fullmatch(file.basename))
 
 
 def choose(
-    listed: list[DataFile], options: ReadOptions, source: str, storage: Storage | None = None
+    listed: list[DataFile], options: ReadOptions, source: str, storage: Storage
 ) -> tuple[type[FileFormat], list[DataFile]]:
     """Return the format of a source, and its files of that format. Raises: DataError."""
-    storage = storage or Storage()
     names = [file.name.lower() for file in listed]
 
     def ending_in(suffixes: tuple[str, ...]) -> list[DataFile]:
