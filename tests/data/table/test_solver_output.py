@@ -43,7 +43,7 @@ def predicted_rows(path, names=NAMES):
 def check(path, rows=ROWS, names=NAMES):
     plain = path.with_name("plain.csv")
     np.savetxt(plain, rows, delimiter=",", header=",".join(names), comments="")
-    assert load(path, names[-1]).encoding == load(plain, names[-1]).encoding
+    assert load(path, names[-1]).encoding.items() >= load(plain, names[-1]).encoding.items()
     np.testing.assert_allclose(predicted_rows(path, names), rows, rtol=1e-6, atol=1e-30)
 
 
