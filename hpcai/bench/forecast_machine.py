@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,15 +19,12 @@ from hpcai.comm.executors import cost_model, lossless_choice
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.core import arguments
 from hpcai.core.text import counted
+from hpcai.doctor.links import long_array
 from hpcai.errors import UsageError
 from hpcai.reduce.advice import measure_seconds
 
 SHORT_CALLS = 100
 """So many short calls are timed together."""
-
-LONG_SIZES = (1 << 20, 1 << 22, 1 << 24, 1 << 26)
-LONG_ENOUGH_S = 0.04
-"""A node sends these many bytes in turn, until a call takes so many seconds."""
 
 NODE_BYTES = 16 << 20
 """The array that is summed on a node."""
@@ -139,8 +135,8 @@ def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMac
     node = comm.split_by_node()
     x = node.symmetric_empty(NODE_BYTES // np.dtype(np.float32).itemsize, np.float32)
     x[:] = 0
-    short_s = _seconds(comm, lambda: node.allreduce(x[:2]), SHORT_CALLS)
-    long_s = _seconds(comm, lambda: node.allreduce(x), 1)
+    short_s = measure_seconds(comm, lambda: node.allreduce(x[:2]), SHORT_CALLS)
+    long_s = measure_seconds(comm, lambda: node.allreduce(x))
     byte_s = long_s / counter.bytes_on_node("allreduce", NODE_BYTES)
     constants = machine.constants._replace(node_call_s=short_s, node_byte_s=byte_s)
     return machine._replace(
@@ -156,27 +152,18 @@ def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, fl
     rails = comm.layout.smallest
     nodes = len(comm.layout.nodes)
 
-    def timed(length: int, calls: int) -> tuple[float, forecast_cost.CallCount]:
-        """Return the seconds and the counted work of one all-reduce of `length` f32 values."""
-        x = np.zeros(length, np.float32)
-        call = Call("allreduce", length, x.itemsize)
+    def timed(x: np.ndarray, calls: int) -> tuple[float, forecast_cost.CallCount]:
+        """Return the seconds and the counted work of one all-reduce of `x`."""
+        call = Call("allreduce", x.size, x.itemsize)
         recorded = RecordedCall(call, WorldShape(nodes, 1, nodes), sharers=rails)
-        seconds = _seconds(comm, lambda: rail.allreduce(x), calls)
+        seconds = measure_seconds(comm, lambda: rail.allreduce(x), calls)
         return seconds, forecast_cost.count(recorded, machine.chosen_by)
 
-    short_s, short_count = timed(length=2, calls=SHORT_CALLS)
+    short_s, short_count = timed(np.zeros(2, np.float32), calls=SHORT_CALLS)
     latency_s = short_s / short_count.work.rounds
-    for nbytes in LONG_SIZES:
-        long_s, long_count = timed(length=nbytes // np.dtype(np.float32).itemsize // rails, calls=2)
-        if long_s > LONG_ENOUGH_S:
-            break
+    long_s, long_count = timed(long_array(comm, rail, rails), calls=2)
     # The transfer time is what remains after the modeled other costs, but at least half the total.
     infinite_bandwidth = machine.constants._replace(message_s=latency_s, network_byte_s=0.0)
     overhead_s = forecast_cost.call_time(long_count, infinite_bandwidth).seconds
     transfer_s = max(long_s - overhead_s, long_s / 2)
     return long_count.link_bytes / transfer_s, latency_s
-
-
-def _seconds(comm: Communicator, call: Callable[[], object], calls: int) -> float:
-    """Return the seconds of one of so many calls in a row, on the slowest rank. Collective."""
-    return measure_seconds(comm, lambda: [call() for _ in range(calls)]) / calls

@@ -14,6 +14,7 @@ import numpy as np
 from hpcai.bench.forecast_rank import CallLog, RecordedCall, RecordingRank
 from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
 from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.base.timing import slowest
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.watchdog.background import Deferred
@@ -331,7 +332,7 @@ def _median_step(step: Callable[[int], StepTrace], comm: Communicator) -> StepTr
     while len(traces) < MAX_TIMED_STEPS and sum(slowest_s) < TIMED_S:
         comm.barrier()
         traces.append(step(len(traces) + 1))
-        slowest_s.append(float(comm.allreduce(np.array([_busy_s(traces[-1])]), "max")[0]))
+        slowest_s.append(slowest(comm, _busy_s(traces[-1])))
     median_index = int(np.argsort(slowest_s)[(len(traces) - 1) // 2])
     _, slowest_rank = comm.allreduce_object((_busy_s(traces[median_index]), comm.rank), max)
     return comm.broadcast_object(traces[median_index], slowest_rank)

@@ -13,7 +13,7 @@ from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
 from hpcai.core.arguments import Parser, integer, local_path, nonempty, number, require_file
 from hpcai.core.options import option
-from hpcai.core.text import did_you_mean, short_repr
+from hpcai.core.text import did_you_mean, format_size, short_repr
 from hpcai.errors import UsageError
 from hpcai.reduce.named import by_name
 
@@ -141,8 +141,8 @@ def parse(arguments: Sequence[str]) -> BenchOptions:
         )
     options = parser.parse(arguments)
     if options.begin > options.end:
-        begin = sizes.label(options.begin)
-        end = sizes.label(options.end)
+        begin = format_size(options.begin)
+        end = format_size(options.end)
         parser.error(f"expected --end of at least --begin ({begin}), got {end}")
     for name in options.compress:
         by_name(name, ranks=2)  # raises UsageError for an unknown codec

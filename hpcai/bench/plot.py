@@ -9,11 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, SideTime, StepDuel
 from hpcai.bench.verdict import BenchVerdict
-from hpcai.core.text import one_line
+from hpcai.core.text import format_size, one_line
 from hpcai.errors import UsageError
 
 COLORS = {"hpcai": "tab:blue", "MPI": "tab:orange"}
@@ -113,7 +112,7 @@ def _draw_speedups(results: BenchResults, axes: Any) -> None:
 def _format_size_axis(axes: Any) -> None:
     axes.set_xscale("log", base=2)
     axes.xaxis.get_major_locator().set_params(numticks=5)
-    axes.xaxis.set_major_formatter(lambda nbytes, position: sizes.label(nbytes))
+    axes.xaxis.set_major_formatter(lambda nbytes, position: format_size(nbytes))
     axes.tick_params(labelsize="small")
     axes.set_xlabel("size")
     axes.grid(alpha=0.3)
@@ -122,7 +121,7 @@ def _format_size_axis(axes: Any) -> None:
 
 def _draw_compression(rows: Sequence[CodecDuel], axes: Any) -> None:
     _draw_bars(axes, rows[0].mpi, {row.compress: row.hpcai for row in rows})
-    axes.set_title(f"Compression of {sizes.label(rows[0].nbytes)}")
+    axes.set_title(f"Compression of {format_size(rows[0].nbytes)}")
 
 
 def _draw_step(duel: StepDuel, axes: Any) -> None:

@@ -1,10 +1,8 @@
-"""Sizes in bytes: reading, printing, and the series that a benchmark goes through."""
+"""Sizes in bytes: reading them, and the series that a benchmark goes through."""
 
 from __future__ import annotations
 
 import re
-
-UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 def size_of(text: str) -> int:
@@ -18,21 +16,6 @@ def size_of(text: str) -> int:
         raise ValueError(text)
     digits, prefix = match.groups()
     return int(digits) << {None: 0, "K": 10, "M": 20, "G": 30}[prefix]
-
-
-def label(nbytes: float) -> str:
-    """Return a size to three digits, with a binary unit.
-
-    >>> label(12), label(1020), label(1536), label((1 << 20) - 4)
-    ('12 B', '1020 B', '1.5 KiB', '1 MiB')
-    """
-    power = 0
-    # From 1023.5 on, a value would be printed as 1024.
-    while nbytes >= 1023.5 and power + 1 < len(UNITS):
-        nbytes /= 1024
-        power += 1
-    digits = f"{nbytes:.3g}" if nbytes < 100 else f"{nbytes:.0f}"
-    return f"{digits} {UNITS[power]}"
 
 
 def geometric_sizes(first: int, limit: int, factor: int) -> list[int]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import textwrap
 
-from hpcai.bench import sizes
 from hpcai.bench.kinds import CollectiveKind
 from hpcai.bench.results import (
     BenchResults,
@@ -17,7 +16,7 @@ from hpcai.bench.results import (
 )
 from hpcai.bench.sweep import LeftOut
 from hpcai.bench.verdict import BenchVerdict, outcome_of
-from hpcai.core.text import counted, printable
+from hpcai.core.text import counted, format_size, printable
 
 WIDTH = 100
 
@@ -100,7 +99,7 @@ def collective_row(row: CollectiveDuel) -> str:
         rates = _bandwidth(row.algbw(side)), _bandwidth(row.busbw(side))
         return COLLECTIVE_SIDE.format(_number(1e6 * side.time_s), *rates, _wrong(side))
 
-    left = COLLECTIVE_SIZE.format(sizes.label(row.nbytes), row.count, row.type) + cells(row.hpcai)
+    left = COLLECTIVE_SIZE.format(format_size(row.nbytes), row.count, row.type) + cells(row.hpcai)
     lines = [f"{left}{cells(row.mpi)}  {_speedup(row)}"]
     if row.nccl:
         speedup = _speedup(Duel(row.nbytes, row.hpcai, row.nccl))
@@ -121,7 +120,7 @@ def compression(rows: list[CodecDuel]) -> str:
     first_row = rows[0]
     lines = [
         "",
-        f"Compression: the mean of a gradient of {sizes.label(first_row.nbytes)} (f32, normally "
+        f"Compression: the mean of a gradient of {format_size(first_row.nbytes)} (f32, normally "
         "distributed, symmetric array)",
         CODEC_LINE.format(
             "--compress",
@@ -147,7 +146,7 @@ def compression(rows: list[CodecDuel]) -> str:
         figures = (
             _milliseconds(row.hpcai),
             _bandwidth(row.algbw(row.hpcai)),
-            sizes.label(row.node_bytes),
+            format_size(row.node_bytes),
         )
         lines.append(
             CODEC_LINE.format(
@@ -171,7 +170,7 @@ def step(duel: StepDuel | None, ranks: int) -> str:
 
     lines = [
         "",
-        f"Training step: {duel.model}, gradient of {sizes.label(duel.nbytes)}, "
+        f"Training step: {duel.model}, gradient of {format_size(duel.nbytes)}, "
         f"{counted(duel.batch, 'sample')} per rank",
         STEP_LINE.format("", "time (ms)", "samples/s", "#wrong", "speedup"),
         STEP_LINE.format("hand-written, MPI_Allreduce", *figures(duel.mpi), "", ""),
@@ -183,7 +182,7 @@ def step(duel: StepDuel | None, ranks: int) -> str:
 def left_out(omitted: LeftOut) -> str:
     """Return the note below a table that ends early."""
     return (
-        f"  Sizes from {sizes.label(omitted.nbytes)} on were left out for lack of {omitted.reason}."
+        f"  Sizes from {format_size(omitted.nbytes)} on were left out for lack of {omitted.reason}."
     )
 
 

@@ -5,28 +5,14 @@ from __future__ import annotations
 import itertools
 import random
 import time
-from collections.abc import Callable, Iterator, Mapping
-from typing import Protocol
+from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from hpcai.core.xp import Array
-
-Work = Callable[[], object]
-Clock = Callable[[], float]
+from hpcai.comm.base.timing import Clock, Referee, Work, local_seconds, slowest
 
 REST_S = 0.01
 """After this time another library's threads have stopped spinning."""
-
-
-class Referee(Protocol):
-    """The collectives that timing itself needs: those of a Communicator, or of the site's MPI."""
-
-    def barrier(self) -> None:
-        """As Communicator.barrier."""
-
-    def allreduce(self, x: Array, op: str) -> Array:
-        """As Communicator.allreduce."""
 
 
 class Budget:
@@ -40,7 +26,7 @@ class Budget:
 
     def used_s(self) -> float:
         """Return the seconds since the start, as the maximum over ranks."""
-        return float(self.comm.allreduce(np.array([self.clock() - self._start]), "max")[0])
+        return slowest(self.comm, self.clock() - self._start)
 
     def left_s(self) -> float:
         """Return the remaining seconds; negative after the end."""
@@ -85,8 +71,8 @@ def rounds_of(
                 time.sleep(rest_s)
             prepare_call = (prepare or {}).get(name)
             if uncounted:
-                _turn_s(comm, sides[name], uncounted, prepare_call, clock)
-            seconds[name] = _turn_s(comm, sides[name], inner, prepare_call, clock) / inner
+                local_seconds(comm, sides[name], uncounted, clock, prepare_call)
+            seconds[name] = local_seconds(comm, sides[name], inner, clock, prepare_call)
         slowest_s = comm.allreduce(np.array([seconds[name] for name in sides]), "max")
         yield dict(zip(sides, slowest_s.tolist(), strict=True))
 
@@ -103,21 +89,3 @@ def interleaved(
     endless = rounds_of(comm, sides, inner, uncounted, prepare, REST_S)
     timed = list(itertools.islice(endless, rounds))
     return {name: [seconds[name] for seconds in timed] for name in sides}
-
-
-def _turn_s(comm: Referee, call: Work, count: int, prepare: Work | None, clock: Clock) -> float:
-    """Return the seconds of `count` calls on this rank, without the time of `prepare`."""
-    if prepare is None:
-        comm.barrier()
-        start_s = clock()
-        for _ in range(count):
-            call()
-        return clock() - start_s
-    total_s = 0.0
-    for _ in range(count):
-        prepare()
-        comm.barrier()
-        start_s = clock()
-        call()
-        total_s += clock() - start_s
-    return total_s

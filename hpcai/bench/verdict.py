@@ -8,11 +8,10 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, Duel
 from hpcai.bench.sweep import MIN_ROUNDS
-from hpcai.core.text import counted
+from hpcai.core.text import counted, format_size
 from hpcai.reduce.codec_table import UNCOMPRESSED
 
 TIE = 1.1
@@ -170,7 +169,7 @@ def _lost_spans(rows: Sequence[CollectiveDuel]) -> list[str]:
     """Return the ranges of sizes at which hpcai is slower."""
     spans = []
     for is_lost, run in itertools.groupby(rows, lambda row: outcome_of(row.speedup) == "slower"):
-        labels = [sizes.label(row.nbytes) for row in run]
+        labels = [format_size(row.nbytes) for row in run]
         if is_lost:
             spans.append(labels[0] if len(labels) == 1 else f"{labels[0]} to {labels[-1]}")
     return spans
@@ -180,7 +179,7 @@ def _describe_compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
     """Yield the verdict's sentence on whether any codec beats the uncompressed all-reduce."""
     if not rows:
         return
-    size = sizes.label(rows[0].nbytes)
+    size = format_size(rows[0].nbytes)
     codecs = [row for row in rows if row.compress not in UNCOMPRESSED]
     if not codecs:
         best = max(rows, key=lambda row: row.speedup)
@@ -232,7 +231,7 @@ def _describe_wrong_values(results: BenchResults) -> Iterator[str]:
         for kind in KINDS.values():
             wrong_sizes = [row.nbytes for row in results.rows_of(kind) if getattr(row, side).wrong]
             if wrong_sizes:
-                places.append(f"the {kind.title} (first at {sizes.label(wrong_sizes[0])})")
+                places.append(f"the {kind.title} (first at {format_size(wrong_sizes[0])})")
         if side == "hpcai":
             places += [
                 f"--compress {row.compress}" for row in results.compression if row.hpcai.wrong

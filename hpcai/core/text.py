@@ -103,6 +103,22 @@ def format_bytes(count: float) -> str:
     return f"{count / 1000**5:.3g} PB"
 
 
+def format_size(nbytes: float) -> str:
+    """Return a size to three digits, with a binary unit.
+
+    >>> format_size(12), format_size(1020), format_size(1536), format_size((1 << 20) - 4)
+    ('12 B', '1020 B', '1.5 KiB', '1 MiB')
+    """
+    units = ("B", "KiB", "MiB", "GiB", "TiB")
+    power = 0
+    # From 1023.5 on, a value would be printed as 1024.
+    while nbytes >= 1023.5 and power + 1 < len(units):
+        nbytes /= 1024
+        power += 1
+    digits = f"{nbytes:.3g}" if nbytes < 100 else f"{nbytes:.0f}"
+    return f"{digits} {units[power]}"
+
+
 def duration(seconds: float) -> str:
     """Return a duration in seconds if it is short, else as a clock shows it.
 

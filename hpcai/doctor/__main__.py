@@ -35,10 +35,10 @@ from hpcai.comm.launch import host, mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, integer
 from hpcai.core.options import option
-from hpcai.core.text import counted, one_line
+from hpcai.core.text import counted, format_size, one_line
 from hpcai.core.version import __version__
 from hpcai.doctor import cores, gpus, links, site, tuning
-from hpcai.doctor.verdicts import by_hosts
+from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import blas
 
@@ -133,7 +133,7 @@ def report(comm: Communicator) -> int:
     return failed
 
 
-def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
+def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield (name, description, ok) for each check, equal on all ranks. Collective."""
     shape = comm.selection().shape
     launcher = launch()
@@ -181,7 +181,7 @@ def versions() -> str:
     return f"{__version__}; Python {platform.python_version()}, {', '.join(packages)}"
 
 
-def executor(comm: Communicator) -> tuple[str, bool]:
+def executor(comm: Communicator) -> Verdict:
     """Describe what runs the schedules between nodes, and return whether that is ok. Collective."""
     reason = comm.allreduce_object(comm.runner.why_python, max)
     if not reason:
@@ -189,7 +189,7 @@ def executor(comm: Communicator) -> tuple[str, bool]:
     return f"Python, which is slower, since {reason}", True
 
 
-def long_arrays(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
+def long_arrays(comm: Communicator) -> Iterator[Finding]:
     """Yield the findings on the transport of long arrays between nodes. Collective."""
     # The ranks choose how long arrays travel at the first one; only that choice is needed.
     comm.allreduce(np.zeros(CODED_BYTES // 4, np.float32), algorithm="hierarchical")
@@ -214,14 +214,14 @@ def long_arrays(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield "long arrays", transport, True
 
 
-def kernels() -> tuple[str, bool]:
+def kernels() -> Verdict:
     """Describe the reduction kernels, and return whether they are native."""
     if not ops.is_native():
         return f"not built: numpy folds instead, slower ({ops.remedy()})", False
     return f"native, {ops.lanes()}", True
 
 
-def blas_kernel() -> tuple[str, bool]:
+def blas_kernel() -> Verdict:
     """Describe the BLAS kernel in use, and return whether it is the processor's default."""
     in_use = blas.describe()
     if not os.environ.get(blas.CORETYPE):
@@ -233,14 +233,14 @@ def blas_kernel() -> tuple[str, bool]:
     return f"{in_use}, as ${blas.CORETYPE} says; {advice}", False
 
 
-def shared_memory(comm: Communicator) -> tuple[str, bool]:
+def shared_memory(comm: Communicator) -> Verdict:
     """Describe how the ranks of a node share memory, and return whether they do. Collective."""
     state = _shared_memory_here(comm.split_by_node())
     _, is_ok = state
     return votes.first(comm, None if is_ok else state) or comm.broadcast_object(state)
 
 
-def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
+def _shared_memory_here(node: Communicator) -> Verdict:
     """Describe how this node's ranks share memory, and return whether that is ok."""
     if node.size == 1:
         return "one rank on the node: nothing to share", True
@@ -289,7 +289,7 @@ def plan(comm: Communicator) -> str:
         if previous is None:
             parts.append(name)
         elif name != previous:
-            parts.append(f"{name} from {tuning.format_size(nbytes)}")
+            parts.append(f"{name} from {format_size(nbytes)}")
         previous = name
     hint = "" if source == "tuned" else ": --tune measures"
     return f"{', '.join(parts)} ({source}{hint})"

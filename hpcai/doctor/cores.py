@@ -9,14 +9,16 @@ from functools import partial
 import numpy as np
 
 from hpcai.comm.base import votes
+from hpcai.comm.base.timing import seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import barriers, staging
 from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
 from hpcai.core.environment import BARRIERS
-from hpcai.core.text import counted
+from hpcai.core.text import counted, format_size
 from hpcai.doctor import tuning
+from hpcai.doctor.verdicts import Finding
 
 FEW = 4
 """Up to this many ranks there is nothing to tune: a flat barrier reads three cache lines."""
@@ -37,7 +39,7 @@ GAIN = 0.95
 """A plan replaces the untuned one if it takes at most this fraction of its time."""
 
 
-def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
+def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield the findings on placement and barriers of the first node with shared memory.
 
     Collective.
@@ -45,7 +47,7 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield from votes.first(comm, _node_findings(comm.split_by_node())) or []
 
 
-def _node_findings(node: Communicator) -> list[tuple[str, str, bool]]:
+def _node_findings(node: Communicator) -> list[Finding]:
     """Return the findings on the node's first rank, and none on the others. Collective."""
     memory = node.dispatch.memory
     if memory is None:
@@ -102,7 +104,7 @@ def describe(plan: BarrierPlan, locations: Sequence[Location]) -> str:
         groups = "flat"
     else:
         groups = f"{counted(len(leaders), 'group')} with a leader"
-    limit = tuning.format_size(plan.unshared_bytes)
+    limit = format_size(plan.unshared_bytes)
     return f"{groups}; every rank folds arrays up to {limit} whole"
 
 
@@ -153,7 +155,7 @@ def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) ->
     for _ in range(TURNS):
         for plan, samples in zip(plans, times, strict=True):
             memory.follow(plan)
-            samples.append(tuning.seconds_of(comm, call, CALLS))
+            samples.append(seconds_of(comm, call, CALLS))
     memory.follow(previous)
     return [statistics.median(samples) for samples in times]
 
@@ -162,9 +164,7 @@ def _print_table(
     subject: str, names: Sequence[str], sizes: Sequence[int], times: Sequence[Sequence[float]]
 ) -> None:
     """Print a Markdown table of `times` in microseconds: a row per size, a column per name."""
-    print(f"\nmicroseconds of an all-reduce, by {subject}\n")
-    print(f"| bytes | {' | '.join(names)} |")
-    print("|" + "---|" * (len(names) + 1))
+    print(f"\nmicroseconds of an all-reduce, by {subject}")
+    tuning.print_head(*names)
     for nbytes, row in zip(sizes, times, strict=True):
-        cells = " | ".join(f"{1e6 * seconds:,.1f}" for seconds in row)
-        print(f"| {tuning.format_size(nbytes)} | {cells} |")
+        tuning.print_row(nbytes, *tuning.microseconds(row, 1))

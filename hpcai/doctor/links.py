@@ -10,10 +10,12 @@ import numpy as np
 
 from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.base.timing import seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.launch import host
-from hpcai.doctor import tuning
+from hpcai.core.text import format_size
+from hpcai.doctor.verdicts import Finding
 
 SIZES = (1 << 20, 1 << 22, 1 << 24, 1 << 26)
 """The array grows through these bytes until an all-reduce takes LONG_S seconds."""
@@ -43,13 +45,26 @@ class LinkUse(NamedTuple):
     senders: int
 
 
-def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
+def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield the findings on the link; none for one node. Collective."""
     if comm.selection().shape.nodes > 1:
         rate, interface = comm.allreduce_object(host.fastest_link(), min)
         lines = describe(measure(comm), rate, interface)
         for name, text in zip(("link", "  limit"), lines, strict=False):
             yield name, text, True
+
+
+def long_array(comm: Communicator, group: Communicator, rails: int = 1) -> np.ndarray:
+    """Return an array whose all-reduce in `group` is long enough to show the link's bandwidth.
+
+    Collective on `comm`. rails: how many such groups share a node's link.
+    """
+    for nbytes in SIZES:
+        x = np.full(nbytes // 4 // rails, 0, np.float32)
+        call = partial(group.allreduce, x)
+        if min(seconds_of(comm, call), seconds_of(comm, call)) > LONG_S:  # the first may connect
+            break
+    return x
 
 
 def measure(comm: Communicator) -> LinkUse:
@@ -60,12 +75,8 @@ def measure(comm: Communicator) -> LinkUse:
     Of an array of n bytes at least 2n(N-1)/N must leave each of N nodes, and only these count.
     """
     shape, constants, _ = comm.selection()
-    for nbytes in SIZES:
-        x = np.full(nbytes // 4, 0, np.float32)
-        allreduce_call = partial(comm.allreduce, x)
-        allreduce_call()  # connects
-        if tuning.seconds_of(comm, allreduce_call, 1) > LONG_S:
-            break
+    x = long_array(comm, comm)
+    nbytes = x.nbytes
     algorithm = comm.dispatch.algorithm
     if algorithm == "auto":
         algorithm = cost_model.choose(nbytes, shape, constants)
@@ -79,10 +90,8 @@ def measure(comm: Communicator) -> LinkUse:
                 rail.allgather(x[: x.size // senders], algorithm="ring")
 
     transfer()  # an untimed warm-up
-    timings = [
-        (tuning.seconds_of(comm, allreduce_call, 1), tuning.seconds_of(comm, transfer, 1))
-        for _ in range(TURNS)
-    ]
+    calls = partial(comm.allreduce, x), transfer
+    timings = [[seconds_of(comm, call) for call in calls] for _ in range(TURNS)]
     bits = 8 * 2 * nbytes * (shape.nodes - 1) / shape.nodes
     allreduce_bits_per_s, plain_bits_per_s = bits / np.min(timings, axis=0)
     return LinkUse(nbytes, allreduce_bits_per_s, plain_bits_per_s, senders)
@@ -95,7 +104,7 @@ def describe(use: LinkUse, rate: float, interface: str) -> list[str]:
 
     A virtual interface reports any rate, so a rate that the measurement exceeds counts as unknown.
     """
-    size = tuning.format_size(use.nbytes)
+    size = format_size(use.nbytes)
     text = f"an all-reduce of {size} sends {_gbit(use.allreduce)} from each node"
     senders = "1 rank per node sends" if use.senders == 1 else f"{use.senders} ranks per node send"
     plain = f"{use.allreduce / use.plain:.0%} of plain transfers ({_gbit(use.plain)}); {senders}"

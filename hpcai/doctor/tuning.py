@@ -5,8 +5,7 @@ from __future__ import annotations
 import statistics
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from time import perf_counter
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -14,11 +13,13 @@ import numpy as np
 from hpcai.comm.algorithms.table import SHORT, WorldShape
 from hpcai.comm.base.levels import has_two_levels
 from hpcai.comm.base.protocols import is_encrypted
+from hpcai.comm.base.timing import Work, seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.gpu import winners
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.transport.shared_memory import staging
+from hpcai.core.text import format_size
 from hpcai.errors import UsageError
 from hpcai.ops.gpu import device
 
@@ -74,7 +75,7 @@ def tune(comm: Communicator, largest: int) -> int:
     library = comm.transport.describe()
     return save_to_cache(
         comm,
-        lambda: str(cost_model.save(constants, library, shape)),
+        lambda: cost_model.save(constants, library, shape),
         cost_model.key(library, shape),
     )
 
@@ -107,14 +108,13 @@ def tune_gpus(comm: Communicator, largest: int) -> int:
         times[nbytes][name] = seconds
     fastest = {nbytes: min(row, key=row.__getitem__) for nbytes, row in times.items()}
     if comm.rank == 0:
-        print(f"\nmicroseconds on GPUs{'' if 'nccl' in names else f' (without NCCL: {nccl})'}\n")
-        print(f"| bytes | {' | '.join(names)} | choice |\n|{'---|' * (len(names) + 2)}")
+        print(f"\nmicroseconds on GPUs{'' if 'nccl' in names else f' (without NCCL: {nccl})'}")
+        print_head(*names, "choice")
         for nbytes, row in times.items():
-            cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
-            print(f"| {format_size(nbytes)} | {cells} | {fastest[nbytes]} |")
+            print_row(nbytes, *microseconds(row.values()), fastest[nbytes])
     if max(fastest) < LONG_BYTES:  # short arrays say nothing about longer ones
         fastest[8 * max(fastest)] = "auto"
-    return save_to_cache(comm, lambda: str(winners.save(transfers.key, fastest)), transfers.key)
+    return save_to_cache(comm, lambda: winners.save(transfers.key, fastest), transfers.key)
 
 
 def checking_s(comm: Communicator) -> float:
@@ -141,12 +141,10 @@ def tune_node(comm: Communicator, largest: int) -> int:
         crossovers.append(staging.best_limit(sizes, staged_s, attached_s))
     limits = staging.Limits(*crossovers)
     if comm.rank == 0:
-        print("\nmicroseconds through segments / by cross-memory attach\n")
-        print(f"| bytes | {' | '.join(times)} |\n|{'---|' * (len(times) + 1)}")
-        for i, nbytes in enumerate(sizes):
-            row = [pairs[i] for pairs in times.values()]
-            cells = [f"{1e6 * staged:,.1f} / {1e6 * attached:,.1f}" for staged, attached in row]
-            print(f"| {format_size(nbytes)} | {' | '.join(cells)} |")
+        print("\nmicroseconds through segments / by cross-memory attach")
+        print_head(*times)
+        for nbytes, *row in zip(sizes, *times.values(), strict=True):
+            print_row(nbytes, *(" / ".join(microseconds(pair, 1)) for pair in row))
         print(f"\nthrough segments up to: {format_limits(limits)}")
     return save_to_cache(comm, lambda: staging.save(limits, comm.size), staging.key(comm.size))
 
@@ -169,7 +167,7 @@ def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, fl
             with comm.staged_up_to(limit):
                 for _ in range(calls_per_turn):
                     x[:] = source
-                    samples.append(seconds_of(comm, lambda: call(x), 1))
+                    samples.append(seconds_of(comm, lambda: call(x)))
     return statistics.median(staged_s), statistics.median(attached_s)
 
 
@@ -178,7 +176,7 @@ def format_limits(limits: staging.Limits) -> str:
     return ", ".join(f"{kind} {format_size(nbytes)}" for kind, nbytes in limits._asdict().items())
 
 
-def save_to_cache(comm: Communicator, save: Callable[[], str], key: str) -> int:
+def save_to_cache(comm: Communicator, save: Callable[[], object], key: str) -> int:
     """Write the tuning result on rank 0, and print its path.
 
     Return the number of failures. Collective.
@@ -224,38 +222,23 @@ def measure(
     reduces a long array first.
     """
     for name in names:
-        seconds_of(comm, _reduction(comm, xp.zeros(LONG_BYTES // 4, np.float32), name), 1)
+        seconds_of(comm, _reduction(comm, xp.zeros(LONG_BYTES // 4, np.float32), name))
     for nbytes in [size for size in SIZES if size <= max(largest, SIZES[0])]:
         x = xp.zeros(max(1, nbytes // 4), np.float32)
-        calls = {name: _reduction(comm, x, name) for name in names}
-        first_call_s = {name: seconds_of(comm, call, 1) for name, call in calls.items()}
-        affordable_rounds = np.array([TURN_S / max(first_call_s.values())])
-        rounds = int(comm.allreduce(affordable_rounds, "min").clip(3, 30)[0])
-        times: dict[str, list[float]] = {name: [] for name in names}
-        for _ in range(rounds):
-            for name, call in calls.items():
-                calls_per_turn = max(
-                    1, min(20, int(2e-3 / first_call_s[name]))
-                )  # about 2 ms of calls
-                times[name].append(seconds_of(comm, call, calls_per_turn))
-        for name in names:
-            yield nbytes, name, statistics.median(times[name])
-        if max(first_call_s.values()) > LONGEST_S:
+        calls = [_reduction(comm, x, name) for name in names]
+        first_call_s = [seconds_of(comm, call) for call in calls]
+        rounds = int(np.clip(TURN_S / max(first_call_s), 3, 30))
+        counts = [int(np.clip(2e-3 / seconds, 1, 20)) for seconds in first_call_s]  # for about 2 ms
+        turns = list(zip(calls, counts, strict=True))
+        times = [[seconds_of(comm, *turn) for turn in turns] for _ in range(rounds)]
+        for name, seconds in zip(names, np.median(times, axis=0).tolist(), strict=True):
+            yield nbytes, name, seconds
+        if max(first_call_s) > LONGEST_S:
             return
 
 
-def _reduction(comm: Communicator, x: np.ndarray, name: str) -> Callable[[], object]:
+def _reduction(comm: Communicator, x: np.ndarray, name: str) -> Work:
     return lambda: device.synchronize(comm.allreduce(x, algorithm=name))
-
-
-def seconds_of(comm: Communicator, call: Callable[[], object], count: int) -> float:
-    """Return the mean seconds of `count` calls on the slowest rank. Collective."""
-    comm.barrier()
-    begin = perf_counter()
-    for _ in range(count):
-        call()
-    mean_s = (perf_counter() - begin) / count
-    return float(comm.allreduce(np.array([mean_s]), "max")[0])
 
 
 def show(
@@ -266,24 +249,29 @@ def show(
 ) -> None:
     """Print the measured times, the fitted model's choice, and its loss against the fastest."""
     times = {(name, nbytes): seconds for name, nbytes, seconds in measured}
-    headings = " | ".join(f"{name}, us" for name in names)
-    print(f"\n| bytes | {headings} | choice | slower than the best by |")
-    print("|---" * (len(names) + 3) + "|")
+    print_head(*(f"{name}, us" for name in names), "choice", "slower than the best by")
     for nbytes in sorted({nbytes for _, nbytes, _ in measured}):
         row = {name: times[name, nbytes] for name in names}
         choice = cost_model.choose(nbytes, shape, constants)
-        cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
         # With one rank on each node, the hierarchical algorithm is the ring.
         timed_as = "ring" if choice == "hierarchical" and choice not in row else choice
         slower = "" if choice == SHORT else f"{row[timed_as] / min(row.values()) - 1:.0%}"
-        print(f"| {format_size(nbytes)} | {cells} | {choice} | {slower} |")
+        print_row(nbytes, *microseconds(row.values()), choice, slower)
     fitted = ", ".join(f"{name} {value:.3g}" for name, value in constants._asdict().items())
     print(f"\n{fitted}")
 
 
-def format_size(nbytes: int) -> str:
-    """Return a size such as 64 KiB."""
-    for unit, factor in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if nbytes >= factor:
-            return f"{nbytes / factor:g} {unit}"
-    return f"{nbytes} B"
+def print_head(*titles: str) -> None:
+    """Begin a Markdown table that has a row for each size."""
+    print("\n| bytes", *titles, sep=" | ", end=" |\n")
+    print("|---|" + "---|" * len(titles))
+
+
+def print_row(nbytes: int, *cells: str) -> None:
+    """Print the row of a size."""
+    print(f"| {format_size(nbytes)} | {' | '.join(cells)} |")
+
+
+def microseconds(times: Iterable[float], decimals: int = 0) -> list[str]:
+    """Format seconds as microseconds."""
+    return [f"{1e6 * seconds:,.{decimals}f}" for seconds in times]

@@ -20,6 +20,7 @@ import numpy as np
 
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.levels import Levels, layout_of, levels_of
+from hpcai.comm.base.timing import Work, local_seconds, seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog.background import Background
 from hpcai.core.integers import ceil_div
@@ -113,25 +114,18 @@ def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> L
     which are faster on a node.
     """
     allreduce = partial(comm.allreduce, op="mean", algorithm=algorithm)
-
-    def allgather_bytes(x: Array) -> Array:
-        return comm.allgather(x.view(np.uint8))
-
+    curve = partial(_measure_curve, comm, allocate=np.empty, largest=largest)
     curves = {
-        "gradient": _measure_curve(comm, allreduce, comm.symmetric_empty, largest),
-        "allreduce": _measure_curve(comm, allreduce, np.empty, largest),
-        "allgather": _measure_curve(comm, allgather_bytes, np.empty, largest),
-        "alltoall": _measure_curve(comm, comm.alltoall, np.empty, largest),
+        "gradient": curve(allreduce, allocate=comm.symmetric_empty),
+        "allreduce": curve(allreduce),
+        "allgather": curve(lambda x: comm.allgather(x.view(np.uint8))),
+        "alltoall": curve(comm.alltoall),
     }
     levels = comm.levels()
     if levels is not None:
         for kind in NODE_KINDS:
-            curves[f"node {kind}"] = _measure_curve(
-                comm, getattr(levels.node, kind), np.empty, largest
-            )
-        along_rail = _measure_curve(
-            comm, lambda x: levels.rail.allgather(x.view(np.uint8)), np.empty, largest
-        )
+            curves[f"node {kind}"] = curve(getattr(levels.node, kind))
+        along_rail = curve(lambda x: levels.rail.allgather(x.view(np.uint8)))
         curves |= dict.fromkeys(("rail allgather", "rail alltoall"), along_rail)
     sizes, seconds = curves["allgather"]
     return LinkModel(curves, call_s=seconds[0], byte_s=seconds[-1] / sizes[-1])
@@ -341,26 +335,22 @@ def _measure_coding(
     for _ in range(1 + REPEATS):  # the first is a warm-up
         gradient[:] = original
         counting.calls.clear()
-        comm.barrier()
-        begin = perf_counter()
-        reducer.reduce(gradient, counting)
-        times.append(perf_counter() - begin - sum(call.seconds for call in counting.calls))
+        seconds = local_seconds(comm, lambda: reducer.reduce(gradient, counting), 1, perf_counter)
+        times.append(seconds - sum(call.seconds for call in counting.calls))
     return float(np.median(comm.allreduce(np.array(times[1:]), "max")))
 
 
-def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:
+def measure_seconds(comm: Communicator, call: Work, count: int = 1) -> float:
     """Return the lower quartile of the times of 5 calls (3 if they are slow), after a warm-up.
 
     The slowest rank's time counts. Disturbances, above all lost packets, only make a call longer.
+
+    count: each time is the mean of so many calls in a row.
     """
     times: list[float] = []
     while len(times) <= REPEATS:
-        comm.barrier()
-        begin = perf_counter()
-        call()
-        elapsed = np.array([perf_counter() - begin])
-        times.append(float(comm.allreduce(elapsed, "max")[0]))
-        if len(times) > 3 and sum(times) > 2 * MAX_MEASUREMENT_S:
+        times.append(seconds_of(comm, call, count))
+        if len(times) > 3 and count * sum(times) > 2 * MAX_MEASUREMENT_S:
             break
     after_warmup = sorted(times[1:])
     return after_warmup[len(after_warmup) // 4]

@@ -11,7 +11,7 @@ from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import barriers
 from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
-from hpcai.doctor import cores, tuning
+from hpcai.doctor import cores
 from hpcai.ops import native
 
 BOUND = [Location(0, 0), Location(4, 0), Location(8, 1)]
@@ -56,7 +56,7 @@ def test_only_a_clearly_faster_plan_is_kept(factor, expected, monkeypatch, tmp_p
 
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setattr(topology, "location", lambda: getattr(local, "location", Location(0, 0)))
-    monkeypatch.setattr(tuning, "seconds_of", seconds)
+    monkeypatch.setattr(cores, "seconds_of", seconds)
     monkeypatch.setattr(cores, "TURNS", 1)
     monkeypatch.setattr(cores, "BARRIERS", ("flat", "cache", "one"))
     assert threads.run(6, program) == [(0, barriers.untuned(6))] * 6

@@ -10,6 +10,7 @@ import pytest
 from hpcai import ops
 from hpcai.comm import threads
 from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.base import timing
 from hpcai.comm.executors import cost_model, python
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.doctor import __main__ as doctor
@@ -118,13 +119,13 @@ def test_the_command_prints_once_and_the_tuned_constants_are_used(tmp_path):
 def test_times_are_of_one_call_on_the_slowest_rank(monkeypatch):
     """Rank r's clock goes on by r + 1 seconds in each of four calls."""
     clock = threading.local()
-    monkeypatch.setattr(tuning, "perf_counter", lambda: getattr(clock, "now", 5.0))
+    monkeypatch.setattr(timing, "perf_counter", lambda: getattr(clock, "now", 5.0))
 
     def program(comm):
         def call():
             clock.now = getattr(clock, "now", 5.0) + comm.rank + 1
 
-        return tuning.seconds_of(comm, call, 4)
+        return timing.seconds_of(comm, call, 4)
 
     assert threads.run(3, program) == [3.0] * 3
 
@@ -132,7 +133,7 @@ def test_times_are_of_one_call_on_the_slowest_rank(monkeypatch):
 def test_a_measurement_is_the_median_of_at_least_three(monkeypatch):
     """The first call connects the ranks, and the second tells how many fit into the time."""
     times = iter([9.0, 0.2, 5.0, 1.0, 2.0])
-    monkeypatch.setattr(tuning, "seconds_of", lambda comm, call, count: next(times))
+    monkeypatch.setattr(tuning, "seconds_of", lambda comm, call, count=1: next(times))
     assert threads.run(1, lambda comm: list(tuning.measure(comm, ["ring"], 8))) == [
         [(8, "ring", 2.0)]
     ]
@@ -150,7 +151,7 @@ def test_tuning_recovers_the_constants_behind_the_times(monkeypatch, tmp_path, c
     monkeypatch.setattr(tuning, "checking_s", lambda comm: 0.0)
     monkeypatch.setattr(tuning, "_reduction", lambda comm, x, name: (name, x.nbytes))
     monkeypatch.setattr(
-        tuning, "seconds_of", lambda comm, call, count: cost_model.predict(*call, shape, true)
+        tuning, "seconds_of", lambda comm, call, count=1: cost_model.predict(*call, shape, true)
     )
     assert (
         threads.run(4, lambda comm: (tuning.tune(comm, 1 << 24), comm.transport.describe())[0])

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from hpcai.comm import threads
-from hpcai.doctor import links, tuning
+from hpcai.doctor import links
 from hpcai.doctor.links import LinkUse
 
 
@@ -20,7 +20,7 @@ def test_rates_count_the_bytes_that_must_leave_a_node(
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setenv("HPCAI_ALGORITHM", algorithm)
     monkeypatch.setattr(
-        tuning, "seconds_of", lambda comm, call, count: 0.5 if isinstance(call, partial) else 0.25
+        links, "seconds_of", lambda comm, call: 0.5 if isinstance(call, partial) else 0.25
     )
     bits = 8 * 2 * (1 << 20) * (nodes - 1) / nodes
     assert (

@@ -23,6 +23,7 @@ def clock(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(advice, "perf_counter", clock)
     monkeypatch.setattr("hpcai.reduce.counting.perf_counter", clock)
+    monkeypatch.setattr("hpcai.comm.base.timing.perf_counter", clock)
     return clock
 
 
