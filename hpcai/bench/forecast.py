@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,13 +20,13 @@ from hpcai.bench.forecast_machine import GivenLink, TargetMachine
 from hpcai.bench.forecast_memory import JobMemory
 from hpcai.bench.forecast_report import ForecastRow, StepForecast
 from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, require_modeled
+from hpcai.bench.results import write_json
 from hpcai.comm import threads
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs.command import asks_help, run_main
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import files
 from hpcai.core.arguments import Parser, integer, local_file, number, require_file, split_at_dashes
 from hpcai.core.options import REQUIRED, option
 from hpcai.core.text import counted, one_line
@@ -76,9 +75,7 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
 def _show(forecast: StepForecast, json_file: Path | None) -> None:
     print(forecast_report.as_text(forecast), flush=True)
     if json_file is not None:
-        json_file.parent.mkdir(parents=True, exist_ok=True)
-        with files.atomic_write(json_file) as temporary:
-            temporary.write_text(json.dumps(forecast_report.as_json(forecast), indent=1) + "\n")
+        write_json(json_file, forecast_report.as_json(forecast))
 
 
 @dataclasses.dataclass(frozen=True)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import statistics
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,6 +14,9 @@ from hpcai.bench.kinds import CollectiveKind
 from hpcai.bench.machine import JobMachine
 from hpcai.bench.options import BenchOptions
 from hpcai.bench.sweep import LeftOut, Measured
+from hpcai.core import strict_json
+from hpcai.core.files import atomic_write
+from hpcai.errors import HpcaiError
 
 JSON_VERSION = 1
 """It grows when a key goes or changes its meaning."""
@@ -213,3 +218,22 @@ class BenchResults:
                 for name, (nbytes, reason) in self.left_out.items()
             },
         }
+
+
+def write_json(path: Path, content: object) -> None:
+    """Write the file of --json."""
+    text = strict_json.dumps(content, indent=1)
+    write_file(path, lambda temporary: temporary.write_text(f"{text}\n", encoding="utf-8"))
+
+
+def write_file(path: Path, write: Callable[[Path], object]) -> None:
+    """Write a file atomically."""
+    if path.is_char_device():  # /dev/null must not be replaced
+        return
+    target = path.resolve()
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with atomic_write(target) as temporary:
+            write(temporary)
+    except OSError as error:
+        raise HpcaiError(f"{path} could not be written: {error.strerror}") from None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,7 +13,7 @@ from hpcai.bench import collectives, compression, link, plot, step, text, verdic
 from hpcai.bench.kinds import KINDS, CollectiveKind
 from hpcai.bench.machine import HostSurvey
 from hpcai.bench.options import BenchOptions
-from hpcai.bench.results import BenchResults, CollectiveDuel
+from hpcai.bench.results import BenchResults, CollectiveDuel, write_file, write_json
 from hpcai.bench.setting import BenchSetting
 from hpcai.bench.site_mpi import SiteMpi
 from hpcai.bench.sweep import LeftOut
@@ -22,8 +21,6 @@ from hpcai.bench.timing import Budget
 from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
-from hpcai.core import strict_json
-from hpcai.core.files import atomic_write
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import counted
 from hpcai.doctor import fabric, gpus
@@ -186,20 +183,6 @@ def _setup_warnings(comm: Communicator, options: BenchOptions) -> list[str]:
 def _write_files(results: BenchResults, run_verdict: verdict.BenchVerdict) -> None:
     options = results.options
     if options.json is not None:
-        content = strict_json.dumps(results.as_json(run_verdict._asdict()), indent=1)
-        _write(options.json, lambda path: path.write_text(f"{content}\n", encoding="utf-8"))
+        write_json(options.json, results.as_json(run_verdict._asdict()))
     if options.plot is not None:
-        _write(options.plot, partial(plot.draw, results, run_verdict))
-
-
-def _write(path: Path, write: Callable[[Path], object]) -> None:
-    """Write a file atomically."""
-    if path.is_char_device():  # /dev/null must not be replaced
-        return
-    target = path.resolve()
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with atomic_write(target) as temporary:
-            write(temporary)
-    except OSError as error:
-        raise HpcaiError(f"{path} could not be written: {error.strerror}") from None
+        write_file(options.plot, partial(plot.draw, results, run_verdict))

@@ -20,7 +20,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial, reduce
 from pathlib import Path
@@ -30,6 +29,7 @@ import numpy as np
 
 from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import is_encrypted
+from hpcai.comm.base.timing import seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.device import device_of
@@ -41,7 +41,7 @@ from hpcai.core import commands
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array, to_host
 from hpcai.doctor import trial_job
-from hpcai.doctor.verdicts import Finding
+from hpcai.doctor.verdicts import Finding, Verdict
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
@@ -152,7 +152,7 @@ def describe(xp: Any) -> str:
     return f"{device.describe(xp)}; driver for CUDA {cuda}, cupy {xp.__version__}"
 
 
-def _node(outcome: Mapping[str, Any]) -> tuple[str, bool]:
+def _node(outcome: Mapping[str, Any]) -> Verdict:
     """Describe the outcome of the trial on one node."""
     if outcome.get("directly"):
         timing = f"16 MiB reduced on 2 ranks in {1e3 * outcome['seconds']:.2f} ms"
@@ -160,7 +160,7 @@ def _node(outcome: Mapping[str, Any]) -> tuple[str, bool]:
     return f"arrays go through pinned memory of the hosts: {outcome['why']}", True
 
 
-def _mpi(outcome: Mapping[str, Any], name: str) -> tuple[str, bool]:
+def _mpi(outcome: Mapping[str, Any], name: str) -> Verdict:
     """Describe the outcome of the trial of the MPI library with this name."""
     if "hosts" not in outcome:
         return f"not tried ({outcome['why']}); {BY_HAND}", True
@@ -312,7 +312,6 @@ def _try_transfers(comm: Communicator, xp: Any) -> float:
     Raises: HpcaiError (wrong values).
     """
     peer = 1 - comm.rank
-    seconds = 0.0
     for nbytes in SIZES:
         own_values = _values(nbytes, comm.rank)
         peer_values = _values(nbytes, peer)
@@ -326,11 +325,7 @@ def _try_transfers(comm: Communicator, xp: Any) -> float:
             _require_equal(comm, received, peer_values, "messages")
         x = comm.adopt(xp.asarray(own_values))
         _require_equal(comm, comm.allreduce(x), own_values + peer_values, "sums")
-        start_s = time.perf_counter()
-        comm.allreduce(x)
-        device.synchronize(x)
-        seconds = time.perf_counter() - start_s
-    return seconds
+    return seconds_of(comm, lambda: device.synchronize(comm.allreduce(x)))
 
 
 def _try_library_collectives(comm: Communicator, xp: Any) -> None:

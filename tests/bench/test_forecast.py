@@ -237,6 +237,13 @@ def test_the_link_comes_from_the_flags_then_the_file_then_the_tuning(run, tmp_pa
     assert link(f"--link-file {path} --latency-us 0") == (2, 0, "read", "given")
 
 
+def test_json_is_written_through_a_symbolic_link(run, tmp_path):
+    target = tmp_path / "target.json"
+    target.touch()
+    (tmp_path / "forecast.json").symlink_to(target)
+    assert run("--nodes 2 --compute-ms 1")["rows"] == json.loads(target.read_text())["rows"]
+
+
 def test_memory_of_a_node_shrinks_with_zero_and_a_thousand_nodes_send_twice_the_gradient(run):
     own = "--nodes 1000 --ranks-per-node 16 --batch-per-rank 2 --compute-ms 1"
     result = run(own)

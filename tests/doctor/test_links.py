@@ -29,6 +29,13 @@ def test_rates_count_the_bytes_that_must_leave_a_node(
     )
 
 
+def test_the_array_grows_until_two_calls_are_long_and_rails_share_it(monkeypatch):
+    times = iter([9, 0.01, 0.02, 9, 0.06, 0.06])
+    monkeypatch.setattr(links, "seconds_of", lambda comm, call: next(times))
+    comm = threads.alone()
+    assert links.long_array(comm, comm, rails=8).nbytes == (16 << 20) // 8
+
+
 def test_a_small_share_names_its_limit():
     full = links.describe(LinkUse(1 << 26, 90e9, 95e9, 8), 100e9, "eth0")
     assert full == [
