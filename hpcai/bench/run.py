@@ -56,7 +56,7 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     run = BenchRun(BenchSetting(comm, mpi, options, survey.rank_bytes()), results)
     run.show(text.header(results))
     if mpi.nccl and isinstance(mpi.nccl, str):
-        run.show(f"  NCCL      not measured: {mpi.nccl}")
+        run.show(text.wrapped(f"not measured: {mpi.nccl}", "  NCCL      "))
     run.measure(Budget(mpi, options.seconds))
 
     results.warnings = [

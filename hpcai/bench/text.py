@@ -59,7 +59,7 @@ def header(results: BenchResults) -> str:
         f"{counted(options.rounds, 'sample')} of the slowest rank; speedup is MPI's time over "
         f"hpcai's, and < marks a loss; the budget is {options.seconds:g} s"
     )
-    lines = [_wrapped(fact, f"  {name:<10}") for name, fact in facts.items()]
+    lines = [wrapped(fact, f"  {name:<10}") for name, fact in facts.items()]
     return "\n".join([f"hpcai {machine.hpcai} against {machine.mpi.library}", *lines])
 
 
@@ -189,13 +189,14 @@ def left_out(omitted: LeftOut) -> str:
 def ending(results: BenchResults, verdict: BenchVerdict) -> str:
     """Return the warnings and the verdict."""
     lines = ["", f"Measured in {results.seconds:.0f} s."]
-    lines += [_wrapped(warning, "Warning: ") for warning in results.warnings]
-    lines += ["", _wrapped(verdict.headline, "Verdict: ")]
-    lines += [_wrapped(detail, "  - ") for detail in verdict.details]
+    lines += [wrapped(warning, "Warning: ") for warning in results.warnings]
+    lines += ["", wrapped(verdict.headline, "Verdict: ")]
+    lines += [wrapped(detail, "  - ") for detail in verdict.details]
     return "\n".join(lines)
 
 
-def _wrapped(text: str, prefix: str) -> str:
+def wrapped(text: str, prefix: str) -> str:
+    """Return the text in lines of at most WIDTH columns, indented to the end of the prefix."""
     return textwrap.fill(
         printable(text),
         WIDTH,
