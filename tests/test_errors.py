@@ -74,7 +74,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "page.py: {len(runs)} runs",  # two at least
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on
         "calls.py: {kind} joins rows",  # no count
-        "ranks.py: {needed} of samples",
+        "work_group.py: {needed} of samples",
         "remarks.py: {options.zero} shards",  # a verb
         "memory_check.py: {nodes} such nodes",
         "links.py: {use.senders} ranks",

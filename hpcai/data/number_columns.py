@@ -21,14 +21,15 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
         return _from_numbers(x, encoding["number_columns"], encoding)
     fields = encoding.get("input_arrays", ())
     if fields and isinstance(x, Mapping):  # as a Dataset of xarray is
-        names: Any = match_columns(fields, [*x], "x")
+        names = match_columns(fields, [*x], "x")
         parts = [as_array("x", name, x[name], impute=encoding.get("impute")) for name in names]
         if len({part.shape for part in parts}) > 1:
             raise DataError(f"x: expected one shape in {name_list(names)}, got several")
         return np.stack(parts, -1) if parts[1:] else parts[0]
     # The files of arrays, unlike tables, have no order of their own.
-    names = fields or (encoding.get("files", {}).get("sorted") and encoding.get("input_columns"))
-    if names and names[1:] and not is_frame(as_frame(x)):
+    names = DataSpec.parse(encoding).inputs if encoding.get("files", {}).get("sorted") else []
+    names = fields or names
+    if names[1:] and not is_frame(as_frame(x)):
         warnings.warn(
             f"the last dim of x is taken for {name_list(names)}, in this order; a dict of arrays "
             "is matched by name",

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from hpcai.comm import threads
-from hpcai.doctor import links, tuning
+from hpcai.doctor import links
 from hpcai.doctor.links import LinkUse
 
 
@@ -20,13 +20,20 @@ def test_rates_count_the_bytes_that_must_leave_a_node(
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setenv("HPCAI_ALGORITHM", algorithm)
     monkeypatch.setattr(
-        tuning, "seconds_of", lambda comm, call, count: 0.5 if isinstance(call, partial) else 0.25
+        links, "seconds_of", lambda comm, call: 0.5 if isinstance(call, partial) else 0.25
     )
     bits = 8 * 2 * (1 << 20) * (nodes - 1) / nodes
     assert (
         threads.run(size, links.measure)
         == [pytest.approx((1 << 20, 2 * bits, 4 * bits, carriers))] * size
     )
+
+
+def test_the_array_grows_until_two_calls_are_long_and_rails_share_it(monkeypatch):
+    times = iter([9, 0.01, 0.02, 9, 0.06, 0.06])
+    monkeypatch.setattr(links, "seconds_of", lambda comm, call: next(times))
+    comm = threads.alone()
+    assert links.long_array(comm, comm, rails=8).nbytes == (16 << 20) // 8
 
 
 def test_a_small_share_names_its_limit():
