@@ -212,7 +212,8 @@ class ReceiveRequest:
         if started is None:
             packet = np.empty(_HEADER.size + INLINE_BYTES, _BYTE)
             started = transport.receive(packet, source, HEADERS + lane), packet
-        self.header_here, self._packet = started
+        self.header_here: Pending = started[0]
+        self._packet: Array = started[1]
         self._on_gpu = on_gpu
         if on_gpu is not None:
             self.header_here = on_gpu.ready(self.header_here)
