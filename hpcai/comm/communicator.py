@@ -777,7 +777,11 @@ class Communicator:
         Raises: ValueError (no other rank, no lane, too long), TypeError (dtype of
             objects, no plain array).
         """
-        return self._send(message.isend, x, to, lane)
+        self.guard.admit("isend")
+        if self.messages:
+            message.drop_ended(self.messages)
+        status = self.mailbox.send(x, to, lane) if self.mailbox else NOT_HERE
+        return message.take_over(self, status, message.isend, x, to, lane) if status else self._sent
 
     def irecv(self, x: Array, source: int, lane: int = 0) -> Pending:
         """Start to receive into `x` from rank `source`.
@@ -803,14 +807,7 @@ class Communicator:
         Returns: the message in flight; you need not wait for it.
         Raises: as `isend`.
         """
-        return self._send(message.send, x, to, lane)
-
-    def _send(self, start: Callable[..., Any], x: Array, to: int, lane: int) -> Pending:
-        self.guard.admit(start.__name__)
-        if self.messages:
-            message.drop_ended(self.messages)
-        status = self.mailbox.send(x, to, lane) if self.mailbox else NOT_HERE
-        return message.take_over(self, status, start, x, to, lane) if status else self._sent
+        return message.begin(self, message.send, x, to, lane)
 
     def recv(self, x: Array, source: int, lane: int = 0) -> Array:
         """Receive into `x` from rank `source`, and return `x`; for JAX, a new array.

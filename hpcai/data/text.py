@@ -63,6 +63,10 @@ class Detokenizer(Protocol):
         """Return the rest of an incomplete character as U+FFFD; usually nothing."""
 
 
+def _byte_piece(token: int) -> str:
+    return f"<0x{token:02X}>"
+
+
 class Tokens(NamedTuple):
     """A tokenizer.
 
@@ -83,7 +87,7 @@ class Tokens(NamedTuple):
     begin: tuple[int, ...] = ()
     special: frozenset[int] = frozenset()
     source: bytes = b""
-    piece: Callable[[int], str | None] = "<0x{:02X}>".format
+    piece: Callable[[int], str | None] = _byte_piece
 
     def prompt(self, text: str) -> tuple[int, ...]:
         """Tokenize a text that a model is to continue: with leading special tokens, but no EOS."""

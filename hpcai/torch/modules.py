@@ -65,11 +65,7 @@ def model(
     def build(data: Any) -> Model:
         loss_function = loss or _default_loss(data)
         field = np.shape(getattr(data, "target_unit", 1))
-
-        def shaped_loss(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-            return loss_function(y, target.reshape(-1, *field) if field[1:] else target)
-
-        return _external(module, shaped_loss, reduction, weight, predicts=not data.context)
+        return _external(module, loss_function, reduction, weight, not data.context, field)
 
     return build
 
@@ -195,6 +191,7 @@ def _external(
     reduction: str,
     weight: Callable[[torch.Tensor], Any] | None,
     predicts: bool,
+    field: tuple[int, ...] = (),
 ) -> Model:
     """Return the module as a model whose gradients an external library computes.
 
@@ -207,11 +204,15 @@ def _external(
         y: torch.Tensor = module(torch.from_numpy(x))
         return y
 
+    def targets(target: Array) -> torch.Tensor:
+        """Return the targets as the loss takes them: a field in its shape."""
+        return torch.from_numpy(target.reshape(-1, *field) if field[1:] else target)
+
     def loss_and_gradients(
         parameters: Mapping[str, Array], x: Array, target: Array
     ) -> tuple[float, dict[str, Array]]:
         with _with_parameters(module, parameters) as trained:
-            batch_loss = loss(outputs(x, True), torch.from_numpy(target))
+            batch_loss = loss(outputs(x, True), targets(target))
             gradients = torch.autograd.grad(
                 batch_loss, list(trained.values()), allow_unused=True, materialize_grads=True
             )
@@ -221,7 +222,7 @@ def _external(
     @torch.no_grad()
     def loss_only(parameters: Mapping[str, Array], x: Array, target: Array) -> float:
         with _with_parameters(module, parameters):
-            return loss(outputs(x, False), torch.from_numpy(target)).item()
+            return loss(outputs(x, False), targets(target)).item()
 
     @torch.no_grad()
     def predict(parameters: Mapping[str, Array], x: Array) -> Array:
@@ -230,7 +231,7 @@ def _external(
 
     def weigh(target: Array) -> Any:
         assert weight is not None
-        return weight(torch.from_numpy(target))
+        return weight(targets(target))
 
     def trial(parameters: Mapping[str, Array], x: Array, target: Array) -> None:
         """Check that the loss is a sum over samples, on fixed outputs of the module.
@@ -246,7 +247,7 @@ def _external(
         ) -> tuple[float, dict[str, Array]]:
             # zeros that are added to the outputs, and stand in for the parameters
             added = torch.from_numpy(offsets["added"]).requires_grad_()
-            batch_loss = loss(torch.from_numpy(x) + added, torch.from_numpy(target))
+            batch_loss = loss(torch.from_numpy(x) + added, targets(target))
             return batch_loss.item(), {"added": torch.autograd.grad(batch_loss, added)[0].numpy()}
 
         functions = Functions(

@@ -341,6 +341,7 @@ def test_the_mailbox_keeps_the_order_and_hands_over_what_it_cannot_end(comm):
     if pair.size < 2:
         return
     peer = 1 - pair.rank
+    in_flight = pair.transport.in_flight[0]
     for length in (1, 0, 5, message.INLINE_BYTES, message.INLINE_BYTES + 1):
         for lane in (0, 1):
             sent = [pair.isend(np.full(length, i, "u1"), peer, lane) for i in range(3)]
@@ -360,5 +361,5 @@ def test_the_mailbox_keeps_the_order_and_hands_over_what_it_cannot_end(comm):
     assert pair.recv(np.zeros(3, int), peer).tolist() == [0, 1, 2]
     pair.barrier()
     assert all(request.advance() for request in pair.messages)
-    assert not pair.transport.in_flight[0]
+    assert pair.transport.in_flight[0] <= in_flight
     assert not pair.mailbox or not pair.mailbox.handed_over

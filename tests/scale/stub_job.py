@@ -132,7 +132,7 @@ class StubJob:
             (
                 objects,
                 "allgather",
-                lambda transport, collective, raw: self.allgather_objects(transport, raw),
+                lambda comm, value: self.allgather_objects(comm.transport, pickle.dumps(value)),
             ),
         ]
         wrapped: list[tuple[Any, str, Any]] = [

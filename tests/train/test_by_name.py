@@ -112,7 +112,10 @@ def test_a_later_run_reads_its_data_like_the_earlier_model(earlier, tmp_path, fi
 @pytest.mark.parametrize("option", ["weights", "teacher"])
 @pytest.mark.parametrize("second", NAMED)
 def test_a_missing_column_is_refused_by_name(earlier, tmp_path, second, option):
-    options = source(second, rows("classes").rename(columns={"b": "d"}), tmp_path)
+    """With --weights, a column that is renamed in its place gets only a warning."""
+    frame = rows("classes")
+    frame.insert(0, "d", frame.pop("b"))
+    options = source(second, frame, tmp_path)
     with pytest.raises((CheckpointError, DataError), match="without b|no column 'b'"):
         fit(tmp_path / "run", **options, **{option: earlier("frame").checkpoint})
 

@@ -27,19 +27,23 @@ from hpcai.core.integers import round_up
 
 
 def rewrite(schedule: Schedule, call: Call, chunk: Span) -> Schedule | None:
-    """Return the schedule with `out`; None if the call must work on a copy.
+    """Return the schedule with `out`; None if it would keep too much scratch memory.
 
     chunk: this rank's, which is the input of an all-gather, and the result of a reduce-scatter.
     """
-    rewriter = _Rewriter(
-        source=chunk if call.kind == "allgather" else call.array,
-        result=chunk if call.kind == "reduce_scatter" else call.array,
-        scratch_bytes=round_up(schedule.scratch_bytes, CACHE_LINE),
-    )
-    for step in schedule.steps:
-        rewriter.add(step)
-    rewriter.fill(rewriter.result)
-    if not rewriter.is_possible or rewriter.scratch_bytes - schedule.scratch_bytes > BLOCK_BYTES:
+    source = chunk if call.kind == "allgather" else call.array
+    result = chunk if call.kind == "reduce_scatter" else call.array
+    # If a fold spans the result and other chunks, all of them lie in scratch memory.
+    for direct in (result, result.at(0, 0)):
+        rewriter = _Rewriter(source, direct, round_up(schedule.scratch_bytes, CACHE_LINE))
+        for step in schedule.steps:
+            rewriter.add(step)
+        if rewriter.is_possible:
+            break
+    written = rewriter.fill(result)
+    if written.buffer != ARRAY:
+        rewriter.steps.append(Copy(Span(ARRAY, 0, result.nbytes), written))
+    if rewriter.scratch_bytes - schedule.scratch_bytes > BLOCK_BYTES:
         return None
     return schedule._replace(steps=rewriter.steps, scratch_bytes=rewriter.scratch_bytes)
 

@@ -7,7 +7,8 @@ has arrived: Open MPI 5 crashes if a long message meets a shorter array. The com
 messages until they have ended, even if nobody waits for them. A GPU array's header is followed by a
 ticket, which says how its bytes will travel (see gpu/messages.py).
 
-Sends and blocking receives of short numpy arrays try the kernels first (network/mailbox.hpp).
+`isend` and `recv` of short numpy arrays try the kernels first (network/mailbox.hpp). `send` cannot:
+another thread may poll its request, which must therefore be a persistent one.
 """
 
 from __future__ import annotations
@@ -424,8 +425,6 @@ def take_over(
         )
     else:
         request = SendRequest(comm, pending)
-        if start is send:
-            request.move()
     drop_ended(comm.messages)
     comm.messages.append(request)
     return request

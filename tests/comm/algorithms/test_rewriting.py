@@ -54,11 +54,6 @@ def test_schedules(hosts, kind):
             in_place = table.build(comm.layout, comm.rank, call, algorithm, pacing)
             with_out = rewritten(comm.layout, comm.rank, call, algorithm, pacing)
             turns = [(in_place, (whole.ravel(),)), (with_out, (out.ravel(), x.ravel()))]
-            if with_out is None:  # a fold spans this rank's chunk and others
-                assert (kind, algorithm) == ("reduce_scatter", "halving_doubling")
-                copy = whole.copy()
-                turns[1] = (in_place, (copy,))
-                out = copy[comm.chunk(length)]
             for built, buffers in turns[:: 1 if comm.rank % 2 else -1]:
                 routine = executor.compile(Routine(built, x.dtype, "sum"))
                 assert executor.run(routine, 7, buffers, kind) == 0
