@@ -293,7 +293,7 @@ class StubJob:
         frame: Any = sys._getframe()
         while (
             frame.f_globals["__name__"] in (__name__, "hpcai.comm.watchdog.guard")
-            or frame.f_code.co_name == "allgather_object"
+            or frame.f_code.co_name in ("allgather_object", "guarded")
         ):
             frame = frame.f_back
         self.traffic.object_gathers[frame.f_globals["__name__"]] += 1

@@ -130,7 +130,8 @@ class CallRecord(NamedTuple):
 
     def key(self, rank: int = 0, thread: int = 0) -> Key:
         """See `key`."""
-        return key(rank, *self, thread)
+        is_hashable = self.x is None and self.problem is None
+        return (_cached_key if is_hashable else key)(rank, *self, thread)
 
     def describe(self, calls: int) -> str:
         """See `describe`."""
@@ -181,6 +182,9 @@ def key(
         algorithm_code += ON_DEVICE
     algorithm_code += THREAD * thread
     return (1, KINDS.index(kind), count, dtype, OPERATIONS.index(op), choice, shape, algorithm_code)
+
+
+_cached_key = functools.lru_cache(maxsize=256)(key)
 
 
 @functools.lru_cache(maxsize=1024)
