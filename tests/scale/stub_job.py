@@ -291,10 +291,10 @@ class StubJob:
 
     def _count_object_gather(self) -> None:
         frame: Any = sys._getframe()
-        while (
-            frame.f_globals["__name__"] in (__name__, "hpcai.comm.watchdog.guard")
-            or frame.f_code.co_name in ("allgather_object", "guarded")
-        ):
+        while frame.f_globals["__name__"] in (
+            __name__,
+            "hpcai.comm.watchdog.guard",
+        ) or frame.f_code.co_name in ("allgather_object", "guarded"):
             frame = frame.f_back
         self.traffic.object_gathers[frame.f_globals["__name__"]] += 1
 
