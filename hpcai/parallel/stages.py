@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import prod
 from time import perf_counter
 from typing import NamedTuple
@@ -151,13 +151,17 @@ def _time(
     return min(times[1:]), y.shape
 
 
-def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
+def balanced_cut(costs: Sequence[float], count: int, trains: Sequence[bool] = ()) -> list[slice]:
     """Return `count` non-empty slices of the groups that minimize the largest cost of a slice.
+
+    trains: which groups are trained. Each slice gets one, if there are enough.
 
     Raises: UsageError if there are fewer than `count` groups.
 
     >>> balanced_cut([1, 1, 1, 3], 2)
     [slice(0, 3, None), slice(3, 4, None)]
+    >>> balanced_cut([1, 1, 1, 3], 2, trains=[False, True, True, False])
+    [slice(0, 2, None), slice(2, 4, None)]
     """
     n = len(costs)
     if n < count:
@@ -168,6 +172,7 @@ def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
     # Dynamic programming: best[k][end] is the least possible largest cost of k slices that cover
     # the first `end` groups, and cuts[k - 1][end] is where the last of these slices begins.
     cumulative = [0.0, *itertools.accumulate(costs)]
+    trained = [0, *itertools.accumulate(trains if sum(trains) >= count else [True] * n)]
     best = [[0.0] + [float("inf")] * n]
     cuts: list[list[int]] = []
     for _ in range(count):
@@ -176,7 +181,7 @@ def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
         for end in range(1, n + 1):
             for begin in range(end):
                 worst = max(best[-1][begin], cumulative[end] - cumulative[begin])
-                if worst < row[end]:
+                if worst < row[end] and trained[begin] < trained[end]:
                     row[end] = worst
                     begins[end] = begin
         best.append(row)
@@ -228,6 +233,7 @@ def divide(
     chunks: int = 1,
     cut: Cut = None,
     timed: bool = True,
+    is_trained: Callable[[Layer], bool] = bool,
 ) -> tuple[Stages, Cut]:
     """Return this rank's stages of a model, `chunks` of them, and the cut between all stages.
 
@@ -237,6 +243,7 @@ def divide(
         x: zeros in the shape of a micro-batch.
         cut: the stages to use. By default they balance the times that rank 0 measures.
         timed: False balances a language model `by_weights` instead.
+        is_trained: tells the layers of which each stage should get one; by default all.
     Raises: UsageError if the model has too few groups of layers.
     """
     ranks = mesh.pp.size
@@ -249,7 +256,8 @@ def divide(
     costs = mesh.world.broadcast_object([group.seconds for group in groups])
     spans = [slice(*span) for span in cut or ()]
     if not spans or spans[-1].stop != len(groups):  # no cut, or one for other groups
-        spans = balanced_cut(costs, ranks * chunks)
+        trains = [any(map(is_trained, full_model.layers[group.span])) for group in groups]
+        spans = balanced_cut(costs, ranks * chunks, trains)
     local_stages = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
     layers = [slice(stage[0].span.start, stage[-1].span.stop) for stage in local_stages]
     ends = [0, *itertools.accumulate(span.stop - span.start for span in layers)]

@@ -240,8 +240,9 @@ def new_replica(
     if storage != dtype and xp is np:
         full_model = rounding.with_rounding(full_model, storage)
     full_model, ranges = fake_quantization.with_fake_quantization(full_model, plan.compute.quantize)
+    is_trained = bool if plan.lora is None else plan.lora.adapters.adapts
     model, stages, cut = parts.build_stages(
-        plan.parallelism, plan.batching.size, dataset, full_model, mesh, dtype, cut, xp
+        plan.parallelism, plan.batching.size, dataset, full_model, mesh, dtype, cut, xp, is_trained
     )
     if plan.lora is not None:
         base = base_model.load(

@@ -287,7 +287,7 @@ def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, ca
     cut = format.read(resume.newest(tmp_path / "one"))[1].meta["cut"]
     spans = [slice(*span) for span in cut] if cut else []
     with monkeypatch.context() as same:  # both runs cut alike, however long layers take here
-        same.setattr(stages, "balanced_cut", lambda costs, count: spans)
+        same.setattr(stages, "balanced_cut", lambda *arguments: spans)
         train(ranks, options(tmp_path, *flags, "--steps", "3", run="two"))
     if cut:  # going on, the measurement would cut otherwise
         count = len(spans)
@@ -298,7 +298,7 @@ def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, ca
             *(slice(i, i + 1) for i in range(layers - count + 1, layers)),
         ]
         monkeypatch.setattr(
-            stages, "balanced_cut", lambda costs, count: late if spans == early else early
+            stages, "balanced_cut", lambda *arguments: late if spans == early else early
         )
     train(ranks, options(tmp_path, *flags, "--resume", "auto", run="two"))
     one = final(tmp_path, "one")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from fnmatch import fnmatch
 from functools import cache
 from typing import Any
@@ -65,6 +65,7 @@ def build_stages(
     dtype: np.dtype,
     cut: Cut = None,
     xp: Any = np,
+    is_trained: Callable[[Any], bool] = bool,
 ) -> tuple[Model, Stages, Cut]:
     """Return this rank's layers, their pipeline stages, and the cut between stages. Collective.
 
@@ -73,6 +74,7 @@ def build_stages(
     Args:
         cut: where stages are cut; None to balance the times that layers take on rank 0.
         xp: the library of the arrays.
+        is_trained: see `divide`.
     """
     ranks = mesh.pp.size
     chunks = parallelism.chunks
@@ -84,7 +86,7 @@ def build_stages(
     # A micro-batch of zeros on which layers are timed; without a pipeline nothing is timed.
     samples = max(1, batch // (mesh.dp.size * parallelism.micro_batches)) if ranks > 1 else 0
     x = xp.zeros((samples, *dataset.shape), np.int64 if dataset.context else dtype)
-    stages, cut = divide(full_model, mesh, x, dtype, chunks, cut)
+    stages, cut = divide(full_model, mesh, x, dtype, chunks, cut, is_trained=is_trained)
     recompute = tuple(cuts.groups(stages.model)) if parallelism.recompute else None
     return stages.model, stages._replace(recompute=recompute), cut
 
