@@ -28,7 +28,8 @@ from bench.harness.cores import bind_to_core
 from bench.harness.machine import machine
 from bench.harness.output import print_on_root, table_header, table_row
 from bench.harness.stats import median_ratio
-from bench.harness.timing import interleaved
+from hpcai.bench.site_mpi import SiteMpi
+from hpcai.bench.timing import rounds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.plan_cache import MAX_PLANS
 from hpcai.core.xp import Array
@@ -37,14 +38,16 @@ from hpcai.doctor.tuning import format_size
 SIZES = sorted([*(8 << power for power in range(1, 23, 2)), 48 << 10, 96 << 10, 3 << 20])
 SHOWN = (16, 4 << 10, 64 << 10, 256 << 10, 3 << 20, 16 << 20)
 ROOTED_BYTES = 64 << 10
-TURN_S = 0.004
+TURN_S = 0.001
+MAX_CALLS = 200
 
 
 class Sides(NamedTuple):
-    """The two calls, and the array to which both write."""
+    """The two calls, and the arrays that both read and write."""
 
     hpcai: Callable[[], Any]
     mpi: Callable[[], Any]
+    x: Array
     out: Array
 
 
@@ -56,44 +59,44 @@ def values(comm: Communicator, *shape: int, dtype: Any = np.float32) -> Array:
 def reduce(comm: Communicator, world: Any, n: int) -> Sides:
     x = values(comm, n)
     out = np.zeros_like(x)
-    return Sides(lambda: comm.reduce(x, out=out), lambda: world.Reduce(x, out), out)
+    return Sides(lambda: comm.reduce(x, out=out), lambda: world.Reduce(x, out), x, out)
 
 
 def gather(comm: Communicator, world: Any, n: int) -> Sides:
     x = values(comm, n)
     out = values(comm, comm.size, n)
-    return Sides(lambda: comm.gather(x, out=out), lambda: world.Gather(x, out), out)
+    return Sides(lambda: comm.gather(x, out=out), lambda: world.Gather(x, out), x, out)
 
 
 def scatter(comm: Communicator, world: Any, n: int) -> Sides:
     x = values(comm, comm.size, n)
     out = values(comm, n)
-    return Sides(lambda: comm.scatter(x, out=out), lambda: world.Scatter(x, out), out)
+    return Sides(lambda: comm.scatter(x, out=out), lambda: world.Scatter(x, out), x, out)
 
 
 def allreduce(comm: Communicator, world: Any, n: int) -> Sides:
     x = values(comm, n)
     out = np.zeros_like(x)
-    return Sides(lambda: comm.allreduce(x, out=out), lambda: world.Allreduce(x, out), out)
+    return Sides(lambda: comm.allreduce(x, out=out), lambda: world.Allreduce(x, out), x, out)
 
 
 def allgather(comm: Communicator, world: Any, n: int) -> Sides:
     x = values(comm, n)
     out = values(comm, comm.size, n)
-    return Sides(lambda: comm.allgather(x, out), lambda: world.Allgather(x, out), out)
+    return Sides(lambda: comm.allgather(x, out), lambda: world.Allgather(x, out), x, out)
 
 
 def alltoall(comm: Communicator, world: Any, n: int) -> Sides:
     x = values(comm, comm.size, max(1, n // comm.size))
     out = np.zeros_like(x)
-    return Sides(lambda: comm.alltoall(x, out), lambda: world.Alltoall(x, out), out)
+    return Sides(lambda: comm.alltoall(x, out), lambda: world.Alltoall(x, out), x, out)
 
 
 def reduce_scatter(comm: Communicator, world: Any, n: int) -> Sides:
     out = values(comm, max(1, n // comm.size))
     x = values(comm, comm.size * out.size)
     return Sides(
-        lambda: comm.reduce_scatter(x, out=out), lambda: world.Reduce_scatter_block(x, out), out
+        lambda: comm.reduce_scatter(x, out=out), lambda: world.Reduce_scatter_block(x, out), x, out
     )
 
 
@@ -103,12 +106,14 @@ def bitwise(comm: Communicator, world: Any, n: int) -> Sides:
     x = values(comm, n, dtype=np.int32)
     out = np.zeros_like(x)
     return Sides(
-        lambda: comm.allreduce(x, "bor", out=out), lambda: world.Allreduce(x, out, MPI.BOR), out
+        lambda: comm.allreduce(x, "bor", out=out), lambda: world.Allreduce(x, out, MPI.BOR), x, out
     )
 
 
 def number(comm: Communicator, world: Any, n: int) -> Sides:
-    return Sides(lambda: comm.allreduce(0.5), lambda: world.allreduce(0.5), np.zeros(0))
+    return Sides(
+        lambda: comm.allreduce(0.5), lambda: world.allreduce(0.5), np.zeros(0), np.zeros(0)
+    )
 
 
 def messages(comm: Communicator, world: Any, n: int) -> Sides:
@@ -127,7 +132,7 @@ def messages(comm: Communicator, world: Any, n: int) -> Sides:
         world.Recv(out, left)
         request.Wait()
 
-    return Sides(by_hpcai, by_mpi, out)
+    return Sides(by_hpcai, by_mpi, x, out)
 
 
 def allgatherv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
@@ -141,7 +146,7 @@ def allgatherv(comm: Communicator, world: Any, n: int, is_known: bool = False) -
             world.Allgather(local_count, counts)
         world.Allgatherv(x, [out, counts])
 
-    return Sides(lambda: comm.allgatherv(x, out=out), by_mpi, out)
+    return Sides(lambda: comm.allgatherv(x, out=out), by_mpi, x, out)
 
 
 def alltoallv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
@@ -156,7 +161,7 @@ def alltoallv(comm: Communicator, world: Any, n: int, is_known: bool = False) ->
             world.Alltoall(sent, received)
         world.Alltoallv([x, sent], [out, received])
 
-    return Sides(lambda: comm.alltoallv(x, sent, out=out), by_mpi, out)
+    return Sides(lambda: comm.alltoallv(x, sent, out=out), by_mpi, x, out)
 
 
 def changing_allgatherv(comm: Communicator, world: Any, n: int) -> Sides:
@@ -181,7 +186,7 @@ def changing_allgatherv(comm: Communicator, world: Any, n: int) -> Sides:
         world.Allgather(np.array([len(rows)]), counts)
         world.Allgatherv(rows, [joined, counts])
 
-    return Sides(by_hpcai, by_mpi, out)
+    return Sides(by_hpcai, by_mpi, x, out)
 
 
 class Row(NamedTuple):
@@ -223,9 +228,12 @@ def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[fl
     if not np.array_equal(results[0], results[1]):
         raise SystemExit(f"{name} of {nbytes} bytes differs from MPI's")
     both = {"hpcai": sides.hpcai, "mpi": sides.mpi}
-    once_s = statistics.median(interleaved(comm, both, 1, 2)["hpcai"])
-    calls = max(2, min(2000, int(TURN_S / once_s)))
-    times = interleaved(comm, both, rounds, calls, uncounted=max(1, calls // 4))
+    rewrite = dict.fromkeys(both, partial(sides.x.fill, 1))
+    turns = partial(rounds_of, SiteMpi(comm), both, prepare=rewrite)
+    once_s = next(turns(2))["hpcai"]
+    calls = max(2, min(MAX_CALLS, int(TURN_S / once_s)))
+    timed = list(itertools.islice(turns(calls, max(1, calls // 4)), rounds))
+    times = {side: [seconds[side] for seconds in timed] for side in both}
     return statistics.median(times["hpcai"]), median_ratio(times["mpi"], times["hpcai"])
 
 

@@ -740,7 +740,14 @@ class Communicator:
         (array([1, 2, 2]), array([0, 1, 2]))
         """
         return self.dispatch.guarded(
-            "allgatherv", uneven_calls.allgatherv, self.dispatch, x, out, return_counts
+            "allgatherv",
+            uneven_calls.exchange,
+            self.dispatch,
+            "allgatherv",
+            x,
+            None,
+            out,
+            return_counts,
         )
 
     def alltoallv(
@@ -762,7 +769,14 @@ class Communicator:
         [array([ 0, 10]), array([ 1,  2, 11, 12])]
         """
         return self.dispatch.guarded(
-            "alltoallv", uneven_calls.alltoallv, self.dispatch, x, counts, out, return_counts
+            "alltoallv",
+            uneven_calls.exchange,
+            self.dispatch,
+            "alltoallv",
+            x,
+            counts,
+            out,
+            return_counts,
         )
 
     def isend(self, x: Array, to: int, lane: int = 0) -> Pending:
@@ -780,8 +794,12 @@ class Communicator:
         self.guard.admit("isend")
         if self.messages:
             message.drop_ended(self.messages)
-        status = self.mailbox.send(x, to, lane) if self.mailbox else NOT_HERE
-        return message.take_over(self, status, message.isend, x, to, lane) if status else self._sent
+        transfer = self.mailbox and self.mailbox.send(x, to, lane)
+        if transfer is True:
+            return self._sent
+        if transfer:
+            return message.NativeRequest(self, transfer, to, "a send")
+        return message.begin(self, message.isend, x, to, lane)
 
     def irecv(self, x: Array, source: int, lane: int = 0) -> Pending:
         """Start to receive into `x` from rank `source`.
@@ -814,13 +832,13 @@ class Communicator:
 
         Arguments and errors as `irecv` and its `wait`.
         """
-        status = NOT_HERE
+        transfer = False
         if self.mailbox and not self.transport.expected:  # earlier receives come first
             self.guard.admit("irecv")
-            status = self.mailbox.receive(x, source, lane)
-            if not status:
+            transfer = self.mailbox.receive(x, source, lane)
+            if transfer is True:
                 return x
-        request: Any = message.take_over(self, status, message.irecv, x, source, lane)
+        request: Any = message.continue_receive(self, transfer, x, source, lane)
         new = request.wait()
         return x if new is None else new
 

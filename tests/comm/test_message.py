@@ -342,7 +342,7 @@ def test_the_mailbox_keeps_the_order_and_hands_over_what_it_cannot_end(comm):
         return
     peer = 1 - pair.rank
     in_flight = pair.transport.in_flight[0]
-    for length in (1, 0, 5, message.INLINE_BYTES, message.INLINE_BYTES + 1):
+    for length in (1, 0, 5, message.INLINE_BYTES, message.INLINE_BYTES + 1, 8 << 20):
         for lane in (0, 1):
             sent = [pair.isend(np.full(length, i, "u1"), peer, lane) for i in range(3)]
             first, second, third = np.full((3, length), 9, "u1")
@@ -362,4 +362,3 @@ def test_the_mailbox_keeps_the_order_and_hands_over_what_it_cannot_end(comm):
     pair.barrier()
     assert all(request.advance() for request in pair.messages)
     assert pair.transport.in_flight[0] <= in_flight
-    assert not pair.mailbox or not pair.mailbox.handed_over

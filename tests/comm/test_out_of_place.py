@@ -4,15 +4,14 @@ threads, and against mpi4py.
 
 import functools
 import math
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms import rooted, uneven
-from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.calls import out_of_place, padded
+from hpcai.comm.algorithms.schedule import Pacing
+from hpcai.comm.calls import out_of_place
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
@@ -128,7 +127,7 @@ def check_cases(comm, seeds, lengths, oracle):
     for seed in seeds:
         case = Case(seed, comm.size, lengths)
         expected = oracle(case)
-        for _ in range(3):  # padded parts, new plans, and kept plans
+        for _ in range(2):  # new plans, and kept plans
             for got, wanted in zip(by_hpcai(comm, case), expected, strict=True):
                 assert_same(got, wanted)
 
@@ -272,21 +271,33 @@ def test_plans_and_descriptions_are_bounded(monkeypatch):
     threads.run(2, program)
 
 
-def test_counts_that_change_on_any_rank_need_few_schedules(monkeypatch):
-    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
-
-    def program(comm):
-        for step in range(30):
-            lengths = [40, step, 0]
-            x = np.arange(lengths[comm.rank])
-            assert_same(
-                comm.allgatherv(x), np.concatenate([np.arange(length) for length in lengths])
-            )
-            got = comm.alltoallv(x, [0, 0, len(x)])
-            assert got.tolist() == ([*range(40), *range(step)] if comm.rank == 2 else [])
-        assert len(comm.dispatch.plans) == 4
-
-    threads.run(3, program)
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("per_node", ["1", "2", "3", "8"])
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_the_kernels_take_any_counts_and_send_what_exact_plans_send(
+    comm, monkeypatch, per_node, is_mixed
+):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
+    monkeypatch.setenv("HPCAI_EXECUTOR", "python" if is_mixed and comm.rank % 3 == 1 else "auto")
+    if is_mixed:  # some calls are too long for the kernels' plan, on some ranks
+        monkeypatch.setattr(uneven, "RING_NODE_BYTES", 2000)
+        monkeypatch.setattr("hpcai.comm.executors.links.FABRIC", Pacing(20_000, 3))
+    rng = np.random.default_rng(0)
+    for key in (0, comm.rank % 2):
+        group = comm.split(0, key)
+        rank = group.rank
+        for longest in [1, 2, 2, 5, 60, 60, 600, 1200, 2500]:
+            counts = rng.integers(longest, size=(comm.size, comm.size))
+            parts = [[rng.random((count, 2)) for count in row] for row in counts]
+            sources = [np.concatenate(row) for row in parts]
+            joined = np.concatenate(sources)
+            mixed = np.concatenate([row[rank] for row in parts])
+            for out in (None, np.empty_like(joined)):
+                assert_same(group.allgatherv(sources[rank], out=out), joined)
+            for sent in (counts[rank], counts[rank].tolist(), counts[rank].astype("u2")):
+                assert_same(group.alltoallv(sources[rank], sent, out=np.empty_like(mixed)), mixed)
+        if not is_mixed and group.runner.executor.native is not None and comm.size <= 4:
+            assert len(group.dispatch.plans) == 2
 
 
 def test_ranks_that_a_leader_releases():
@@ -453,32 +464,6 @@ def test_arrays_of_cupy():
         )
 
     assert threads.run(2, program) == [[3]] * 2
-
-
-@pytest.mark.parametrize("nodes, limit_bytes", [(2, 2**19), (128, 2**24)])
-def test_changed_parts_are_padded_up_to_a_limit(nodes, limit_bytes):
-    comm = SimpleNamespace(size=nodes, runner=SimpleNamespace(layout=NodeLayout(range(nodes))))
-    tagged = [7 + padded.tag(7, has_changed=False), padded.tag(0, has_changed=True)]
-    row_bytes = limit_bytes // nodes // 8
-    assert padded.capacity(comm, tagged, row_bytes) == 8
-    assert padded.capacity(comm, tagged, row_bytes + 1) == 0
-    assert padded.capacity(comm, tagged[:1], 1) == 0
-
-
-def test_repeated_counts_get_an_exact_schedule():
-    def program(comm):
-        plans = []
-        for call in (
-            lambda: comm.allgatherv(ONES[:1]),
-            lambda: comm.alltoallv(ONES, [np.int8(2), 0]),
-        ):
-            comm.dispatch.plans.clear()
-            for _ in range(3):
-                call()
-                plans.append(len(comm.dispatch.plans))
-        return plans
-
-    assert on_nodes("ab", program) == [[2, 3, 3] * 2] * 2
 
 
 def test_out_is_written_directly_only_if_it_is_contiguous_and_apart_from_the_input():

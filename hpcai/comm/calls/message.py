@@ -7,7 +7,7 @@ has arrived: Open MPI 5 crashes if a long message meets a shorter array. The com
 messages until they have ended, even if nobody waits for them. A GPU array's header is followed by a
 ticket, which says how its bytes will travel (see gpu/messages.py).
 
-`isend` and `recv` of short numpy arrays try the kernels first (network/mailbox.hpp). `send` cannot:
+`isend` and `recv` of plain numpy arrays try the kernels first (network/mailbox.hpp). `send` cannot:
 another thread may poll its request, which must therefore be a persistent one.
 """
 
@@ -31,7 +31,6 @@ from hpcai.comm.executors import native as native_executor
 from hpcai.comm.gpu import messages as gpu
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
-from hpcai.comm.transport.shared_memory.node import LINK_FAILED, NOT_HERE
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.comm.watchdog.guard import CallGuard
 from hpcai.core import eager
@@ -55,7 +54,7 @@ With more than one, finished messages are dropped faster than new ones are added
 ARRAYS = 3
 """The first of the transport's lanes for the arrays of messages; collectives use those below."""
 
-HEADERS = 5
+HEADERS = ARRAYS + 2
 """The first of the transport's lanes for the headers of messages."""
 
 QUICK_POLLS = 20
@@ -125,6 +124,41 @@ class SendRequest:
             if self.advance():
                 return
         requests.progress_in_background(self._parts[-1])
+
+
+@eager.methods()
+class NativeRequest:
+    """An array in flight that the mailbox has started; call `wait()` before you use the array."""
+
+    def __init__(self, comm: MessageComm, transfer: Any, peer: int, activity: str):
+        self._guard = comm.guard
+        self._transport = comm.transport
+        self._transfer = transfer
+        self._peer = peer
+        self._activity = activity
+        self._messages = comm.messages
+        comm.messages.append(transfer)
+
+    def done(self) -> bool:
+        """Return whether `wait` would return at once."""
+        self._guard.admit("done")
+        start_expected(self._transport.expected)
+        return _request_of(self._transport, self._transfer, self._peer, self._activity).done()
+
+    def wait(self) -> None:
+        """Return when the message has ended."""
+        self._guard.admit("wait")
+        if self._transport.expected or not self._transfer.spin():
+            _request_of(self._transport, self._transfer, self._peer, self._activity).wait()
+        if self._messages and self._messages[-1] is self._transfer:
+            self._messages.pop()
+
+
+def _request_of(transport: Any, transfer: Any, peer: int, activity: str) -> Pending:
+    """Return a transfer of the mailbox with the timeout and the errors of any other request."""
+    request = requests.MpiRequest(transfer, transport, activity)
+    request.peer = peer
+    return request
 
 
 @eager.methods()
@@ -397,35 +431,26 @@ def begin(
 
 
 def mailbox(transport: Any) -> Any:
-    """Return the kernels' fast path for a transport's short messages; False if they have none."""
+    """Return the kernels' fast path for a transport's messages; False if they have none."""
     if native_executor.why_not(transport):
         return False
-    binding = native_executor.binding(transport, HEADERS)
-    return native.kernels().Mailbox(*binding, transport.rank, INLINE_BYTES, header)
+    binding = native_executor.binding(transport, ARRAYS)
+    counter = transport.in_flight.buffer_info()[0], transport.in_flight
+    return native.kernels().Mailbox(
+        *binding, *counter, transport.MPI.Exception, transport.rank, INLINE_BYTES, header
+    )
 
 
-def take_over(
-    comm: MessageComm, status: int, start: Callable[..., Message], x: Array, peer: int, lane: int
-) -> Pending:
-    """Continue a message that the mailbox has not completed, or begin one that it has not taken."""
-    if status == NOT_HERE:
-        return begin(comm, start, x, peer, lane)
-    transport: Any = comm.transport
-    activity = "a receive" if start is irecv else "a send"
-    if status == LINK_FAILED:
-        with transport.failing(activity):
-            raise transport.MPI.Exception(comm.mailbox.error)
-    handle, packet = comm.mailbox.handed_over[-1]
-    pending = transport.adopt(handle, packet, peer, activity)
-    comm.mailbox.handed_over.pop()
-    request: Message
-    if start is irecv:
-        request = ReceiveRequest(
-            comm, x, peer, lane, started=(pending, np.frombuffer(packet, _BYTE))
-        )
-    else:
-        request = SendRequest(comm, pending)
+def continue_receive(comm: MessageComm, transfer: Any, x: Array, source: int, lane: int) -> Pending:
+    """Continue a receive that the mailbox has not completed, or begin one that it has not taken."""
+    if not transfer:
+        return begin(comm, irecv, x, source, lane)
     drop_ended(comm.messages)
+    if transfer.packet is None:
+        return NativeRequest(comm, transfer, source, "a receive")
+    header_here = _request_of(comm.transport, transfer, source, "a receive")
+    packet = np.frombuffer(transfer.packet, _BYTE)
+    request = ReceiveRequest(comm, x, source, lane, started=(header_here, packet))
     comm.messages.append(request)
     return request
 

@@ -46,7 +46,6 @@ RANKS_PER_STEP = 4
 # The phases of a call.
 HEADER = 1
 DATA = 2
-PADDED = 3
 
 
 def _no_fast_path(kind: str, x: Any, op: str, root: int, out: Any = None) -> int:

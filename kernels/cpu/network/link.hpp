@@ -22,8 +22,9 @@ public:
     virtual int test(int slot, bool& complete) = 0;
     // Leave the core for so long, or until a message can move.
     virtual void pause(double seconds) { sleep_for(seconds); }
-    // MPI's request in a slot, as mpi4py numbers it.
+    // MPI's request in a slot, which frees the slot; and its test.
     virtual std::uintptr_t handle(int) const { return 0; }
+    virtual int test_handle(std::uintptr_t, bool&) { return 0; }
 };
 
 // What Python has found out about the MPI library that mpi4py has loaded, and about the
@@ -55,13 +56,10 @@ public:
     int receive(int slot, int peer, unsigned char* data, std::size_t bytes) override {
         return irecv_(data, int(bytes), byte_, member(peer), tag_, comm_, &requests_[slot]);
     }
-    int test(int slot, bool& complete) override {
-        // MPI_STATUS_IGNORE differs between the ABIs; the longest status has 32 bytes
-        std::uint64_t status[8];
-        int flag = 0;
-        const int error = test_(&requests_[slot], &flag, status);
-        complete = flag;
-        return error;
+    int test(int slot, bool& complete) override { return test_request(requests_[slot], complete); }
+    int test_handle(std::uintptr_t handle, bool& complete) override {
+        Handle request = Handle(handle);
+        return test_request(request, complete);
     }
     std::uintptr_t handle(int slot) const override { return std::uintptr_t(requests_[slot]); }
 
@@ -70,6 +68,14 @@ private:
     using Receive = int (*)(void*, int, Handle, int, int, Handle, Handle*);
     using Test = int (*)(Handle*, int*, void*);
 
+    int test_request(Handle& request, bool& complete) const {
+        // MPI_STATUS_IGNORE differs between the ABIs; the longest status has 32 bytes
+        std::uint64_t status[8];
+        int flag = 0;
+        const int error = test_(&request, &flag, status);
+        complete = flag;
+        return error;
+    }
     int member(int peer) const { return members_.empty() ? peer : members_[peer]; }
 
     const Send isend_;

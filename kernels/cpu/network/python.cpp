@@ -1,6 +1,7 @@
 #include "python.hpp"
 
 #include <nanobind/stl/array.h>
+#include <nanobind/stl/pair.h>
 #include <nanobind/stl/vector.h>
 
 #include <algorithm>
@@ -11,6 +12,7 @@
 #include "../signature.hpp"
 #include "executor.hpp"
 #include "mailbox.hpp"
+#include "scaled.hpp"
 
 namespace nb = nanobind;
 
@@ -91,11 +93,12 @@ void construct(PythonExecutor* self, const Library& library, int handle_bytes, i
 }
 
 void construct_mailbox(Mailbox* self, const Library& library, int handle_bytes, int tag, int size,
-                       const std::vector<int>& members, int rank, std::size_t inline_bytes,
+                       const std::vector<int>& members, Address in_flight, nb::object counter,
+                       nb::object error_type, int rank, std::size_t inline_bytes,
                        nb::object header_of) {
-    new (self) Mailbox({mpi_link(library, handle_bytes, tag, members),
-                        mpi_link(library, handle_bytes, tag + 1, members)},
-                       rank, size, inline_bytes, std::move(header_of));
+    Lanes lanes{{}, reinterpret_cast<std::int64_t*>(in_flight), counter, error_type};
+    for (auto& link : lanes.links) link = mpi_link(library, handle_bytes, tag++, members);
+    new (self) Mailbox(std::move(lanes), rank, size, inline_bytes, std::move(header_of));
 }
 
 template <class Record>
@@ -142,6 +145,71 @@ int run_compiled(PythonExecutor& executor, const Compiled& compiled, std::uint64
     return run(executor, *compiled.routine, digest, buffers.data(), {arrays.ptr()}, key);
 }
 
+template <class T>
+T* elements_of(nb::handle array) {
+    void* const data = address_of(array.ptr());
+    if (!data && PyErr_Occurred()) throw nb::python_error();
+    return static_cast<T*>(data);
+}
+
+using Phase = std::pair<Compiled, std::uint64_t>;  // with its digest
+
+// An allgatherv or an alltoallv. `Header` in hpcai/comm/calls/uneven_calls.py explains the numbers.
+// A source is a numpy array in C order, with a first axis.
+struct UnevenCall {
+    PythonExecutor& executor;
+    Phase header;
+    ScaledRoutine data;
+    std::uint64_t data_digest;
+    nb::object numbers_owner;
+    std::int64_t* numbers;
+    Indexes order;
+    std::int64_t parts, row_bytes;
+
+    // NOT_HERE if Python must check the counts; COUNTED if it must check `out`, or as `move`.
+    int exchange(nb::handle source, nb::handle counts, nb::handle out) {
+        if (executor.in_call()) return NESTED;
+        std::int64_t* const sent = numbers + parts + 1;
+        if (!read_integers(counts.ptr(), sent, parts)) return NOT_HERE;
+        const auto rows = std::int64_t(nb::len(source));
+        for (std::int64_t i = 0; i < parts; ++i) {
+            if (sent[i] < 0 || sent[i] > rows - numbers[i]) return NOT_HERE;
+            numbers[i + 1] = numbers[i] + sent[i];
+        }
+        if (numbers[parts] != rows) return NOT_HERE;
+        std::int64_t* const array = sent + parts + 1;
+        for (std::size_t i = 0; i < order.size(); ++i) array[i] = numbers[order[i]];
+
+        const Routine& routine = *header.first.routine;
+        unsigned char* buffers[kBuffers] = {reinterpret_cast<unsigned char*>(array)};
+        executor.reserve(routine.scratch_bytes);
+        const Status status = run(executor, routine, header.second, buffers, {numbers_owner.ptr()});
+        if (status != DONE) return status;
+        if (!takes_rows(out.ptr(), source.ptr(), data.rows(numbers))) return COUNTED;
+        return move(source, out);
+    }
+
+    // Move the data after the counts. COUNTED if it is too long for the routine.
+    int move(nb::handle source, nb::handle result) {
+        const Routine* const routine = data.stretch(numbers, row_bytes);
+        if (!routine) return COUNTED;
+        unsigned char* buffers[kBuffers] = {elements_of<unsigned char>(result), nullptr,
+                                            elements_of<unsigned char>(source)};
+        executor.reserve(routine->scratch_bytes);
+        return run(executor, *routine, data_digest, buffers, {source.ptr(), result.ptr()});
+    }
+};
+
+UnevenCall uneven_call(PythonExecutor& executor, Phase header, Phase data, nb::object numbers,
+                       Indexes order, std::int64_t row_bytes, std::array<Indexes, kBuffers> parts,
+                       Indexes totals, std::int64_t scratch_start, std::int64_t short_bytes,
+                       std::int64_t max_bytes) {
+    const auto sent_parts = std::int64_t(parts.back().size());
+    Scale scale{std::move(parts), std::move(totals), scratch_start, short_bytes, max_bytes};
+    return {executor, header, {data.first.routine, std::move(scale)}, data.second, numbers,
+            elements_of<std::int64_t>(numbers), std::move(order), sent_parts, row_bytes};
+}
+
 // expected: a dict that is not empty while the program awaits headers of messages. A wait reads
 // only its length, without the GIL.
 void serve_python(PythonExecutor& executor, unsigned long main_thread, nb::dict expected,
@@ -161,9 +229,18 @@ void add_executor(nb::module_& module) {
     nb::class_<Mailbox>(module, "Mailbox")
         .def("__init__", &construct_mailbox)
         .def("send", &Mailbox::send, any, any, any)
-        .def("receive", &Mailbox::receive, any, any, any)
-        .def_ro("error", &Mailbox::error)
-        .def_ro("handed_over", &Mailbox::handed_over);
+        .def("receive", &Mailbox::receive, any, any, any);
+    nb::class_<Transfer>(module, "Transfer")
+        .def("Test", &Transfer::test_or_raise)
+        .def("advance", &Transfer::test)
+        .def("spin", &Transfer::spin)
+        .def_prop_ro("packet", [](Transfer& transfer) {
+            return transfer.packet.is_valid() ? transfer.packet : nb::none();
+        });
+    nb::class_<UnevenCall>(module, "UnevenCall")
+        .def("run", &UnevenCall::exchange, any, any, any)
+        .def("move", &UnevenCall::move)
+        .def("rows", [](UnevenCall& call) { return call.data.rows(call.numbers); });
     using E = PythonExecutor;
     nb::class_<E>(module, "Executor")
         .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
@@ -172,6 +249,7 @@ void add_executor(nb::module_& module) {
         .def("add_fast_path", &add_fast_path)
         .def_static("compile", &compile)
         .def("run", &run_compiled)
+        .def("uneven", &uneven_call, nb::keep_alive<0, 1>())
         .def("connect",
              [](E& executor, int right, int left) {
                  executor.connections = std::make_unique<TcpLink>(right, left);

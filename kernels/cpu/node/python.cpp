@@ -7,6 +7,7 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <cstring>
 
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
@@ -25,7 +26,6 @@ struct PythonNode : Node {
     // the thread that may take the fast path, as Python numbers it; 0: none
     unsigned long caller = 0;
     std::uint64_t fast_calls = 0;  // calls that took it
-    std::vector<Piece> pieces;     // of the running concatenation
 };
 
 // `acts_as` of hpcai/comm/watchdog/background.py: for a thread, the one whose fast path it takes; 0: none.
@@ -169,43 +169,6 @@ int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t 
     return run(node, work, key.data());
 }
 
-PyArrayObject* array_of(nb::handle array) {
-    if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
-    return reinterpret_cast<PyArrayObject*>(array.ptr());
-}
-
-// Concatenate a part of each rank's source. offsets, counts, totals: arrays with an int64 for each
-// rank, which give the rows before its part, in its part, and in its source. Sources of up to
-// `short_bytes` pass through the rings.
-int concatenate(PythonNode& node, nb::handle result, nb::handle source, nb::handle offsets,
-                nb::handle counts, nb::handle totals, std::int64_t row_bytes,
-                std::size_t short_bytes, std::uint64_t digest) {
-    if (node.in_call()) return NESTED;
-    const auto bytes = [&](nb::handle rows, int r) {
-        return *static_cast<std::int64_t*>(PyArray_GETPTR1(array_of(rows), r)) * row_bytes;
-    };
-    node.pieces.resize(std::size_t(node.size));
-    std::int64_t start = 0;
-    std::size_t longest = 0;
-    for (int r = 0; r < node.size; ++r) {
-        // each rank begins with a different peer
-        const int turn = (r + node.size - node.rank) % node.size;
-        node.pieces[std::size_t(turn)] = {r, bytes(offsets, r), 0, start, bytes(counts, r)};
-        start += bytes(counts, r);
-        longest = std::max(longest, std::size_t(bytes(totals, r)));
-    }
-    auto* const written = static_cast<unsigned char*>(PyArray_DATA(array_of(result)));
-    const Fetch work{static_cast<unsigned char*>(PyArray_DATA(array_of(source))),
-                     std::size_t(bytes(totals, node.rank)),
-                     longest,
-                     longest <= short_bytes,
-                     node.pieces.data(),
-                     node.pieces.size(),
-                     &written};
-    const std::int64_t key[kKey] = {std::int64_t(digest)};
-    return run(node, work, key);
-}
-
 int agree(PythonNode& node, std::vector<std::int64_t> key) {
     key.resize(kKey);
     return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1, node.size},
@@ -214,14 +177,17 @@ int agree(PythonNode& node, std::vector<std::int64_t> key) {
 
 unsigned char* data_of(PyArrayObject* x) { return static_cast<unsigned char*>(PyArray_DATA(x)); }
 
+bool overlap(PyArrayObject* x, PyArrayObject* y) {
+    return data_of(x) < data_of(y) + PyArray_NBYTES(y) &&
+           data_of(y) < data_of(x) + PyArray_NBYTES(x);
+}
+
 // Whether a call can read x and write `out` as they are.
 bool is_plain_pair(int kind, int rank, int size, PyArrayObject* x, PyArrayObject* out) {
     if (Py_TYPE(out) != &PyArray_Type || !PyArray_ISCARRAY(out) || !PyArray_ISCARRAY_RO(x) ||
         PyArray_TYPE(out) != PyArray_TYPE(x) || PyArray_NDIM(x) == 0)
         return false;
-    if (data_of(x) < data_of(out) + PyArray_NBYTES(out) &&
-        data_of(out) < data_of(x) + PyArray_NBYTES(x))
-        return false;
+    if (overlap(x, out)) return false;
     if (kind == ALLGATHER) return PyArray_SIZE(out) == size * PyArray_SIZE(x);
     if (kind != REDUCE_SCATTER) return PyArray_SAMESHAPE(x, out);
     const auto [from, to] = chunk(std::size_t(PyArray_SIZE(x)), size, rank);
@@ -246,6 +212,35 @@ bool read_plain_array(PyObject* object, bool writes, PlainArray& array) {
     if (!(writes ? PyArray_ISCARRAY(x) : PyArray_ISCARRAY_RO(x))) return false;
     const std::int64_t key[kKey] = {dtype_code(x), PyArray_SIZE(x), shape_code(x)};
     array = {data_of(x), std::size_t(PyArray_NBYTES(x)), digest_of(key)};
+    return true;
+}
+
+bool takes_rows(PyObject* object, PyObject* source, std::int64_t rows) {
+    auto* out = reinterpret_cast<PyArrayObject*>(object);
+    auto* x = reinterpret_cast<PyArrayObject*>(source);
+    if (Py_TYPE(object) != &PyArray_Type || !PyArray_ISCARRAY(out)) return false;
+    if (PyArray_DESCR(out) != PyArray_DESCR(x) || PyArray_NDIM(out) != PyArray_NDIM(x)) return false;
+    const npy_intp* const shape = PyArray_DIMS(out);
+    return shape[0] == rows && !overlap(x, out) &&
+           std::equal(shape + 1, shape + PyArray_NDIM(out), PyArray_DIMS(x) + 1);
+}
+
+bool read_integers(PyObject* object, std::int64_t* integers, Py_ssize_t length) {
+    if (Py_TYPE(object) == &PyArray_Type) {
+        auto* x = reinterpret_cast<PyArrayObject*>(object);
+        if (dtype_code(x) != I64 || !PyArray_ISCARRAY_RO(x)) return false;
+        if (PyArray_NDIM(x) != 1 || PyArray_DIM(x, 0) != length) return false;
+        std::memcpy(integers, data_of(x), std::size_t(length) * sizeof *integers);
+        return true;
+    }
+    if (!PyList_CheckExact(object) && !PyTuple_CheckExact(object)) return false;
+    if (PySequence_Fast_GET_SIZE(object) != length) return false;
+    for (Py_ssize_t i = 0; i < length; ++i) {
+        PyObject* const item = PySequence_Fast_GET_ITEM(object, i);
+        int overflow = !PyLong_CheckExact(item);
+        if (!overflow) integers[i] = PyLong_AsLongLongAndOverflow(item, &overflow);
+        if (overflow) return false;
+    }
     return true;
 }
 
@@ -342,7 +337,6 @@ void add_node(nb::module_& module) {
              nb::arg(), nb::arg(), nb::arg(), nb::arg("out") = 0)
         .def("agree", &agree)
         .def("fetch", &fetch)
-        .def("concatenate", &concatenate)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())
         .def_rw("caller", &N::caller)
         .def_ro("fast_calls", &N::fast_calls)

@@ -24,6 +24,12 @@ struct PlainArray {
 };
 bool read_plain_array(PyObject* object, bool writes, PlainArray& array);
 
+// Whether a call can write so many rows of the array `source` to `out` as it is.
+bool takes_rows(PyObject* out, PyObject* source, std::int64_t rows);
+
+// Read a list, a tuple or an int64 array of this length. False if it is anything else.
+bool read_integers(PyObject* object, std::int64_t* integers, Py_ssize_t length);
+
 // A call that needs no checks in Python.
 struct PlainCall {
     std::int64_t key[kKey] = {};

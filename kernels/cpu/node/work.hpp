@@ -27,7 +27,8 @@ enum Kind : int { HPCAI_KINDS(HPCAI_MEMBER) kKinds };
     EACH(ABANDONED)   /* a rank has left this call or an earlier one half-way */      \
     EACH(INTERRUPTED) /* a signal handler raised an exception */                      \
     EACH(NESTED)      /* a signal handler made this call within another */            \
-    EACH(LINK_FAILED) /* a message to or from another node failed */
+    EACH(LINK_FAILED) /* a message to or from another node failed */                  \
+    EACH(COUNTED)     /* the counts of an uneven call have traveled, but not its data */
 enum Status : int { HPCAI_STATUSES(HPCAI_MEMBER) };
 
 // A call in numbers, as `key` in hpcai/comm/checking/checks.py makes them.

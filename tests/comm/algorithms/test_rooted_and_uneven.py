@@ -34,8 +34,18 @@ def counts_of(layout, rank, matrix):
     rows = np.pad(matrix[list(layout.nodes[node])], ((0, 0), (0, 1)))
     served = uneven.served_ranks(layout, len(rows))[local_rank]
     return uneven.Counts(
-        matrix[:, rank], (rows.cumsum(1) - rows)[:, served], rows[:, served], int(rows.sum(1).max())
+        matrix[rank],
+        matrix[:, rank],
+        (rows.cumsum(1) - rows)[:, served],
+        rows[:, served],
+        rows.sum(1),
     )
+
+
+def allgatherv(builder, layout, rank, lengths):
+    local = lengths[list(layout.nodes[layout.node_of(rank)])]
+    counts = uneven.Counts(lengths[[rank]], lengths, 0 * local[:, None], local[:, None], local)
+    uneven.exchange(builder, layout, rank, counts)
 
 
 @pytest.mark.parametrize("hosts", LAYOUTS)
@@ -82,7 +92,7 @@ def test_schedules_give_the_results_without_buffered_sends(monkeypatch, hosts, l
     )
     sources = [symbols(rng, total) for total in matrix[:, 0]]
     check(
-        uneven.allgatherv,
+        allgatherv,
         lambda rank: [matrix[:, 0]],
         sources,
         [np.concatenate(sources)] * layout.size,
@@ -91,8 +101,8 @@ def test_schedules_give_the_results_without_buffered_sends(monkeypatch, hosts, l
     rows = [np.split(x, counts.cumsum()) for x, counts in zip(sources, matrix, strict=True)]
     expected = [np.concatenate([row[rank] for row in rows]) for rank in ranks]
     check(
-        uneven.alltoallv,
-        lambda rank: (len(sources[rank]), counts_of(layout, rank, matrix)),
+        uneven.exchange,
+        lambda rank: [counts_of(layout, rank, matrix)],
         sources,
         expected,
     )
@@ -151,7 +161,7 @@ def test_a_reduction_of_1000_nodes_sends_the_array_once_along_a_short_chain():
 @pytest.mark.parametrize("longest, rounds", [(100, 10), (10_000, NODES - 1)])
 def test_an_uneven_allgather_of_1000_nodes_crosses_each_link_once(longest, rounds):
     lengths = np.random.default_rng(0).integers(longest, size=LARGE.size)
-    leader = build(uneven.allgatherv, LARGE, 7 * PER_NODE, lengths)
+    leader = build(allgatherv, LARGE, 7 * PER_NODE, lengths)
     assert (
         sum(step.span.nbytes for step in messages(leader, Receive))
         == lengths.sum() - lengths[LARGE.nodes[7]].sum()
@@ -160,7 +170,7 @@ def test_an_uneven_allgather_of_1000_nodes_crosses_each_link_once(longest, round
     assert work.sent_bytes <= 1.01 * lengths.sum()
     assert work.rounds <= OPENING_ROUNDS + rounds
     assert work.node_calls == 4
-    assert len(build(uneven.allgatherv, LARGE, 7 * PER_NODE + 1, lengths).steps) == 5
+    assert len(build(allgatherv, LARGE, 7 * PER_NODE + 1, lengths).steps) == 5
 
 
 @pytest.mark.slow
@@ -169,9 +179,12 @@ def test_an_uneven_alltoall_of_1000_nodes_has_a_message_for_each_node():
     lengths = rng.integers(100, size=(PER_NODE, NODES))
     lengths[:, 900:] = 0
     counts = uneven.Counts(
-        rng.integers(100, size=LARGE.size), lengths.cumsum(1) - lengths, lengths, 100 * LARGE.size
+        *rng.integers(100, size=(2, LARGE.size)),
+        lengths.cumsum(1) - lengths,
+        lengths,
+        lengths.sum(1),
     )
-    built = build(uneven.alltoallv, LARGE, 7 * PER_NODE + 3, counts.longest, counts)
+    built = build(uneven.exchange, LARGE, 7 * PER_NODE + 3, counts)
     assert len(messages(built, Send)) == 899
     assert len(messages(built, Receive)) == NODES - 1
     assert counter.work_of(built).sent_bytes == lengths.sum() - lengths[:, 7].sum()
@@ -233,12 +246,12 @@ def test_how_many_ranks_of_a_node_fold_each_block_of_a_reduction(hosts, nbytes, 
 
 @pytest.mark.parametrize("nbytes, peers", [(160 * KIB - 1, [3, 2]), (160 * KIB, [1, 1, 1])])
 def test_an_uneven_allgather_takes_the_ring_for_long_parts(nbytes, peers):
-    assert [peer for peer, _ in sent(uneven.allgatherv, "abcd", 0, np.full(4, nbytes))] == peers
+    assert [peer for peer, _ in sent(allgatherv, "abcd", 0, np.full(4, nbytes))] == peers
 
 
 def test_an_uneven_alltoall_reads_its_own_rank_first_and_receives_in_place():
     layout = NodeLayout("aaab")
-    built = build(uneven.alltoallv, layout, 2, 4, counts_of(layout, 2, np.ones((4, 4), int)))
+    built = build(uneven.exchange, layout, 2, counts_of(layout, 2, np.ones((4, 4), int)))
     (fetch,) = messages(built, schedule.Fetch)
     assert fetch.pieces[:, 0].tolist() == [2, 0, 1]
     assert built.scratch_bytes == schedule.DIGEST.stop

@@ -185,13 +185,6 @@ class MpiTransport:
         self.in_flight[0] += 1
         return pending
 
-    def adopt(self, handle: int, packet: object, peer: int, activity: str) -> MpiRequest:
-        """Return a request that the kernels have started on the memory of `packet`."""
-        request = self.MPI.Request.fromhandle(handle)
-        pending = MpiRequest(request, self, activity, (activity, 0, 0, peer, 0), packet)
-        self.in_flight[0] += 1
-        return pending
-
     @contextlib.contextmanager
     def failing(self, activity: str) -> Iterator[None]:
         """Turn MPI's errors about failed processes into RankFailed."""
@@ -213,8 +206,6 @@ class MpiTransport:
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
         """Keep a completed persistent request for reuse; beyond IDLE_REQUESTS free the oldest."""
         self.in_flight[0] -= 1
-        if not request:  # an adopted one, which MPI has freed
-            return
         if (twin := self.idle.pop(key, None)) is not None:  # equal messages were in flight together
             twin.Free()
         self.idle[key] = request
