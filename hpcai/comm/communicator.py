@@ -670,13 +670,15 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.reduce(np.arange(3), root=1))
         [None, array([0, 2, 4])]
         """
+        if self.dispatch.repeat("reduce", x, op, root, out):
+            return out if self.rank == root else None
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             if problem := checks.root_problem("reduce", root, self.size):
                 self.dispatch.refuse("reduce", problem)
             total = scalars.collective(self, "reduce", x, op, int(root))
             return cast(T, total) if self.rank == root else None
         result: T | None = self.dispatch.guarded(
-            "reduce", rooted_calls.reduce, self.dispatch, self.allreduce, x, op, root, out
+            "reduce", rooted_calls.to_root, self, "reduce", x, op, root, out
         )
         return result
 
@@ -693,9 +695,13 @@ class Communicator:
         Raises: as `reduce`.
         Cost: the root receives one message from each node, or fewer if they would be short.
         """
+        if self.dispatch.repeat("gather", x, "", root, out):
+            return out if self.rank == root else None
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             return self.gather_object(x, root)
-        return self.dispatch.guarded("gather", rooted_calls.gather, self.dispatch, x, root, out)
+        return self.dispatch.guarded(
+            "gather", rooted_calls.to_root, self, "gather", x, "", root, out
+        )
 
     def scatter(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
         """Give row r of the root's `x` to rank r. `x` is only read.

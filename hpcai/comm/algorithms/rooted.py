@@ -130,6 +130,8 @@ def gather(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, roo
             place.fetch(builder, part, NO_PIECES, part_bytes)
         else:
             _gather_on_other_node(builder, place, table, root)
+    if rank == root:  # last, so that it overlaps the receives
+        builder.copy(Span(ARRAY, 0, 0).at(root * part_bytes, part_bytes), part)
 
 
 def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
@@ -139,7 +141,7 @@ def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
     array = Span(ARRAY, 0, layout.size * part.nbytes)
     starts = rank_lists.as_array(layout.nodes[place.node]).astype(np.int64) * part.nbytes
     pieces = piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes)
-    place.fetch(builder, part, pieces, part.nbytes)
+    place.fetch(builder, part.at(0, 0), pieces[pieces[:, 0] != place.local_rank], part.nbytes)
     held = table.of_root(builder, array)
     _receive_from_children(builder, table, table.route(place.node, place.rank), held)
     table.sort(builder, array, held, place.node, unpacks=True)
@@ -192,10 +194,16 @@ def scatter(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, ro
             held = table.of_root(builder, array)
             table.sort(builder, array, held, root_node, unpacks=False)
             _send_to_children(builder, table, table.route(root_node, root), held)
-        ranks = layout.nodes[root_node]
-        offer = array.elements(slice(ranks[0], ranks[-1] + 1), part_bytes)
-        pieces = piece_table(local_root, (rank - ranks[0]) * part_bytes, ARRAY, 0, part_bytes)
-        place.fetch(builder, offer if rank == root else offer.at(0, 0), pieces, offer.nbytes)
+        if others := [other for other in layout.nodes[root_node] if other != root]:
+            offer = array.elements(slice(others[0], others[-1] + 1), part_bytes)
+            if rank == root:
+                place.fetch(builder, offer, NO_PIECES, offer.nbytes)
+            else:
+                offset = (rank - others[0]) * part_bytes
+                pieces = piece_table(local_root, offset, ARRAY, 0, part_bytes)
+                place.fetch(builder, offer.at(0, 0), pieces, offer.nbytes)
+    if rank == root:
+        builder.copy(Span(ARRAY, 0, part_bytes), array.at(root * part_bytes, part_bytes))
 
 
 def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, root: int) -> None:
@@ -294,7 +302,7 @@ def _reduce_block(
         node_sums = _fold_on_node(builder, place, source, call.itemsize, part.nbytes)
         if rail is not None:
             _fold_up_tree(builder, rail.ranks, place.node, root_node, call, node_sums, sums)
-    if place.node != root_node:
+    if place.node != root_node or (place.rails == 1 and local_root == 0):
         return
     # The root collects the parts that the other rails' ranks have folded.
     length = block.nbytes // call.itemsize

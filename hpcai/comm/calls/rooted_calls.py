@@ -18,6 +18,7 @@ from hpcai.comm.checking.checks import CallRecord, template
 from hpcai.comm.executors.dispatch import DATA, HEADER, Dispatch
 from hpcai.comm.executors.plan_cache import Plan
 from hpcai.comm.executors.runner import NOTHING, built_by, call_of, ordinary
+from hpcai.comm.gpu.device import DeviceComm
 from hpcai.comm.transport.mpi import handles
 from hpcai.core.xp import Array
 from hpcai.ops import foreign
@@ -29,81 +30,54 @@ MAX_DESCRIPTIONS = 1024
 """A communicator's cache of those descriptions is cleared at this size."""
 
 
-def reduce(dispatch: Dispatch, allreduce: Any, x: Any, op: Any, root: int, out: Any) -> Any:
-    """As Communicator.reduce, for arrays. allreduce: the communicator's."""
-    source = source_of(dispatch, "reduce", x)
+def to_root(comm: DeviceComm, kind: str, x: Any, op: Any, root: int, out: Any) -> Any:
+    """As Communicator.reduce or gather, for arrays."""
+    dispatch = comm.dispatch
+    source = source_of(dispatch, kind, x)
     if type(op) is not str:
         op = handles.operation(op, source) or op
-        dispatch.check("reduce", checks.op_problem("reduce", op))
+        dispatch.check(kind, checks.op_problem(kind, op))
     if type(root) is not int:
-        root = _checked_root(dispatch, "reduce", root)
-    key = ("reduce", source.shape, source.dtype, op, root, dispatch.guard.thread)
+        root = _checked_root(dispatch, kind, root)
+    key = (kind, source.shape, source.dtype, op, root, dispatch.guard.thread)
     plan = dispatch.plans.get(key) or dispatch.plans.keep(
-        key, _plan_reduce(dispatch, source, op, root)
+        key, _plan_to_root(dispatch, kind, source, op, root)
     )
-    result = (
-        result_for(dispatch, "reduce", source.shape, source, out)
-        if dispatch.rank == root
-        else NOTHING
-    )
+    is_root = dispatch.rank == root
+    shape = (dispatch.size, *source.shape) if kind == "gather" else source.shape
+    result = result_for(dispatch, kind, shape, source, out) if is_root else NOTHING
     dispatch.checked_calls += 1
     dispatch.run_plan(plan, result, source, source)
     needs_conversion = plan.details
     if needs_conversion:
         with dispatch.guard.nested():
-            total = allreduce(source.copy(), op)
-        if dispatch.rank == root:
+            total = comm.allreduce(source.copy(), op)
+        if is_root:
             result[...] = total
-    return as_returned(result, x, out) if dispatch.rank == root else None
+    elif source is x and (result is out or not is_root):
+        dispatch.allow_repeats(plan, x, out)
+    return as_returned(result, x, out) if is_root else None
 
 
-def _plan_reduce(dispatch: Dispatch, source: Array, op: str, root: int) -> Plan:
-    """Return the plan of a reduce, whose details say whether the values must be converted.
+def _plan_to_root(dispatch: Dispatch, kind: str, source: Array, op: str, root: int) -> Plan:
+    """Return the plan of a reduce or a gather, whose details say whether values must be converted.
 
     If so, the plan only compares the calls, and an all-reduce follows.
     """
     dtype = source.dtype
-    problem = (
-        checks.type_problem("reduce", source)
-        or checks.op_problem("reduce", op)
-        or checks.fold_problem("reduce", dtype, op)
-        or checks.root_problem("reduce", root, dispatch.size)
-    )
-    dispatch.check("reduce", problem)
+    dispatch.check(kind, checks.type_problem(kind, source))
+    _checked_root(dispatch, kind, root)
+    record = CallRecord(kind, template(source.shape, dtype), op, root)
+    if kind == "gather":
+        return dispatch.plan(record, DATA, built_by(rooted.gather, source.nbytes, root))
+    dispatch.check(kind, checks.op_problem(kind, op) or checks.fold_problem(kind, dtype, op))
     call = call_of("reduce", source, op, root, dispatch.size)
     is_logical = dtype.kind == "b" or op in checks.LOGICAL
     is_integer_mean = op == "mean" and dtype.kind in "iu"
     needs_conversion = call.widens or is_logical or is_integer_mean
     build = ordinary(Call("agree")) if needs_conversion else built_by(rooted.reduce, call)
-    record = CallRecord("reduce", template(source.shape, dtype), op, root)
     folds = (dtype, checks.FOLD_NAMES[op])
     return dispatch.plan(record, DATA, build, details=needs_conversion, folds=folds)
-
-
-def gather(dispatch: Dispatch, x: Any, root: int, out: Any) -> Any:
-    """As Communicator.gather, for arrays."""
-    source = source_of(dispatch, "gather", x)
-    if type(root) is not int:
-        root = _checked_root(dispatch, "gather", root)
-    key = ("gather", source.shape, source.dtype, root, dispatch.guard.thread)
-    plan = dispatch.plans.get(key) or dispatch.plans.keep(key, _plan_gather(dispatch, source, root))
-    result = (
-        result_for(dispatch, "gather", plan.details, source, out)
-        if dispatch.rank == root
-        else NOTHING
-    )
-    dispatch.checked_calls += 1
-    dispatch.run_plan(plan, result, source, source)
-    return as_returned(result, x, out) if dispatch.rank == root else None
-
-
-def _plan_gather(dispatch: Dispatch, source: Array, root: int) -> Plan:
-    """Return the plan of a gather, whose details are the shape of the result."""
-    dispatch.check("gather", checks.type_problem("gather", source))
-    dispatch.check("gather", checks.root_problem("gather", root, dispatch.size))
-    record = CallRecord("gather", template(source.shape, source.dtype), choice=root)
-    build = built_by(rooted.gather, source.nbytes, root)
-    return dispatch.plan(record, DATA, build, details=(dispatch.size, *source.shape))
 
 
 class Part(NamedTuple):

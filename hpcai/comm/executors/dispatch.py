@@ -1,8 +1,9 @@
 """The dispatch, where every collective is compared with the other ranks', planned, run and failed.
 
-A call takes one of three ways, and ranks need not agree on the first:
+A call takes one of these ways, and ranks need not agree on the first two:
 
     fast_path   the kernels make the record of a call on plain numpy arrays, and run it
+    repeat      the same for a reduce or a gather like an earlier one
     run         an ordinary collective, in shared memory or by the runner's choice of schedule
     run_plan    a schedule that the caller has chosen, for a *phase* such as counts or data
 """
@@ -82,6 +83,7 @@ class Dispatch:
         self.native: Any = None
         self._runner: Runner | None = None
         self._owner = owner
+        self._rooted_path = _no_fast_path
 
     def connect(self) -> None:
         """Find the nodes, and attach their memory. Collective; the watchdog may look meanwhile."""
@@ -254,6 +256,24 @@ class Dispatch:
         executor = self._runner.executor
         if status := executor.run(plan.routine, plan.digest, (array, source), plan.call.kind):
             self.fail(status, plan.call._replace(x=shown))
+
+    def allow_repeats(self, plan: Plan, x: Any, out: Any) -> None:
+        """Give `repeat` the plan that has just run for a reduce or a gather on these arrays."""
+        if self.size > 1 and not self.guard.thread and (native := self.runner.executor.native):
+            arguments = (plan.call.kind, x, plan.call.op, plan.call.choice, out)
+            native.add_rooted(arguments, plan.routine, plan.digest)
+            self._rooted_path = native.try_rooted
+
+    def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
+        """Run a reduce or a gather if the kernels have its plan, and return whether they had."""
+        try:
+            status = self._rooted_path(kind, x, op, root, out)
+        except BaseException as error:
+            self.note_interruption(error)
+            raise
+        if status and status != node.NOT_HERE:
+            self.fail(status, CallRecord(kind, x, op, root))
+        return not status
 
     # Failing.
 

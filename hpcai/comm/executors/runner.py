@@ -275,7 +275,7 @@ class Runner:
             routine = Routine(schedule, arrays[-1].dtype, checks.FOLD_NAMES[op], way.link)
             plan = Plan.of(executor, routine)
             if way.has_fast_path and isinstance(call, Call) and executor.native is not None:
-                executor.native.add_fast_path(digest, plan.routine)
+                executor.native.add_fast_path(digest, plan.routine, digest)
                 plan = plan._replace(details=(call, algorithm, pacing, routine[1:]))
             self._plans.keep(digest, plan)
         return executor.run(plan.routine, digest, arrays, name, random_key)
@@ -293,7 +293,7 @@ class Runner:
         plan = Plan(None)
         if rewritten is not None and self.executor.native is not None:
             plan = Plan.of(self.executor, Routine(rewritten, *folds))
-            self.executor.native.add_fast_path(digest ^ WITH_OUT, plan.routine)
+            self.executor.native.add_fast_path(digest ^ WITH_OUT, plan.routine, digest)
         self._plans.keep((digest, "out"), plan)
 
     def _run_library(self, x: Array, op: str) -> None:

@@ -28,14 +28,18 @@ struct Compiled {
     std::shared_ptr<const Routine> routine;
 };
 
+// A routine that a fast path runs, for as long as Python keeps it.
+struct FastRoutine {
+    std::weak_ptr<const Routine> routine;
+    std::uint64_t digest;
+};
+
 // These members are read and written under the GIL.
-struct PythonExecutor : Executor {
+struct PythonExecutor : Executor, FastPath {
     using Executor::Executor;
-    int rank = 0, size = 0;  // in the communicator
-    // the thread that may take the fast path, as Python numbers it; 0: none
-    unsigned long caller = 0;
-    std::uint64_t fast_calls = 0;  // calls that took it
-    std::unordered_map<std::uint64_t, std::weak_ptr<const Routine>> fast_routines;  // by digest
+    int rank = 0, size = 0;    // in the communicator
+    FastPath* guarded = this;  // the one that the guard opens: the node's if all ranks are there
+    std::unordered_map<std::uint64_t, FastRoutine> fast_routines;  // by a digest of the arguments
     std::vector<unsigned char*> buffers;  // of the running call, unless it takes the fast path
 };
 
@@ -59,19 +63,48 @@ Status run(PythonExecutor& executor, const Routine& routine, std::uint64_t diges
 }
 
 // NOT_HERE: nothing was done, and Python must check the call, or make its schedule.
+Status run_fast(PythonExecutor& executor, std::uint64_t arguments_digest, unsigned char* array,
+                const unsigned char* source, PyObject* const* arguments) {
+    const auto found = executor.fast_routines.find(arguments_digest);
+    if (found == executor.fast_routines.end()) return NOT_HERE;
+    const auto routine = found->second.routine.lock();
+    if (!routine) return NOT_HERE;
+    ++executor.guarded->fast_calls;
+    unsigned char* buffers[kBuffers] = {array, nullptr, const_cast<unsigned char*>(source)};
+    return run(executor, *routine, found->second.digest, buffers, {arguments[1], arguments[4]});
+}
+
 Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
     PlainCall call;
     if (!read_plain_call(executor.caller, executor.rank, executor.size, arguments, call))
         return NOT_HERE;
     const std::uint64_t digest = call_digest(call.key);
-    const auto found = executor.fast_routines.find(call.source ? digest ^ kWithOut : digest);
-    if (found == executor.fast_routines.end()) return NOT_HERE;
-    const auto routine = found->second.lock();
-    if (!routine) return NOT_HERE;
-    ++executor.fast_calls;
-    unsigned char* buffers[kBuffers] = {call.work.out ? call.work.out : call.work.x, nullptr,
-                                        const_cast<unsigned char*>(call.source)};
-    return run(executor, *routine, digest, buffers, {arguments[1], arguments[4]});
+    return run_fast(executor, call.source ? digest ^ kWithOut : digest,
+                    call.work.out ? call.work.out : call.work.x, call.source, arguments);
+}
+
+// The arguments kind, x, op, root and out of a reduce or a gather. Only the root has an `out`.
+struct RootedCall {
+    PlainArray x{}, out{};
+    std::uint64_t digest = 0;  // 0 if Python must check them
+
+    RootedCall(int rank, PyObject* const* arguments) {
+        if (!PyUnicode_CheckExact(arguments[2]) || !PyLong_CheckExact(arguments[3])) return;
+        int overflow;
+        const long root = PyLong_AsLongAndOverflow(arguments[3], &overflow);
+        if (!read_plain_array(arguments[1], false, x)) return;
+        if (rank == root && !read_plain_array(arguments[4], true, out)) return;
+        if (rank == root && x.data < out.data + out.bytes && out.data < x.data + x.bytes) return;
+        const std::int64_t key[kKey] = {PyObject_Hash(arguments[0]), PyObject_Hash(arguments[2]),
+                                        root, std::int64_t(x.form), std::int64_t(out.form)};
+        digest = call_digest(key);
+    }
+};
+
+Status try_rooted(PythonExecutor& executor, PyObject* const* arguments) {
+    const RootedCall call(executor.rank, arguments);
+    if (!call.digest || !is_this_thread(executor.guarded->caller)) return NOT_HERE;
+    return run_fast(executor, call.digest, call.out.data, call.x.data, arguments);
 }
 
 // library: the addresses of MPI_Isend, MPI_Irecv and MPI_Test, the communicator, and MPI_BYTE.
@@ -86,10 +119,11 @@ std::unique_ptr<Link> mpi_link(const Library& library, int handle_bytes, int tag
 }
 
 void construct(PythonExecutor* self, const Library& library, int handle_bytes, int tag, int size,
-               std::vector<int> members, nb::handle node, bool crowded, bool has_spare_core) {
+               std::vector<int> members, PythonNode* node, bool crowded, bool has_spare_core) {
     new (self) PythonExecutor(mpi_link(library, handle_bytes, tag, std::move(members)),
-                              node.is_none() ? nullptr : &node_of(node), crowded, has_spare_core);
+                              node, crowded, has_spare_core);
     self->size = size;
+    if (node && node->size == size) self->guarded = node;
 }
 
 void construct_mailbox(Mailbox* self, const Library& library, int handle_bytes, int tag, int size,
@@ -118,14 +152,22 @@ Compiled compile(nb::bytes steps, nb::bytes rules, nb::bytes pieces, nb::bytes t
                 Op(op), LinkKind(link)})};
 }
 
-// Let calls with this digest skip Python, for as long as Python keeps the routine.
-void add_fast_path(PythonExecutor& executor, std::uint64_t digest, const Compiled& compiled) {
+// Let calls skip Python. digest: what the ranks compare.
+void add_fast_path(PythonExecutor& executor, std::uint64_t arguments_digest,
+                   const Compiled& compiled, std::uint64_t digest) {
     if (executor.in_call()) return;
     executor.reserve(compiled.routine->scratch_bytes);
     auto& routines = executor.fast_routines;
     for (auto entry = routines.begin(); entry != routines.end();)
-        entry = entry->second.expired() ? routines.erase(entry) : std::next(entry);
-    routines[digest] = compiled.routine;
+        entry = entry->second.routine.expired() ? routines.erase(entry) : std::next(entry);
+    routines[arguments_digest] = {compiled.routine, digest};
+}
+
+// The same for a call with a root that has succeeded with these five arguments.
+void add_rooted(PythonExecutor& executor, nb::tuple arguments, const Compiled& compiled,
+                std::uint64_t digest) {
+    const RootedCall call(executor.rank, &PyTuple_GET_ITEM(arguments.ptr(), 0));
+    if (call.digest) add_fast_path(executor, call.digest, compiled, digest);
 }
 
 // arrays: an array or None for each buffer but the scratch.
@@ -246,6 +288,8 @@ void add_executor(nb::module_& module) {
         .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
              nb::arg().none(), nb::arg(), nb::arg(), nb::keep_alive<1, 7>())
         .def_prop_ro("try_fast_path", &bind_fast_path<E, try_fast_path>)
+        .def_prop_ro("try_rooted", &bind_fast_path<E, try_rooted>)
+        .def("add_rooted", &add_rooted)
         .def("add_fast_path", &add_fast_path)
         .def_static("compile", &compile)
         .def("run", &run_compiled)

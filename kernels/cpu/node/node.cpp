@@ -19,7 +19,7 @@
 // (b) 2 in an all-reduce of more than 3 ranks.
 // (c) All-gather and broadcast: 1 per peer and 16 MiB.
 //
-// A Fetch takes STAGE if its pieces are short or there is no cross-memory attach, else ATTACH.
+// A Fetch takes STAGE if its pieces are short or a broadcast of its longest offer would, else ATTACH.
 // Waits beyond a microsecond make system calls on every path. All paths fold in the order of the
 // ranks, and so give the same bytes.
 #include "node.hpp"
@@ -109,7 +109,7 @@ Status Node::run(const Work& work, const std::int64_t* key) {
 // A rank that leaves need not protect its offer: the others only read it, and then fail at the
 // closing barrier.
 Status Node::run(const Fetch& fetch, const std::int64_t* key) {
-    const bool is_staged = fetch.is_short || !attaches;
+    const bool is_staged = fetch.is_short || !attaches || fetch.longest <= staged_bytes[BROADCAST];
     if (is_staged) ring.put(fetch, 0);
     const std::uint64_t digest = checks ? digest_of(key) : 0;
     ++calls_;

@@ -20,23 +20,8 @@ namespace {
 
 using Address = std::uintptr_t;
 
-// These members are read and written under the GIL.
-struct PythonNode : Node {
-    using Node::Node;
-    // the thread that may take the fast path, as Python numbers it; 0: none
-    unsigned long caller = 0;
-    std::uint64_t fast_calls = 0;  // calls that took it
-};
-
 // `acts_as` of hpcai/comm/watchdog/background.py: for a thread, the one whose fast path it takes; 0: none.
 std::map<unsigned long, unsigned long> acts_as;
-
-bool is_this_thread(unsigned long caller) {
-    const unsigned long thread = PyThread_get_thread_ident();
-    if (acts_as.empty()) return caller == thread;
-    const auto found = acts_as.find(thread);
-    return caller && caller == (found == acts_as.end() ? thread : found->second);
-}
 
 // Strings from Python, in the order of their numbers. They are interned, like string literals in a
 // program.
@@ -204,7 +189,12 @@ int numa_node_of(Address address) {
 
 }  // namespace
 
-Node& node_of(nb::handle node) { return nb::cast<PythonNode&>(node); }
+bool is_this_thread(unsigned long caller) {
+    const unsigned long thread = PyThread_get_thread_ident();
+    if (acts_as.empty()) return caller == thread;
+    const auto found = acts_as.find(thread);
+    return caller && caller == (found == acts_as.end() ? thread : found->second);
+}
 
 bool read_plain_array(PyObject* object, bool writes, PlainArray& array) {
     auto* x = reinterpret_cast<PyArrayObject*>(object);

@@ -14,7 +14,18 @@ constexpr std::uint64_t kShapeFactor = 1000003;
 constexpr int kShapeBits = 61;
 
 void add_node(nanobind::module_& module);
-Node& node_of(nanobind::handle node);
+
+// Who may take a fast path, and how often that happened. Read and written under the GIL.
+struct FastPath {
+    unsigned long caller = 0;  // the thread, as Python numbers it; 0: none
+    std::uint64_t fast_calls = 0;
+};
+
+struct PythonNode : Node, FastPath {
+    using Node::Node;
+};
+
+bool is_this_thread(unsigned long caller);
 
 // A numpy array of numbers in C order. form: a digest of its dtype and shape.
 struct PlainArray {

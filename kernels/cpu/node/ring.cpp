@@ -17,6 +17,9 @@ inline void prefetch_for_write(const unsigned char* x, std::size_t bytes) {
     }
 }
 
+// bytes of a segment that one of two ranks reads while the other writes the next
+constexpr std::size_t kOneWay = 16 << 10;
+
 constexpr std::size_t kClaim = 1024;  // bytes that are claimed ahead
 
 void copy_claiming(unsigned char* out, const unsigned char* x, std::size_t bytes) {
@@ -77,7 +80,7 @@ bool Ring::run(const Work& work, bool has_first) {
 }
 
 std::size_t Ring::step(const Fetch& fetch) const {
-    return std::min(fetch.longest, size_ > 2 ? kSegment : kSegment / 4);
+    return std::min(fetch.longest, size_ > 2 ? kSegment : kOneWay);
 }
 
 // The bytes of a rank's offer that a round passes. Ranks begin at different places, or one reader
@@ -154,6 +157,7 @@ bool Ring::gather_both_ways(const Work& work, bool has_first) {
 // of two ranks copy in while the other copies out; with more ranks the barriers between segments
 // cost more than that saves.
 std::size_t Ring::step(const Work& work) const {
+    if (size_ == 2 && work.owners == 1 && work.scatters()) return kOneWay;
     if (work.scatters()) return kSegment / unsigned(size_) / kLine * kLine;
     if (size_ > 2) return kSegment;
     if (work.kind == BROADCAST) return kSegment / 4;
