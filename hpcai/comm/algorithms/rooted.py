@@ -41,6 +41,12 @@ For longer messages, forwarding them costs more than the root saves.
 WINDOW_BYTES = 8 << 20
 """The longest message of a gather or a scatter, which bounds what a leader holds for others."""
 
+STAGED_PART_BYTES = 1 << 20
+"""A scatter's root keeps its own part of up to this size out of its offer, which may be copied.
+
+It fetches a longer one while the other ranks fetch theirs.
+"""
+
 RAIL_BYTES = 4 << 10
 """A reduction uses only as many rails as have at least this many bytes each."""
 
@@ -194,15 +200,13 @@ def scatter(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, ro
             held = table.of_root(builder, array)
             table.sort(builder, array, held, root_node, unpacks=False)
             _send_to_children(builder, table, table.route(root_node, root), held)
-        if others := [other for other in layout.nodes[root_node] if other != root]:
-            offer = array.elements(slice(others[0], others[-1] + 1), part_bytes)
-            if rank == root:
-                place.fetch(builder, offer, NO_PIECES, offer.nbytes)
-            else:
-                offset = (rank - others[0]) * part_bytes
-                pieces = piece_table(local_root, offset, ARRAY, 0, part_bytes)
-                place.fetch(builder, offer.at(0, 0), pieces, offer.nbytes)
-    if rank == root:
+        is_long = part_bytes > STAGED_PART_BYTES
+        if readers := [other for other in layout.nodes[root_node] if other != root or is_long]:
+            offer = array.elements(slice(readers[0], readers[-1] + 1), part_bytes)
+            offset = (rank - readers[0]) * part_bytes
+            pieces = piece_table(local_root, offset, ARRAY, 0, part_bytes if rank in readers else 0)
+            place.fetch(builder, offer if rank == root else offer.at(0, 0), pieces, offer.nbytes)
+    if rank not in readers:
         builder.copy(Span(ARRAY, 0, part_bytes), array.at(root * part_bytes, part_bytes))
 
 

@@ -8,6 +8,7 @@
 #include <new>
 
 #include "../clock.hpp"
+#include "../copy.hpp"
 #include "../float_mode.hpp"
 #include "../wire.hpp"
 
@@ -123,7 +124,7 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
                        bytes / itemsize_of(routine.fold_type));
             return DONE;
         }
-        case COPY: std::memcpy(place, at(step.left), bytes); return DONE;
+        case COPY: copy(place, at(step.left), bytes); return DONE;
         case WIDEN: cast(F32, routine.array_type, place, at(step.left), bytes / 4); return DONE;
         case NARROW: cast(routine.array_type, F32, place, at(step.left), bytes / 2); return DONE;
         case COMPARE:
@@ -166,7 +167,7 @@ void Executor::pack(const Routine& routine, const PackRule& rule) {
             if (rule.slot_itemsize == rule.itemsize) {
                 unsigned char* const target = rule.unpacks ? piece : packed;
                 const unsigned char* const source = rule.unpacks ? packed : piece;
-                std::memcpy(target, source, std::size_t(length * rule.itemsize));
+                copy(target, source, std::size_t(length * rule.itemsize));
             } else if (rule.unpacks) {
                 cast(routine.array_type, F32, piece, packed, std::size_t(length));
             } else {

@@ -9,6 +9,7 @@
 #include <memory>
 #include <unordered_map>
 
+#include "../copy.hpp"
 #include "../node/python.hpp"
 #include "executor.hpp"
 
@@ -134,19 +135,17 @@ public:
         Transfer transfer(lanes_);
         unsigned char* const packet = lend_packet(transfer);
         std::memcpy(packet, message.header.data(), kHeader);
-        std::memcpy(packet + kHeader, array.data, inlined);
+        copy(packet + kHeader, array.data, inlined);
         transfer.add(*message.packets,
                      message.packets->send(0, message.peer, packet, kHeader + inlined));
-        if (transfer.test()) {
-            packet_ = std::move(transfer.packet);
-            if (message.is_short) return nanobind::bool_(true);
-        }
         if (!message.is_short) {
             transfer.array = nanobind::borrow(x);
             transfer.add(*message.arrays,
                          message.arrays->send(0, message.peer, array.data, array.bytes));
         }
-        return transfer.hand_over();
+        if (!transfer.test()) return transfer.hand_over();
+        packet_ = std::move(transfer.packet);
+        return nanobind::bool_(true);
     }
 
     // A Transfer with a packet is the receive of the header.
@@ -162,7 +161,7 @@ public:
             return transfer.hand_over();
         packet_ = std::move(transfer.packet);
         if (message.is_short) {
-            std::memcpy(array.data, packet + kHeader, array.bytes);
+            copy(array.data, packet + kHeader, array.bytes);
             return nanobind::bool_(true);
         }
         transfer.array = nanobind::borrow(x);

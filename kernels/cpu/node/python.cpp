@@ -91,7 +91,7 @@ Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject
     if (source && (work.kind != BROADCAST || work.rank == work.root)) {
         const auto [from, to] =
             work.kind == ALLGATHER ? work.part(work.rank) : Range{0, work.bytes()};
-        std::memcpy(work.x + from, source, to - from);
+        copy(work.x + from, source, to - from);
     }
     const Status status = node.collective(work, key);
     PyEval_RestoreThread(state);
