@@ -101,10 +101,8 @@ bench: $(VENV)/dev-$(MPI)  ## speed against MPIs, Gloo and DDP (installs torch a
 	mpirun -n 2 python -m bench.step
 	for model in gpt cnn resnet; do mpirun -n 2 python -m bench.step --model $$model || exit 1; done
 	mpirun -n 4 python -m bench.pipeline
-	mpirun -n 2 python -m bench.scaling
 	mpirun -n 2 python -m bench.allreduce --against mpi,gloo
 	mpirun -n 2 python -m bench.torch_backend
-	mpirun -n 2 python -m bench.torch_horovod
 	$(MAKE) bench-mpis
 	python -m bench.allreduce --against best
 

@@ -37,7 +37,7 @@ PART = 1 << 18
 PIECE = 1 << 18
 """Elements that `by_scatter` sends of a chunk at a time.
 
-With shorter pieces int4 was slower than with whole chunks (bench/compressed_step.py).
+With shorter pieces int4 was slower than with whole chunks.
 """
 
 MAX_GATHER_RANKS = 2
