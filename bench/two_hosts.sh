@@ -2,7 +2,7 @@
 # Two hosts on one machine: network namespaces joined by a rate-limited link, half of the cores each, a command across them
 # under Open MPI, or with MPI=mpich or MPI=intel under MPICH or Intel MPI, and all of it removed again. Needs root and iproute2.
 #
-#   bench/two_hosts.sh RATE RANKS_PER_HOST COMMAND...   e.g. bench/two_hosts.sh 1gbit 2 python -m bench.allreduce --of ordinary
+#   bench/two_hosts.sh RATE RANKS_PER_HOST COMMAND...   e.g. bench/two_hosts.sh 1gbit 2 python -m bench.core.allreduce --of ordinary
 #
 # STRIKE=FILE cuts the link as soon as that file exists: for CUT_S seconds or for good, CUTS times, EVERY_S seconds apart.
 # With KILL=1 everything on the second host is killed instead.

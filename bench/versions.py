@@ -8,7 +8,7 @@ order, so that both see the same machine. A block's time is the slowest rank's; 
 medians, and the median of the ratios of neighboring blocks with its 95 % interval, from a bootstrap
 over pairs.
 
-    step mlp|gpt [options]         a training step of bench.step's model; options of hpcai.train
+    step mlp|gpt [options]         a training step of bench.training.step's model; options of hpcai.train
     allreduce BYTES [symmetric | staged | reached]
                                    f32, in place, as for the other collectives; BYTES may end in K
                                    or M; the latter two: an ordinary array through shared segments,
@@ -181,8 +181,7 @@ def answer(comm: Any, address: str, call: Callable[[], Any]) -> None:
 
 
 def make_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:
-    from bench import step
-
+    step = importlib.import_module("bench.step")  # the name that every checkout knows
     try:
         from hpcai.train.options.parser import parse
     except ModuleNotFoundError:  # a checkout of before the options had a folder
@@ -244,9 +243,9 @@ def in_a_gpu_run(
 
 
 def make_generation(comm: Any, requests: str) -> Callable[[], Any]:
-    from bench import random_gpt
     from hpcai.inference.engine import Engine, GenerationRequest
 
+    random_gpt = importlib.import_module("bench.random_gpt")
     shape = random_gpt.SHAPE._replace(layers=4, width=128, context=128)
     engine = Engine(
         random_gpt.restored(shape=shape),

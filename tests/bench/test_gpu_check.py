@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from bench import gpu_check, gpu_kernels, gpu_parts
+from bench.core import gpu_check, gpu_kernels, gpu_parts
 from hpcai.comm import threads
 from hpcai.ops import native
 from tests.support import device
@@ -32,7 +32,9 @@ ROWS = {
 @pytest.mark.long_except("threads")
 @pytest.mark.parametrize("name", gpu_parts.PARTS)
 def test_a_part_gives_its_rows(name, monkeypatch):
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # else bench.step sets it for all later tests
+    monkeypatch.setenv(
+        "OMP_NUM_THREADS", "1"
+    )  # else bench.training.step sets it for all later tests
     xp = device.library("cupy")
     rows, *_ = threads.run(
         1 + (name == "processes"), lambda comm: list(gpu_parts.PARTS[name](comm, xp, True))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bench import simulated, simulated_replay
-from bench.simulated_replay import FOLD_BYTE_S, FatTree
+from bench.core import simulated, simulated_replay
+from bench.core.simulated_replay import FOLD_BYTE_S, FatTree
 from hpcai.comm.algorithms.schedule import Call
 
 TREE = FatTree(nodes=16, nodes_per_leaf=4, uplinks=4)

@@ -1,9 +1,9 @@
-"""bench.step's count of operations and its choice of cores."""
+"""bench.training.step's count of operations and its choice of cores."""
 
 import numpy as np
 
-from bench import step_limit
 from bench.harness import cores
+from bench.training import step_limit
 from hpcai import nn
 from hpcai.nn import gpt
 

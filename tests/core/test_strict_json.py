@@ -102,6 +102,6 @@ def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regr
 
 def test_nobody_else_writes_json_of_measurements():
     house = Path(hpcai.__file__).parent
-    for path in [*(house / "train").rglob("*.py"), *(house.parent / "bench").glob("*.py")]:
+    for path in [*(house / "train").rglob("*.py"), *(house.parent / "bench").rglob("*.py")]:
         if path.name not in OTHERS:
             assert not re.search(r"\bjson\.dumps?\(", path.read_text()), path

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from bench import fine_tuning
+from bench.training import fine_tuning
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main as export
 from hpcai.inference.model import restore

@@ -5,7 +5,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 import hpcai
-from bench import fine_tuning
+from bench.training import fine_tuning
 from hpcai.export.__main__ import main as export
 from hpcai.inference.model import restore
 from tests.train.test_new_tokens import STOP, TURN, write_base

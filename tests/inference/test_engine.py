@@ -9,7 +9,7 @@ import os
 import numpy as np
 import pytest
 
-from bench import random_gpt
+from bench.tools import random_gpt
 from hpcai.errors import UsageError
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.nn import gpt, models

@@ -8,7 +8,7 @@ import json
 import numpy as np
 import pytest
 
-from bench import random_gpt
+from bench.tools import random_gpt
 from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.grammar import JsonGrammars

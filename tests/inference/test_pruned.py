@@ -5,7 +5,7 @@ are.
 import numpy as np
 import pytest
 
-from bench import random_gpt
+from bench.tools import random_gpt
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import with_sparse_kernels
 

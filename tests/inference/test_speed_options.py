@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from bench import random_gpt
+from bench.tools import random_gpt
 from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.inference.decoder import ModelRunner, TokenBatch

@@ -521,7 +521,7 @@ def test_the_default_communicator_is_the_jobs(comm):
 
 @pytest.mark.mpi
 def test_the_benchmark_agrees_with_mpi4py(comm):
-    from bench import gradient_reducer
+    from bench.core import gradient_reducer
 
     # which compares the results
     for call in gradient_reducer.sides(comm, count=6, elements=5).values():

@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from bench import robust as bench
+from bench.training import robust as bench
 from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.errors import UsageError

@@ -1,5 +1,5 @@
 """`python flipping.py KIND RANK STEP BIT OPTIONS`: hpcai.train with a planted fault (see
-bench/guard.py).
+bench/training/guard.py).
 """
 
 import sys
@@ -8,7 +8,7 @@ from pathlib import Path
 from hpcai.train.__main__ import main
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
-from bench.guard import Flip, planted
+from bench.training.guard import Flip, planted
 
 with planted(Flip(sys.argv[1], *map(int, sys.argv[2:5]))):
     sys.exit(main(sys.argv[5:]))

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from bench import guard as bench
-from bench.guard import EVERY, Flip, planted, train
+from bench.training import guard as bench
+from bench.training.guard import EVERY, Flip, planted, train
 from hpcai.errors import NonFiniteError, SilentCorruption, UsageError
 from hpcai.ops import blas
 from hpcai.run import signals

@@ -5,7 +5,7 @@ options.
 import numpy as np
 import pytest
 
-from bench import guard as bench
+from bench.training import guard as bench
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.train import step_functions
 from tests.train.test_guard import distance

@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from bench.counts import (
+from bench.core.counts import (
     BUCKET_BYTES,
     PLACEMENTS,
     chain,

@@ -1,4 +1,4 @@
-"""A limit on memory holds, and changes no order. bench/loader_memory.py measures whole processes."""
+"""A limit on memory holds, and changes no order. bench/training/loader_memory.py measures whole processes."""
 
 import gc
 import itertools

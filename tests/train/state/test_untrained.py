@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from bench.guard import train
+from bench.training.guard import train
 from hpcai.checkpoint import bundle, finding, weights
 from hpcai.errors import CheckpointError, SilentCorruption, UsageError
 from hpcai.nn.layers import Layer

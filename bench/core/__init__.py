@@ -1,0 +1,1 @@
+"""Collectives, compression and kernels."""

@@ -1,0 +1,109 @@
+"""The settings of each MPI that bench/core/rivals.py tries, as variables of the environment."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+MPIS = ("openmpi", "mpich", "intel")
+
+TUNED = {
+    "allreduce": range(1, 7),
+    "reduce_scatter_block": range(1, 5),
+    "allgather": range(1, 8),
+    "bcast": range(1, 10),
+    "alltoall": range(1, 6),
+}
+"""The numbers of Open MPI's algorithms in its component `tuned`."""
+
+INTEL = {
+    "allreduce": (1, 2, 7, 8, 10, 11),
+    "reduce_scatter_block": (1, 2, 3),
+    "allgather": (1, 2, 3, 4),
+    "bcast": (1, 2, 3, 8),
+    "alltoall": (1, 2, 3, 4),
+}
+"""The numbers of Intel MPI's algorithms that suit one node."""
+
+THEIRS = {"reduce_scatter": "reduce_scatter_block", "broadcast": "bcast"}
+"""MPI's names of collectives, where they are other ones."""
+
+
+YIELDS = {"OMPI_MCA_mpi_yield_when_idle": "1"}
+"""Without it Open MPI's polling keeps the kernel from the core on which it handles packets: 1 MiB
+took twenty times as long.
+"""
+
+FORCED = YIELDS | {"OMPI_MCA_coll_han_priority": "0", "OMPI_MCA_coll_tuned_use_dynamic_rules": "1"}
+
+BETWEEN_HOSTS = {
+    "openmpi": {
+        "yields": YIELDS,
+        **{
+            f"yields, tuned {n}": FORCED | {"OMPI_MCA_coll_tuned_allreduce_algorithm": str(n)}
+            for n in (3, 4, 6)
+        },
+        "yields, eager": YIELDS
+        | {f"OMPI_MCA_btl_tcp_{name}": str(4 << 20) for name in ("eager_limit", "max_send_size")},
+        "default": {},
+    },
+    "mpich": {
+        "default": {},
+        **{
+            name: {"MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": name}
+            for name in ("reduce_scatter_allgather", "ring")
+        },
+        "eager": {"UCX_RNDV_THRESH": "inf"},
+    },
+}
+"""The settings of all-reduces over TCP, by MPI and name."""
+
+
+class Side(NamedTuple):
+    """An MPI with its settings, as variables of the environment."""
+
+    mpi: str
+    setting: str
+    variables: dict[str, str]
+
+
+def settings(mpi: str, collective: str, link: str) -> Iterator[Side]:
+    """Yield the settings of an MPI that are tried."""
+    if link:
+        yield from (Side(mpi, name, variables) for name, variables in BETWEEN_HOSTS[mpi].items())
+        return
+    theirs = THEIRS.get(collective, collective)
+    if mpi == "openmpi":
+        yield Side(mpi, "default", {})
+        yield Side(mpi, "no han", {"OMPI_MCA_coll_han_priority": "0"})
+        yield Side(
+            mpi, "sm", {"OMPI_MCA_coll_han_priority": "0", "OMPI_MCA_coll_sm_priority": "90"}
+        )
+        forced = {"OMPI_MCA_coll_han_priority": "0", "OMPI_MCA_coll_tuned_use_dynamic_rules": "1"}
+        for number in TUNED[theirs]:
+            yield Side(
+                mpi,
+                f"tuned {number}",
+                forced | {f"OMPI_MCA_coll_tuned_{theirs}_algorithm": str(number)},
+            )
+    elif mpi == "mpich":
+        yield Side(mpi, "default", {})
+        yield Side(mpi, "cma", {"MPIR_CVAR_CH4_CMA_ENABLE": "1"})
+        if theirs in ("allreduce", "bcast"):
+            shared = {f"MPIR_CVAR_{theirs.upper()}_POSIX_INTRA_ALGORITHM": "release_gather"}
+            more = {"MPIR_CVAR_COLL_SHM_LIMIT_PER_NODE": "1048576"}
+            yield Side(mpi, "release_gather", shared | more)
+            cells = {
+                f"MPIR_CVAR_{name}_INTRANODE_BUFFER_TOTAL_SIZE": "1048576"
+                for name in ("BCAST", "REDUCE")
+            }
+            yield Side(mpi, "release_gather, 1 MiB", shared | more | cells)
+    else:
+        yield Side(mpi, "shm", {"I_MPI_FABRICS": "shm"})
+        yield Side(mpi, "shm, pt2pt", {"I_MPI_FABRICS": "shm", "I_MPI_COLL_INTRANODE": "pt2pt"})
+        for number in INTEL[theirs]:
+            yield Side(
+                mpi,
+                f"shm, {number}",
+                {"I_MPI_FABRICS": "shm", f"I_MPI_ADJUST_{theirs.upper()}": str(number)},
+            )

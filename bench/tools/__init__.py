@@ -1,0 +1,1 @@
+"""Decoding, smaller models and forecasts."""

@@ -1,0 +1,1 @@
+"""Steps, accuracy, data and checkpoints."""

@@ -1,0 +1,385 @@
+"""Step time of data-parallel training against PyTorch DDP and JAX, both over Gloo.
+
+    mpirun -n 2 python -m bench.training.step                # MLP 784-1024-1024-10, batch 128 a rank, SGD
+    mpirun -n 2 python -m bench.training.step --model gpt    # 4 blocks of 128, 8 windows a rank, AdamW
+    mpirun -n 2 python -m bench.training.step --model cnn    # or resnet: 28 x 28, batch 128 a rank, SGD
+    mpirun -n 1 python -m bench.training.step --against '' --profile    # hpcai alone, by operation
+    mpirun -n 1 python -m bench.training.step --device cuda  # against PyTorch on the same GPU
+
+All sides train the same layers on the same batch from the same initial parameters, and the losses
+of the first steps are compared before anything is timed. Then blocks of steps alternate; a block's
+time is the slowest rank's; medians are reported. PyTorch runs eagerly, on images in both memory
+formats, and compiled (torch.compile). Libraries that are not installed are skipped. Each rank binds
+itself to a core. The arithmetic limit is the time of the step's products at the speed that numpy's
+BLAS reaches on large matrices in the same run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import os
+import statistics
+from collections.abc import Callable
+from time import perf_counter
+from typing import Any
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+import itertools
+
+import numpy as np
+
+import hpcai
+from bench.harness.cli import new_parser, some_of
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
+from bench.harness.processes import start_gloo
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
+from bench.harness.training import build_replica
+from bench.training import jax_models, step_limit
+from bench.training.torch_gpt import torch_gpt
+from bench.training.torch_images import torch_images
+from hpcai.bench.step import random_samples
+from hpcai.comm.communicator import Communicator
+from hpcai.core.arena import views
+from hpcai.core.xp import namespace, to_library
+from hpcai.data.dataset import Dataset
+from hpcai.nn import models
+from hpcai.ops.gpu import device
+from hpcai.strategies.sharded import Sharded
+from hpcai.strategies.strategy import find_state
+from hpcai.train.builders.parts import build_model
+from hpcai.train.options.options import Options
+from hpcai.train.options.parser import parse
+from hpcai.train.planning import from_options
+from hpcai.train.step import train_step
+
+LR = 0.01
+MOMENTUM = 0.9
+ADAM_LR = 1e-3
+CHANNELS = {"cnn": "32,64", "resnet": "32,64,128"}
+"""The models of images."""
+RIVALS = ("torch", "compile", "jax")
+LIMIT = "arithmetic limit"
+
+
+def main() -> None:
+    """Compare, and print the table."""
+    arguments = parser().parse_args()
+    comm = hpcai.init()
+    if arguments.device == "cpu":
+        bind_to_core(comm)
+    times, parts = compared(arguments, comm)
+    if comm.rank == 0:
+        report(arguments, comm, times, parts)
+
+
+def parser() -> argparse.ArgumentParser:
+    """Return the parser of the benchmark's options."""
+    parser = new_parser("training.step", __doc__)
+    parser.add_argument("--model", choices=("mlp", "gpt", *CHANNELS), default="mlp")
+    parser.add_argument("--hidden", default="1024,1024")
+    parser.add_argument("--layers", type=int, default=4)
+    parser.add_argument("--width", type=int, default=128)
+    parser.add_argument("--heads", type=int, default=4)
+    parser.add_argument("--context", type=int, default=128)
+    parser.add_argument("--batch", type=int, help="samples a rank (gpt 8, else 128)")
+    parser.add_argument("--steps", type=int, help="steps in a block (mlp 10, else 4)")
+    parser.add_argument("--blocks", type=int, default=30, help="blocks of each side")
+    parser.add_argument(
+        "--device", choices=("cpu", "cuda"), default="cpu", help="cuda: one rank, without Gloo"
+    )
+    parser.add_argument(
+        "--against", default=",".join(RIVALS), type=some_of(*RIVALS), help="some of %(default)s"
+    )
+    parser.add_argument(
+        "--profile", action="store_true", help="also print the time of each operation of hpcai"
+    )
+    return parser
+
+
+def compared(
+    arguments: argparse.Namespace, comm: Communicator
+) -> tuple[dict[str, list[float]], list[tuple[float, ...]]]:
+    """Return the seconds of a step of each side, block by block, and where hpcai's time goes.
+
+    Collective.
+
+    Adds to `arguments` the step's `operations`, and with --profile the `seconds` of each operation.
+    Raises: SystemExit if a side computes something else.
+    """
+    arguments.batch = arguments.batch or (8 if arguments.model == "gpt" else 128)
+    arguments.steps = arguments.steps or (10 if arguments.model == "mlp" else 4)
+    options = chosen(arguments)
+    x, y, dataset = random_batch(
+        comm, arguments.batch, arguments.context if arguments.model == "gpt" else 0
+    )
+    if arguments.model in CHANNELS:
+        x = x.reshape(-1, 28, 28)
+        dataset = dataset._replace(shape=(28, 28))
+
+    sides: dict[str, Callable[[], float]] = {}
+    ours, parts = hpcai_side(options, comm, x, y, dataset)
+    sides["hpcai"] = ours
+    if "torch" in arguments.against or "compile" in arguments.against:
+        sides |= torch_sides(options, comm, x, y, dataset, arguments.against)
+    if "jax" in arguments.against and arguments.device == "cpu":
+        sides |= jax_side(options, comm, x, y, dataset)
+
+    losses = {name: [step() for _ in range(5)] for name, step in sides.items()}
+    for name, values in losses.items():
+        if not np.allclose(values, losses["hpcai"], rtol=1e-4):
+            raise SystemExit(
+                f"{name} computes something else: losses {values}, hpcai {losses['hpcai']}"
+            )
+    if arguments.profile:
+        arguments.seconds = step_limit.profile(ours, arguments.blocks * arguments.steps)
+    parts.clear()
+    if arguments.device != "cpu":
+        return interleaved(comm, sides, arguments.blocks, arguments.steps), parts
+    arguments.operations = step_limit.operations(
+        build_model(from_options.model(options), dataset), x
+    )
+    product, operations = step_limit.large_product()
+    times = interleaved(comm, sides | {LIMIT: product}, arguments.blocks, arguments.steps)
+    times[LIMIT] = [seconds * arguments.operations / operations for seconds in times[LIMIT]]
+    return times, parts
+
+
+def chosen(arguments: argparse.Namespace) -> Options:
+    """hpcai's options for the model."""
+    where = ["--device", arguments.device] if arguments.device != "cpu" else []
+    sgd = ["--optimizer", "momentum", "--lr", str(LR), "--momentum", str(MOMENTUM)]
+    if arguments.model == "mlp":
+        return parse([*where, "--hidden", arguments.hidden, *sgd])
+    if arguments.model in CHANNELS:
+        return parse(
+            [*where, "--model", arguments.model, "--channels", CHANNELS[arguments.model], *sgd]
+        )
+    shape = [
+        f"--{name}={getattr(arguments, name)}" for name in ("layers", "width", "heads", "context")
+    ]
+    return parse(
+        [*where, "--data", "text:random", *shape, "--optimizer", "adamw", "--lr", str(ADAM_LR)]
+    )
+
+
+def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any, Any, Dataset]:
+    """Return this rank's random samples and targets, and an empty dataset of their kind.
+
+    With a context, the samples are windows of text.
+    """
+    if not context:
+        return random_samples(comm.rank, batch)
+    rng = np.random.default_rng(comm.rank)
+    none = np.zeros(0, np.int64)
+    content = np.zeros(0, np.uint8)
+    dataset = Dataset(
+        "random", content, none, content, none, shape=(context,), classes=256, context=context
+    )
+    return rng.integers(0, 256, (batch, context)), rng.integers(0, 256, (batch, context)), dataset
+
+
+def hpcai_side(
+    options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
+) -> tuple[Callable[[], float], list[tuple[float, ...]]]:
+    """Return a function that makes a step of hpcai, and the list of its times by phase."""
+    replica = build_replica(options, dataset, comm)
+    parts: list[tuple[float, ...]] = []
+    base = find_state(replica.state, Sharded)
+    assert base is not None
+    update = base.optimizer.update
+    update_s = 0.0
+
+    def timed(*arguments: Any) -> None:
+        nonlocal update_s
+        begin = perf_counter()
+        update(*arguments)
+        update_s = perf_counter() - begin
+
+    base.optimizer = base.optimizer._replace(update=timed)
+    step_numbers = itertools.count()
+    xp = namespace(replica.params)
+    x = to_library(x, xp)
+    y = to_library(y, xp)
+
+    def step() -> float:
+        assert options.lr is not None
+        done = train_step(replica, x, y, comm.size * len(x), next(step_numbers), options.lr)
+        device.synchronize(replica.params)
+        parts.append((done.step_s, done.comm_s, update_s))
+        return done.loss_sum / done.targets
+
+    return step, parts
+
+
+def torch_sides(
+    options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset, against: str
+) -> dict[str, Callable[[], float]]:
+    """Return PyTorch's steps on the same layers and parameters; none without torch."""
+    torch = start_gloo(comm) if options.device == "cpu" else torch_on_gpu(comm)
+    if torch is None:
+        return {}
+    model = build_model(from_options.model(options), dataset)
+    initial = {
+        key: torch.from_numpy(value.copy())
+        for key, value in views(models.initialize(model, 0), model.layout).items()
+    }
+    if options.model in CHANNELS:
+        net = torch_images(torch, model, initial)
+        optimize = momentum
+    elif options.model == "mlp":
+        net = torch_mlp(torch, options, initial)
+        optimize = momentum
+    else:
+        net = torch_gpt(options, initial)
+        optimize = adamw
+    where, name = ("cpu", "torch DDP over Gloo") if options.device == "cpu" else ("cuda", "torch")
+    sides = {name: torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, where)}
+    if options.model in CHANNELS:
+        net = net.to(memory_format=torch.channels_last)
+        name = f"{name}, channels last"
+        sides[name] = torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, where)
+    if "torch" not in against:
+        sides.clear()
+    if "compile" in against:
+        sides[f"{name}, compiled"] = torch_step(
+            torch, net, comm, x, y, optimize, where, torch.compile
+        )
+    return sides
+
+
+def torch_on_gpu(comm: Communicator) -> Any:
+    """torch if it is installed and finds a GPU, else None."""
+    try:
+        import torch
+    except ImportError:
+        return None
+    if comm.size > 1:
+        raise SystemExit("--device cuda is for one rank: NCCL refuses two on one GPU")
+    return torch if torch.cuda.is_available() else None
+
+
+def jax_side(
+    options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
+) -> dict[str, Callable[[], float]]:
+    """Return JAX's step on the same layers and parameters; none without JAX."""
+    jax = jax_models.load(comm)
+    if jax is None:
+        return {}
+    model = build_model(from_options.model(options), dataset)
+    initial = {
+        key: value.copy() for key, value in views(models.initialize(model, 0), model.layout).items()
+    }
+    name = f"JAX {jax.__version__}"
+    if comm.size > 1:
+        name += " over Gloo"
+    return {name: jax_models.step(jax, options, comm, model, initial, x, y)}
+
+
+def momentum(torch: Any, parameters: Any) -> Any:
+    return torch.optim.SGD(parameters, LR, MOMENTUM)
+
+
+def adamw(torch: Any, parameters: Any) -> Any:
+    return torch.optim.AdamW(parameters, ADAM_LR, weight_decay=0.01, fused=True)
+
+
+def torch_mlp(torch: Any, options: Options, initial: dict[str, Any]) -> Any:
+    """Linear layers and ReLU."""
+    widths = [784, *options.hidden, 10]
+    layers: list[Any] = []
+    for a, b in itertools.pairwise(widths):
+        layers += [torch.nn.Linear(a, b), torch.nn.ReLU()]
+    net = torch.nn.Sequential(*layers[:-1])
+    with torch.no_grad():
+        for i, layer in enumerate(layer for layer in net if isinstance(layer, torch.nn.Linear)):
+            layer.weight.copy_(initial[f"linear{i + 1}.weight"].T)
+            layer.bias.copy_(initial[f"linear{i + 1}.bias"])
+    return net
+
+
+def torch_step(
+    torch: Any,
+    net: Any,
+    comm: Communicator,
+    x: Any,
+    y: Any,
+    optimize: Any,
+    where: str,
+    compiled: Any = lambda net: net,
+) -> Callable[[], float]:
+    """Return one step of a network, on CPUs in DDP."""
+    net = net.to(where)
+    parallel = compiled(torch.nn.parallel.DistributedDataParallel(net) if where == "cpu" else net)
+    optimizer = optimize(torch, net.parameters())
+    inputs = torch.from_numpy(x).to(where)
+    labels = torch.from_numpy(y).reshape(-1).to(where)
+
+    def step() -> float:
+        optimizer.zero_grad()
+        loss = torch.nn.functional.cross_entropy(parallel(inputs).reshape(len(labels), -1), labels)
+        loss.backward()
+        optimizer.step()
+        return comm.allreduce(np.array([loss.item()]), "mean")[0]
+
+    return step
+
+
+def report(
+    arguments: argparse.Namespace,
+    comm: Communicator,
+    times: dict[str, list[float]],
+    parts: list[tuple[float, ...]],
+) -> None:
+    """Print a table in Markdown."""
+    name = f"MLP 784-{arguments.hidden.replace(',', '-')}-10"
+    if arguments.model == "gpt":
+        name = (
+            f"gpt of {arguments.layers} blocks, width {arguments.width}, {arguments.heads} heads, "
+            f"context {arguments.context}"
+        )
+    if arguments.model in CHANNELS:
+        name = f"{arguments.model} with channels {CHANNELS[arguments.model]} on 28 x 28 pixels"
+    print(f"{name}, batch {arguments.batch} a rank, {comm.size} ranks, f32, one thread")
+    print(
+        f"a rank, {arguments.blocks} interleaved blocks of {arguments.steps} steps. "
+        f"{machine(comm)}.\n"
+    )
+    print_header("", "median", "fastest block", "slowest block", "ratio to hpcai")
+    for name, values in times.items():
+        figures = (statistics.median(values), min(values), max(values))
+        cells = [f"{1e3 * seconds:.2f} ms" for seconds in figures]
+        print_row(name, *cells, f"{median_ratio(values, times['hpcai']):.2f}")
+    if LIMIT in times:
+        speed = arguments.operations / statistics.median(times[LIMIT])
+        print(
+            "\n"
+            f"The products have {arguments.operations / 1e9:.2f} GFLOP a rank; BLAS reaches "
+            f"{speed / 1e9:.0f} GFLOP/s. ",
+            end="",
+        )
+        print(f"hpcai runs at {median_ratio(times[LIMIT], times['hpcai']):.0%} of the limit.")
+    step, communication, update = (
+        1e3 * statistics.median(column) for column in zip(*parts, strict=True)
+    )
+    print(
+        "\n"
+        "hpcai's step on rank 0: forward, backward and gradient norm "
+        f"{step - communication - update:.2f} ms,"
+    )
+    print(f"communication (with waiting) {communication:.2f} ms, optimizer {update:.2f} ms.")
+    if arguments.profile:
+        print()
+        print_header("operation", "time", "share")
+        for name, seconds in arguments.seconds.items():
+            print_row(
+                name, f"{1e3 * seconds:.2f} ms", f"{seconds / sum(arguments.seconds.values()):.0%}"
+            )
+
+
+if __name__ == "__main__":
+    main()
