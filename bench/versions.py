@@ -8,7 +8,7 @@ order, so that both see the same machine. A block's time is the slowest rank's; 
 medians, and the median of the ratios of neighboring blocks with its 95 % interval, from a bootstrap
 over pairs.
 
-    step mlp|gpt [options]         a training step of bench.training.step's model; options of hpcai.train
+    step mlp|gpt [options]         a step of bench.training.step's model; options of hpcai.train
     allreduce BYTES [symmetric | staged | reached]
                                    f32, in place, as for the other collectives; BYTES may end in K
                                    or M; the latter two: an ordinary array through shared segments,

@@ -11,6 +11,10 @@ import numpy as np
 DOCS = Path(__file__).parent
 RESULTS = DOCS.parent / "bench" / "results"
 LIBRARIES = ("Open MPI", "Intel MPI", "MPICH")
+NETWORKS = (
+    ("shared memory as a fabric", "fabric.md", "fabric"),
+    ("TCP at 10 Gbit/s", "two_hosts.md", "10gbit"),
+)
 COLORS = ("#2a6fb0", "#e0902f")
 BAR_WIDTH = 0.38
 
@@ -31,17 +35,12 @@ def draw_bars(axes, series: int, values: list[float], label: str) -> np.ndarray:
 
 def draw_allreduce(axes) -> None:
     """Draw the mean and the lowest speed-up over all sizes, against each MPI library."""
-    fabric = (RESULTS / "fabric.md").read_text()
-    two_hosts = (RESULTS / "two_hosts.md").read_text()
-    networks = {
-        "shared memory as a fabric": [
-            row(fabric.partition(f"## {library}")[2], "allreduce") for library in LIBRARIES
-        ],
-        "TCP at 10 Gbit/s": [row(two_hosts, library) for library in LIBRARIES],
-    }
-    for series, (label, rows) in enumerate(networks.items()):
-        means = [float(cells[-3]) for cells in rows]
-        lowest = [float(cells[-1].split()[0]) for cells in rows]
+    for series, (label, page, link) in enumerate(NETWORKS):
+        table = (RESULTS / page).read_text()
+        libraries = [title.rpartition(" ")[0] for title in row(table, "mean; lowest")]
+        cells = dict(zip(libraries, row(table, f"{link}, allreduce"), strict=True))
+        means = [float(cells[library].split(";")[0]) for library in LIBRARIES]
+        lowest = [float(cells[library].split()[1]) for library in LIBRARIES]
         positions = draw_bars(axes, series, means, label)
         axes.scatter(positions, lowest, marker="D", s=22, color="white", edgecolor="k", zorder=3)
     axes.set_xticks(range(len(LIBRARIES)), LIBRARIES)
@@ -49,7 +48,7 @@ def draw_allreduce(axes) -> None:
     axes.legend(loc="upper left", frameon=False)
     axes.set_ylim(0, 2.4)
     axes.set_ylabel("speed-up over MPI_Allreduce")
-    axes.set_title("All-reduce on 2 nodes, 8 B to 64 MiB\nbar: mean; diamond: worst size")
+    axes.set_title("All-reduce on 2 nodes, up to 64 MiB\nbar: mean; diamond: worst size")
 
 
 def draw_compression(axes) -> None:

@@ -1,8 +1,11 @@
 """The torch.distributed backend "hpcai" against Gloo, interleaved, with one thread a rank.
 
-    mpirun -n 2 python -m bench.bridges.torch_backend                 # all-reduces and all steps
-    mpirun -n 4 python -m bench.bridges.torch_backend --only steps    # Trainer's row needs transformers
-    mpirun -n 1 python -m bench.bridges.torch_backend --only calls    # all-reduces of 1 KiB to 64 MiB
+    # all-reduces and all steps
+    mpirun -n 2 python -m bench.bridges.torch_backend
+    # Trainer's row needs transformers
+    mpirun -n 4 python -m bench.bridges.torch_backend --only steps
+    # all-reduces of 1 KiB to 64 MiB
+    mpirun -n 1 python -m bench.bridges.torch_backend --only calls
     GLIBC_TUNABLES= mpirun -n 2 python -m bench.bridges.torch_backend --only ddp
     bench/two_hosts.sh 10gbit 1 python -m bench.bridges.torch_backend --only compressed
 

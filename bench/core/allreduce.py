@@ -3,7 +3,8 @@
 It covers each of hpcai's paths, all dtypes and operations, Gloo, and the memory roofline.
 
     mpirun -n 2 python -m bench.core.allreduce -b 4 -e 256M --against mpi,gloo --plot allreduce.png
-    python -m bench.core.allreduce --against best --ranks 2    # all installed MPIs; see bench/core/rivals.py
+    # all installed MPIs; see bench/core/rivals.py
+    python -m bench.core.allreduce --against best --ranks 2
 
 Neighboring elements and all ranks differ, and results are checked against an exact sum before
 anything is timed. Candidates take turns, A B A B; a time is the slowest rank's; medians are

@@ -1,7 +1,9 @@
 """`make gpu-check`: tests, bandwidths, collectives and training on this GPU, within 9 minutes.
 
-    python -m bench.core.gpu_check                         # writes bench/results/gpu.md and gpu.json
-    python -m bench.core.gpu_check --rehearse --to /tmp    # on a simulated GPU: finds typos, not speeds
+    # writes bench/results/gpu.md and gpu.json
+    python -m bench.core.gpu_check
+    # on a simulated GPU: finds typos, not speeds
+    python -m bench.core.gpu_check --rehearse --to /tmp
 
 Each part runs in its own process with a time limit. A part that fails, crashes or times out is
 reported as a row, and the next part runs. The exit code is 1 if a law does not hold or was not
@@ -269,7 +271,7 @@ def note_row(text: str) -> dict[str, Any]:
 def rows(text: str) -> Iterator[dict[str, Any]]:
     """Yield the rows in a part's output.
 
-    These are the rows of bench.core.gpu_parts, the doctor's results, pytest's failures and last line,
+    These are the rows of gpu_parts.py, the doctor's results, pytest's failures and last line,
     and compute-sanitizer's summary.
     """
     for line in text.splitlines():

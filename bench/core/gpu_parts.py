@@ -1,10 +1,10 @@
-"""Parts of `bench.core.gpu_check`, each in a process of its own, since a fault of a GPU ends a process.
+"""Parts of gpu_check.py, each in a process of its own, since a fault of a GPU ends a process.
 
-    python -m bench.core.gpu_parts kernels              # bandwidths of kernels, against a device copy
-    python -m bench.core.gpu_parts threads              # collectives of 4 thread ranks, a stream each
+    python -m bench.core.gpu_parts kernels  # bandwidths of kernels, against a device copy
+    python -m bench.core.gpu_parts threads  # collectives of 4 thread ranks, a stream each
     mpirun -n 2 python -m bench.core.gpu_parts processes
-    python -m bench.core.gpu_parts training             # loss curves on GPU and CPU
-    python -m bench.core.gpu_parts mlp                  # steps against PyTorch; gpt too
+    python -m bench.core.gpu_parts training  # loss curves on GPU and CPU
+    python -m bench.core.gpu_parts mlp  # steps against PyTorch; gpt too
 
 Each prints rows as lines of JSON. --small is for rehearsals without a GPU.
 """

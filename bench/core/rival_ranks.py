@@ -1,6 +1,6 @@
 """The ranks of bench.core.rivals: they check and time the collectives of one library.
 
-`python -m bench.core.rival_ranks hpcai|mpi ADDRESS` answers the lines of bench.core.rivals at a socket's
+`python -m bench.core.rival_ranks hpcai|mpi ADDRESS` answers the lines of rivals.py at a socket's
 address.
 """
 

@@ -4,7 +4,8 @@
     python -m bench.core.rivals allreduce --ranks 2
     python -m bench.core.rivals alltoall -b 4K -e 64M --ranks 4 --json alltoall.json
     python -m bench.core.rivals allreduce --dtype bf16 --first-pass 4
-    python -m bench.core.rivals allreduce --link 10gbit -b 1M -e 64M -f 4 -n 7    # as root: two_hosts.sh
+    # as root: two_hosts.sh
+    python -m bench.core.rivals allreduce --link 10gbit -b 1M -e 64M -f 4 -n 7
 
 `make bench-mpis` makes an environment for each MPI in build/mpis. First every setting of every MPI
 is tried, one after the other, at each size or at every Kth (`--first-pass K`; sizes between have
@@ -21,7 +22,6 @@ types, and with as many elements of f32 in hpcai.
 from __future__ import annotations
 
 import argparse
-import os
 import random
 import statistics
 from contextlib import ExitStack
@@ -32,13 +32,13 @@ from typing import Any
 from bench.core.rival_settings import BETWEEN_HOSTS, MPIS, Side, settings
 from bench.harness import size_of
 from bench.harness.cli import new_parser
-from bench.harness.jobs import Job
+from bench.harness.jobs import START_S, Job
 from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
+from bench.harness.processes import ROOT, launcher_of
 from bench.harness.stats import median_ratio
 from hpcai.core import strict_json
 
-ROOT = Path(__file__).resolve().parents[2]
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 KINDS = ("ordinary", "symmetric")
 DTYPES = ("f32", "f16", "bf16")
@@ -144,57 +144,10 @@ def start(options: argparse.Namespace, side: Side) -> Job:
     """Start a job of an MPI or of hpcai, which uses MPICH, or Open MPI between hosts."""
     ours = "openmpi" if options.link else "mpich"
     prefix = options.mpis / (ours if side.mpi == "hpcai" else side.mpi)
-    dropped = ("OPENBLAS_CORETYPE", "PYTHONPATH", "VIRTUAL_ENV")
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if name not in dropped and not name.startswith("HPCAI_")
-    }
-    environment |= {
-        "PYTHONPATH": str(ROOT),
-        "PATH": f"{prefix}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-        "I_MPI_ROOT": str(prefix),
-        "OMP_NUM_THREADS": "1",
-    }
-    environment |= {"HPCAI_KERNELS": "required"} | side.variables
+    launcher, environment = launcher_of(prefix, options.ranks, options.link, side.variables)
     serve = [f"{prefix}/bin/python", "-m", "bench.core.rival_ranks", side.mpi]
-    if options.link:
-        exports = [
-            word
-            for name in ("PYTHONPATH", "OMP_NUM_THREADS", "HPCAI_KERNELS", *side.variables)
-            for word in ("-x", name)
-        ]
-        script = [
-            "bench/two_hosts.sh",
-            options.link,
-            str(options.ranks // 2),
-            *(exports if prefix.name == "openmpi" else []),
-        ]
-        return Job(
-            [*script, *serve],
-            options.ranks,
-            environment | {"MPI": prefix.name, "LIMIT_S": "3600"},
-            ROOT,
-            LINK_START_S,
-        )
-    oversubscribed = options.ranks > (os.cpu_count() or 1)
-    if side.mpi == "openmpi":
-        environment |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-        binding = ["--map-by", ":oversubscribe", "--bind-to", "none" if oversubscribed else "core"]
-    elif side.mpi == "intel":
-        if oversubscribed:
-            environment |= {"I_MPI_PIN": "0", "I_MPI_THREAD_YIELD": "3"}
-        binding = []
-    else:
-        if oversubscribed:
-            environment["MPIR_CVAR_POLLS_BEFORE_YIELD"] = "0"
-        binding = [] if oversubscribed else ["-bind-to", "core"]
-    return Job(
-        [f"{prefix}/bin/mpirun", *binding, "-n", str(options.ranks), *serve],
-        options.ranks,
-        environment,
-        ROOT,
-    )
+    start_s = LINK_START_S if options.link else START_S
+    return Job([*launcher, *serve], options.ranks, environment, ROOT, start_s)
 
 
 def screened(options: argparse.Namespace, sizes: list[int]) -> dict[str, dict[int, Side]]:

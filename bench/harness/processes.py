@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
 
+ROOT = Path(__file__).resolve().parents[2]
+
 MPIRUN = str(Path(sys.executable).with_name("mpirun"))
 """The launcher that is installed beside this Python."""
 
@@ -18,6 +20,53 @@ MPIRUN = str(Path(sys.executable).with_name("mpirun"))
 def python_module(module: str, *arguments: object) -> list[str]:
     """Return the command that runs a module in this Python."""
     return [sys.executable, "-m", module, *map(str, arguments)]
+
+
+def mpi_of(prefix: Path) -> str:
+    """Return the MPI of a virtual environment: "openmpi", "intel" or "mpich"."""
+    if (prefix / "bin/ompi_info").exists():
+        return "openmpi"
+    return "intel" if (prefix / "bin/impi_info").exists() else "mpich"
+
+
+def launcher_of(
+    prefix: Path, ranks: int, rate: str, variables: dict[str, str]
+) -> tuple[list[str], dict[str, str]]:
+    """Return the command and the variables that start bound ranks of this checkout.
+
+    Args:
+        prefix: a virtual environment with an MPI.
+        rate: of the link between the hosts of two_hosts.sh; empty for one host.
+        variables: more variables for the ranks.
+    """
+    mpi = mpi_of(prefix)
+    dropped = ("OPENBLAS_CORETYPE", "VIRTUAL_ENV", "HPCAI_")
+    environment = {name: text for name, text in os.environ.items() if not name.startswith(dropped)}
+    exported = {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "HPCAI_KERNELS": "required"}
+    exported |= variables
+    environment |= exported | {
+        "PATH": f"{prefix}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+        "I_MPI_ROOT": str(prefix),
+    }
+    if rate:
+        command = [f"{ROOT}/bench/two_hosts.sh", rate, str(ranks // 2)]
+        if mpi == "openmpi":
+            command += [word for name in exported for word in ("-x", name)]
+        return command, environment | {"MPI": mpi, "LIMIT_S": "3600"}
+    oversubscribed = ranks > (os.cpu_count() or 1)
+    binding = []
+    if mpi == "openmpi":
+        environment |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+        binding = ["--map-by", ":oversubscribe", "--bind-to", "none" if oversubscribed else "core"]
+    elif mpi == "intel":
+        environment.setdefault("I_MPI_FABRICS", "shm")
+        if oversubscribed:
+            environment |= {"I_MPI_PIN": "0", "I_MPI_THREAD_YIELD": "3"}
+    elif oversubscribed:
+        environment["MPIR_CVAR_POLLS_BEFORE_YIELD"] = "0"
+    else:
+        binding = ["-bind-to", "core"]
+    return [f"{prefix}/bin/mpirun", *binding, "-n", str(ranks)], environment
 
 
 def free_port(address: str) -> int:

@@ -1,7 +1,8 @@
-"""Timing. `interleaved` is that of `python -m hpcai.bench`: the sides take turns."""
+"""Timing. In `interleaved` the sides take turns, as in `hpcai bench`."""
 
 from __future__ import annotations
 
+import itertools
 import statistics
 from collections.abc import Mapping
 from time import perf_counter
@@ -9,12 +10,27 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcai.bench.timing import Work, interleaved
+from hpcai.bench.timing import Referee, Work, rounds_of
 
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
 
-__all__ = ["interleaved", "max_over_ranks", "medians", "seconds_per_call", "slowest_rank_seconds"]
+REST_S = 0.01
+"""After this time another library's threads have stopped spinning."""
+
+
+def interleaved(
+    comm: Referee,
+    sides: Mapping[str, Work],
+    rounds: int,
+    inner: int,
+    uncounted: int = 1,
+    prepare: Mapping[str, Work] | None = None,
+) -> dict[str, list[float]]:
+    """Return each side's seconds per call in each round, with a pause before each turn."""
+    endless = rounds_of(comm, sides, inner, uncounted, prepare, REST_S)
+    timed = list(itertools.islice(endless, rounds))
+    return {name: [seconds[name] for seconds in timed] for name in sides}
 
 
 def seconds_per_call(call: Work, calls: int = 1) -> float:

@@ -6,7 +6,8 @@ Each model is trained, and then trained further in two ways for as many steps on
 as before, to be rounded at the end, or with --quantize. All are judged as the small checkpoints
 that hpcai.shrink makes of them.
 
-    python -m bench.tools.quantization --text input.txt --times     # how long a step takes, on one thread
+    # how long a step takes, on one thread
+    python -m bench.tools.quantization --text input.txt --times
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
     python -m bench.tools.smaller --models FOLDER --train-only
     python -m bench.tools.smaller --models FOLDER --model gpt --text FILE
 
-The models (bench/tools/smaller_models.py) come from one dense model and are trained as long as it: after
+The models (smaller_models.py) come from one dense model and are trained as long as it: after
 the first half they become smaller, then they learn further. Latency is that of hpcai's prediction,
 of onnxruntime, and of openvino where it is installed.
 """

@@ -1,7 +1,9 @@
 """What compression does to accuracy, with and without error feedback.
 
-    mpirun -n 4 python -m bench.training.convergence --out runs/convergence.jsonl    # skips finished runs
-    python -m bench.training.convergence --report runs/convergence.jsonl --plot bench/results/convergence.png
+    # skips finished runs
+    mpirun -n 4 python -m bench.training.convergence --out runs/convergence.jsonl
+    python -m bench.training.convergence --report runs/convergence.jsonl \\
+        --plot bench/results/convergence.png
 
 The runs differ only in --compress: Fashion-MNIST, `cnn` and an `mlp` of three layers, three seeds.
 Every run is what `python -m hpcai.train` does with these options.

@@ -1,7 +1,7 @@
 """Fine-tuning against transformers' Trainer over Gloo: losses, step time and gradient bytes.
 
-    mpirun -n 2 --bind-to core python -m bench.training.fine_tuning HuggingFaceTB/SmolLM2-135M-Instruct \\
-        --data chat --lora-rank 8
+    mpirun -n 2 --bind-to core python -m bench.training.fine_tuning \\
+        HuggingFaceTB/SmolLM2-135M-Instruct --data chat --lora-rank 8
 
 Both libraries live in the same ranks, and take their steps in turn. The rival needs transformers,
 accelerate and peft.

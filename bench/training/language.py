@@ -1,7 +1,9 @@
 """How well a small gpt learns a text with each optimizer and strategy, at equal tokens.
 
-    python -m bench.training.language --data text:input.txt --to FILE "muon 1100" "adamw 1375"    # train
-    python -m bench.training.language --to FILE                                                   # report
+    # train
+    python -m bench.training.language --data text:input.txt --to FILE "muon 1100" "adamw 1375"
+    # report
+    python -m bench.training.language --to FILE
 
 Ranks are threads of one process, since the result does not depend on the transport. An existing
 file is continued: finished runs are skipped, and an interrupted run resumes from its last

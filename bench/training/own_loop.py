@@ -1,4 +1,6 @@
-"""What `hpcai.Run` adds to a step of a program's own loop: mpirun -n 2 python -m bench.training.own_loop
+"""What `hpcai.Run` adds to a step of a program's own loop.
+
+    mpirun -n 2 python -m bench.training.own_loop
 
 The loops do nothing else. The rival is the hand-written vote on signals, one MPI_Allreduce in each
 step.

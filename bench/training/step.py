@@ -1,10 +1,15 @@
 """Step time of data-parallel training against PyTorch DDP and JAX, both over Gloo.
 
-    mpirun -n 2 python -m bench.training.step                # MLP 784-1024-1024-10, batch 128 a rank, SGD
-    mpirun -n 2 python -m bench.training.step --model gpt    # 4 blocks of 128, 8 windows a rank, AdamW
-    mpirun -n 2 python -m bench.training.step --model cnn    # or resnet: 28 x 28, batch 128 a rank, SGD
-    mpirun -n 1 python -m bench.training.step --against '' --profile    # hpcai alone, by operation
-    mpirun -n 1 python -m bench.training.step --device cuda  # against PyTorch on the same GPU
+    # MLP 784-1024-1024-10, batch 128 a rank, SGD
+    mpirun -n 2 python -m bench.training.step
+    # 4 blocks of 128, 8 windows a rank, AdamW
+    mpirun -n 2 python -m bench.training.step --model gpt
+    # or resnet: 28 x 28, batch 128 a rank, SGD
+    mpirun -n 2 python -m bench.training.step --model cnn
+    # hpcai alone, by operation
+    mpirun -n 1 python -m bench.training.step --against '' --profile
+    # against PyTorch on the same GPU
+    mpirun -n 1 python -m bench.training.step --device cuda
 
 All sides train the same layers on the same batch from the same initial parameters, and the losses
 of the first steps are compared before anything is timed. Then blocks of steps alternate; a block's

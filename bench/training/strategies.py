@@ -1,7 +1,9 @@
 """Time and bytes to a target loss by each strategy, over links of several speeds.
 
-    mpirun -n 4 python -m bench.training.strategies --learn runs/learned.jsonl    # steps to the target
-    bench/two_hosts.sh 100mbit 2 python -m bench.training.strategies --link runs/links.jsonl --rate 100mbit
+    # steps to the target
+    mpirun -n 4 python -m bench.training.strategies --learn runs/learned.jsonl
+    bench/two_hosts.sh 100mbit 2 python -m bench.training.strategies \\
+        --link runs/links.jsonl --rate 100mbit
     python -m bench.training.strategies --report runs/learned.jsonl runs/links.jsonl
 
 The loss curve depends only on the strategy; the time of a step also depends on the link. So steps

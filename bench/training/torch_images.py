@@ -1,4 +1,4 @@
-"""A cnn or a resnet of hpcai as a PyTorch module with the same parameters, for bench.training.step."""
+"""A cnn or a resnet of hpcai as a PyTorch module with the same parameters, for step.py."""
 
 from __future__ import annotations
 

@@ -23,10 +23,11 @@ NCCL = "NCCL"
 IN_PLACE = "MPI, in place"
 OUT_OF_PLACE = "MPI, out of place"
 
-REWRITTEN_BYTES = 4 << 10
-"""From this size on, an array is rewritten before each call, as a step rewrites its gradient.
+BATCH_BYTES = 32 << 10
+MAX_BATCH = 32
+"""Short calls are timed in batches, each call on its own array, within both limits.
 
-Otherwise the other cores would still have it in their caches. Shorter calls follow back to back.
+A single call of 1 us would mostly show the clock, and how unevenly ranks leave a barrier.
 """
 
 RANDOM_VALUES = 65_521
@@ -86,43 +87,61 @@ def contest(
 ) -> Contest:
     """Return hpcai's call and MPI's calls on arrays of n elements. Collective.
 
+    Every call gets a rewritten array, as a step rewrites its gradient. Otherwise the other cores
+    would still have it in their caches.
+
     symmetric: whether hpcai's call gets a symmetric array instead of an ordinary one.
     """
-    xp = mpi.xp
-    x = xp.zeros(n, dtype)
-    hpcai_x = comm.adopt(x) if symmetric else x
-    entries = {HPCAI: Entry(hpcai_x, *hpcai_call(comm, kind, hpcai_x)), **mpi_entries(mpi, kind, x)}
-    if kind.name == "allreduce" and not isinstance(mpi.nccl, str):
-        entries[NCCL] = Entry(x, partial(mpi.nccl.allreduce, x, "sum"), x)
+    batch = min(MAX_BATCH, max(1, BATCH_BYTES // (n * dtype.itemsize))) if mpi.xp is np else 1
+    values = np.random.default_rng(comm.rank).standard_normal(min(n, RANDOM_VALUES), dtype)
+    fresh = to_library(np.resize(values, (batch, n)), mpi.xp)
+    rows = fresh.copy()
+    hpcai_rows = comm.adopt(rows) if symmetric else rows
+    entries = {HPCAI: Entry(hpcai_rows, partial(hpcai_call, comm, kind))}
+    entries |= mpi_entries(mpi, kind, rows)
+    nccl = mpi.nccl
+    if kind.name == "allreduce" and not isinstance(nccl, str):
+        entries[NCCL] = Entry(rows, lambda x: (partial(nccl.allreduce, x, "sum"), x))
+    return contest_of(mpi, kind, entries, fresh)
 
-    prepare = {}
-    if x.nbytes >= REWRITTEN_BYTES:
-        values = np.random.default_rng(comm.rank).standard_normal(min(n, RANDOM_VALUES), dtype)
-        random_input = to_library(np.resize(values, n), xp)
-        prepare = {name: rewriting(entry.x, random_input) for name, entry in entries.items()}
+
+def contest_of(
+    mpi: SiteMpi, kind: CollectiveKind, entries: dict[str, Entry], fresh: Array
+) -> Contest:
+    """Return the contest of entries whose rows are rewritten with those of `fresh`."""
+    batch, n = fresh.shape
 
     def check() -> dict[str, int]:
-        known = KnownValues(kind, n, dtype, comm.rank, comm.size)
+        known = KnownValues(kind, n, fresh.dtype, mpi.world.rank, mpi.world.size)
         return {name: int(mpi.total(entry.count_wrong(known))) for name, entry in entries.items()}
 
-    return Contest({name: entry.call for name, entry in entries.items()}, prepare, check)
+    sides = {name: entry.call for name, entry in entries.items()}
+    prepare = {name: rewriting(entry.rows, fresh) for name, entry in entries.items()}
+    return Contest(sides, prepare, check, batch)
 
 
 class Entry:
-    """One side of a collective: `call` works on `x`, and leaves its result in `result`."""
+    """One side of a contest: `call` runs its collective on each of the `rows`."""
 
-    def __init__(self, x: Array, call: Work, result: Array):
-        self.x = x
-        self.call = with_synchronize(call, x)
-        self.result = result
+    def __init__(self, rows: Array, prepare: Callable[[Array], tuple[Work, Array]]):
+        """Prepare the calls. prepare: returns a row's call, and the array with its result."""
+        self.rows = rows
+        calls, self.results = zip(*map(prepare, rows), strict=True)
+
+        def call_all() -> None:
+            for call in calls:
+                call()
+
+        self.call = with_synchronize(call_all, rows)
 
     def count_wrong(self, known: KnownValues) -> int:
-        """Make one call on known values, and return this rank's wrong elements. Collective."""
-        self.result[...] = POISON
-        fill_and_wait = with_synchronize(partial(known.fill, self.x), self.x)
+        """Call with known values in the last row, and count this rank's wrong ones. Collective."""
+        result = self.results[-1]
+        result[...] = POISON
+        fill_and_wait = with_synchronize(partial(known.fill, self.rows[-1]), self.rows)
         fill_and_wait()
         self.call()
-        return known.count_wrong(self.result)
+        return known.count_wrong(result)
 
 
 def hpcai_call(comm: Communicator, kind: CollectiveKind, x: Array) -> tuple[Work, Array]:
@@ -131,13 +150,16 @@ def hpcai_call(comm: Communicator, kind: CollectiveKind, x: Array) -> tuple[Work
     return partial(getattr(comm, kind.name), shaped), x[kind.writes(x.size, comm.rank, comm.size)]
 
 
-def mpi_entries(mpi: SiteMpi, kind: CollectiveKind, x: Array) -> dict[str, Entry]:
-    """Return the ways in which MPI can run the collective on `x`."""
-    entries = {IN_PLACE: Entry(x, *mpi.prepare(kind, x))}
-    if kind.has_second_array:
+def mpi_entries(mpi: SiteMpi, kind: CollectiveKind, rows: Array) -> dict[str, Entry]:
+    """Return the ways in which MPI can run the collective on each row."""
+
+    def out_of_place(x: Array) -> tuple[Work, Array]:
         written = kind.writes(x.size, mpi.world.rank, mpi.world.size)
-        out = mpi.xp.zeros(written.stop - written.start, x.dtype)
-        entries[OUT_OF_PLACE] = Entry(x, *mpi.prepare(kind, x, out))
+        return mpi.prepare(kind, x, x[written].copy())
+
+    entries = {IN_PLACE: Entry(rows, partial(mpi.prepare, kind))}
+    if kind.has_second_array:
+        entries[OUT_OF_PLACE] = Entry(rows, out_of_place)
     return entries
 
 

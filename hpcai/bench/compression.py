@@ -9,7 +9,6 @@ import numpy as np
 
 from hpcai.bench import collectives, sizes
 from hpcai.bench.kinds import KINDS
-from hpcai.bench.patterns import KnownValues
 from hpcai.bench.results import CodecDuel, side_time
 from hpcai.bench.setting import BenchSetting
 from hpcai.bench.site_mpi import SiteMpi, with_synchronize
@@ -123,14 +122,11 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
     x = comm.adopt(gradient)  # where a training run keeps its gradient
     reducers = {name: by_name(name, comm.size, matrices(n)) for name in setting.options.compress}
     codec_means = {name: RepeatedMean(comm, reducer, x) for name, reducer in reducers.items()}
-    mpi_entries = collectives.mpi_entries(mpi, KINDS["allreduce"], gradient.copy())
-
+    fresh = gradient.reshape(1, n)
+    mpi_entries = collectives.mpi_entries(mpi, KINDS["allreduce"], fresh.copy())
+    of_mpi = collectives.contest_of(mpi, KINDS["allreduce"], mpi_entries, fresh)
     sides = {name: with_synchronize(mean, x) for name, mean in codec_means.items()}
-    sides |= {name: entry.call for name, entry in mpi_entries.items()}
     prepare = dict.fromkeys(codec_means, collectives.rewriting(x, gradient))
-    prepare |= {
-        name: collectives.rewriting(entry.x, gradient) for name, entry in mpi_entries.items()
-    }
 
     def check() -> dict[str, int]:
         """Return each side's number of wrong values on all ranks, and fill `errors`. Collective.
@@ -138,10 +134,7 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
         A codec's value is wrong if it differs from MPI's mean of (gradient - residual). Its error
         is the relative distance to the exact mean, averaged over the ranks.
         """
-        known = KnownValues(KINDS["allreduce"], n, F32, comm.rank, comm.size)
-        wrong = {
-            name: int(mpi.total(entry.count_wrong(known))) for name, entry in mpi_entries.items()
-        }
+        wrong = of_mpi.check()
         exact = _mean_by_mpi(mpi, gradient)
         for name, repeated in codec_means.items():
             repeated.restart()
@@ -155,7 +148,7 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
             errors[name] = mpi.total(error) / comm.size
         return wrong
 
-    return Contest(sides, prepare, check)
+    return Contest({**sides, **of_mpi.sides}, {**prepare, **of_mpi.prepare}, check)
 
 
 def _tolerance(name: str) -> float:

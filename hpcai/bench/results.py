@@ -25,8 +25,9 @@ METHOD = (
     "The rivals take turns in shuffled order. A sample is the slowest rank's mean time of the "
     "calls in a turn; time_s is the median of the samples, and spread their interquartile range "
     "over it. MPI is called through mpi4py with prepared buffers, in place or out of place, "
-    "whichever is faster. From 4 KiB on, arrays are rewritten with random values before each "
-    "call, untimed. Values are checked after the timed calls. Bandwidths follow nccl-tests. "
+    "whichever is faster. Every call gets an array that was rewritten with random values, untimed; "
+    "up to 32 short calls, each on its own array, are timed together. "
+    "Values are checked after the timed calls. Bandwidths follow nccl-tests. "
     "speedup is MPI's time over hpcai's."
 )
 

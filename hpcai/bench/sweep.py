@@ -46,11 +46,13 @@ class Contest(NamedTuple):
     prepare: a side's untimed work before each call.
     check: returns each side's wrong values, summed over the ranks. It runs after the timed calls,
         so it checks the path that was timed, not that of a first call.
+    batch: how many calls of a collective each side makes at once.
     """
 
     sides: Mapping[str, Work]
     prepare: Mapping[str, Work]
     check: Callable[[], dict[str, int]]
+    batch: int = 1
 
 
 class Measured(NamedTuple):
@@ -154,7 +156,7 @@ class Sweep:
         wrong = contest.check()
         check_s = share.used_s() - sampling_end_s
         min_cost_s = make_s + (UNTIMED_ROUNDS + MIN_ROUNDS) * round_s + check_s
-        return Measured(nbytes, samples, wrong, calls, min_cost_s)
+        return Measured(nbytes, samples, wrong, calls * contest.batch, min_cost_s)
 
     def _sample(
         self,
@@ -180,7 +182,7 @@ class Sweep:
         start_s = share.used_s()
         for done, seconds in enumerate(itertools.islice(rounds, max_rounds), start=1):
             for name, values in samples.items():
-                values.append(seconds[name])
+                values.append(seconds[name] / contest.batch)
             round_s = (share.used_s() - start_s) / done
             limit = share if done >= MIN_ROUNDS else self.budget
             if limit.left_s() < 2 * round_s:  # one more round, and about as much for the check

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 import time
 from collections.abc import Iterator, Mapping
@@ -10,9 +9,6 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 
 from hpcai.comm.base.timing import Clock, Referee, Work, local_seconds, slowest
-
-REST_S = 0.01
-"""After this time another library's threads have stopped spinning."""
 
 
 class Budget:
@@ -75,17 +71,3 @@ def rounds_of(
             seconds[name] = local_seconds(comm, sides[name], inner, clock, prepare_call)
         slowest_s = comm.allreduce(np.array([seconds[name] for name in sides]), "max")
         yield dict(zip(sides, slowest_s.tolist(), strict=True))
-
-
-def interleaved(
-    comm: Referee,
-    sides: Mapping[str, Work],
-    rounds: int,
-    inner: int,
-    uncounted: int = 1,
-    prepare: Mapping[str, Work] | None = None,
-) -> dict[str, list[float]]:
-    """Return each side's seconds per call in each round, with a pause before each turn."""
-    endless = rounds_of(comm, sides, inner, uncounted, prepare, REST_S)
-    timed = list(itertools.islice(endless, rounds))
-    return {name: [seconds[name] for seconds in timed] for name in sides}

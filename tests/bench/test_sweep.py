@@ -68,15 +68,21 @@ def test_a_time_is_the_slowest_ranks_mean_without_preparation():
     assert threads.run(3, program) == [[{"a": 3, "b": 8}] * 2] * 3
 
 
-def test_every_round_has_every_side_and_the_order_changes(monkeypatch):
-    monkeypatch.setattr(timing, "REST_S", 0)
+def test_every_round_has_every_side_and_the_order_changes():
     calls = []
     sides = {name: lambda name=name: calls.append(name) for name in "abc"}
-    times = timing.interleaved(Alone(), sides, rounds=12, inner=1, uncounted=0)
+    rounds = list(itertools.islice(timing.rounds_of(Alone(), sides, inner=1), 12))
     orders = ["".join(calls[start : start + 3]) for start in range(0, len(calls), 3)]
     assert [sorted(order) for order in orders] == [["a", "b", "c"]] * 12
     assert {order[0] for order in orders} == {"a", "b", "c"}
-    assert [len(samples) for samples in times.values()] == [12] * 3
+    assert all(list(seconds) == ["a", "b", "c"] for seconds in rounds)
+
+
+def test_a_batch_counts_as_its_calls():
+    clock = FakeClock()
+    contest = Contest({"a": clock.taking(8)}, {"a": clock.taking(100)}, dict, batch=4)
+    measured = Sweep(lambda nbytes: contest, [4], Budget(Alone(), 1e6, clock), 3, 4).largest()
+    assert (measured.samples, measured.calls) == ({"a": [2, 2, 2]}, 4)
 
 
 def test_a_share_leaves_its_unused_time_to_the_rest():
