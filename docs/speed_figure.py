@@ -37,10 +37,11 @@ def draw_allreduce(axes) -> None:
     """Draw the mean and the lowest speed-up over all sizes, against each MPI library."""
     for series, (label, page, link) in enumerate(NETWORKS):
         table = (RESULTS / page).read_text()
-        libraries = [title.rpartition(" ")[0] for title in row(table, "mean; lowest")]
-        cells = dict(zip(libraries, row(table, f"{link}, allreduce"), strict=True))
-        means = [float(cells[library].split(";")[0]) for library in LIBRARIES]
-        lowest = [float(cells[library].split()[1]) for library in LIBRARIES]
+        columns = zip(row(table, "mean; lowest"), row(table, f"{link}, allreduce"), strict=True)
+        by_title = {title.replace("(R)", ""): cell for title, cell in columns}
+        cells = [by_title[title] for name in LIBRARIES for title in by_title if name in title]
+        means = [float(cell.split(";")[0]) for cell in cells]
+        lowest = [float(cell.split()[1]) for cell in cells]
         positions = draw_bars(axes, series, means, label)
         axes.scatter(positions, lowest, marker="D", s=22, color="white", edgecolor="k", zorder=3)
     axes.set_xticks(range(len(LIBRARIES)), LIBRARIES)

@@ -68,7 +68,7 @@ def run_once(prefix: Path, ranks: int, link: str, flags: list[str]) -> Run:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "bench.json")
         command = [*launcher, f"{prefix}/bin/python", "-m", "hpcai.bench", "--parts=collectives"]
-        command += ["--rounds=5", *flags, f"--json={path}"]
+        command += ["--rounds=5", "--seconds=3600", *flags, f"--json={path}"]
         job = subprocess.run(command, env=environment, cwd=ROOT, stdout=subprocess.PIPE, text=True)
         if job.returncode:
             raise SystemExit(job.stdout)
