@@ -33,6 +33,8 @@ from hpcai.core.text import format_size
 
 ON_ONE_HOST = {"node": {}, "fabric": {"HPCAI_RANKS_PER_NODE": "1"}}
 
+COLLECTIVES = ["hpcai.bench", "--parts=collectives", "--seconds=3600"]
+
 Run = dict[str, Any]
 """The JSON of `hpcai bench`."""
 
@@ -44,39 +46,41 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument("--all-sizes", action="store_true", help="show every size in the cells")
+    parser.add_argument("--mpi-calls", action="store_true", help="run mpi_calls.py instead")
     if launch().name:
         parser.error("expected no launcher, since it starts its own jobs; or launch hpcai bench")
     own, flags = split_at_dashes(sys.argv[1:])
     options = parser.parse_args(own)
+    program = [*(["bench.core.mpi_calls"] if options.mpi_calls else COLLECTIVES), *flags]
     runs = defaultdict(list)
     for _, link, mpi in itertools.product(range(options.runs), options.links, options.mpis):
-        runs[link, mpi].append(run_once(mpi.resolve(), options.ranks, link, flags))
+        runs[link, mpi].append(run_once(mpi.resolve(), options.ranks, link, program))
 
     first_runs = [runs[options.links[0], mpi][0] for mpi in options.mpis]
     describe = all_sizes if options.all_sizes else mean_and_lowest
     print(f"{processor()}\n")
     print_header("mean; lowest", *(run["mpi"]["library"] for run in first_runs))
-    for link, name in itertools.product(options.links, first_runs[0]["options"]["collectives"]):
+    names = dict.fromkeys(row["collective"] for row in first_runs[0]["collectives"])
+    for link, name in itertools.product(options.links, names):
         cells = [describe(medians(runs[link, mpi], name)) for mpi in options.mpis]
         print_row(f"{link}, {name}", *cells)
 
 
-def run_once(prefix: Path, ranks: int, link: str, flags: list[str]) -> Run:
+def run_once(prefix: Path, ranks: int, link: str, program: list[str]) -> Run:
     """Run `hpcai bench`, and show its warnings. Exit if it fails or leaves out sizes."""
     rate = "" if link in ON_ONE_HOST else link
     launcher, environment = launcher_of(prefix, ranks, rate, ON_ONE_HOST.get(link, {}))
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "bench.json")
-        command = [*launcher, f"{prefix}/bin/python", "-m", "hpcai.bench", "--parts=collectives"]
-        command += ["--rounds=5", "--seconds=3600", *flags, f"--json={path}"]
+        command = [*launcher, f"{prefix}/bin/python", "-m", program[0], "--rounds=5"]
+        command += [*program[1:], f"--json={path}"]
         job = subprocess.run(command, env=environment, cwd=ROOT, stdout=subprocess.PIPE, text=True)
         if job.returncode:
             raise SystemExit(job.stdout)
         run = json.loads(path.read_text())
-    if run["left_out"]:
+    if run.get("left_out"):
         raise SystemExit(job.stdout)
-    progress = f"{run['mpi']['library']}, {link}: {run['seconds']:.1f} s."
-    print(progress, *run["warnings"], file=sys.stderr)
+    print(run["mpi"]["library"], link, *run.get("warnings", ()), file=sys.stderr)
     return run
 
 

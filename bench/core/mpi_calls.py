@@ -1,8 +1,10 @@
 """The calls that do not work in place against mpi4py's, interleaved in one job.
 
-    mpirun -n 2 python -m bench.mpi_calls                           # on a node
-    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.mpi_calls    # on simulated nodes
+    mpirun -n 2 python -m bench.core.mpi_calls                           # on a node
+    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.core.mpi_calls    # on simulated nodes
+    python -m bench.core.fabric build/mpis/* --mpi-calls                 # medians under each MPI
 
+Inputs are rewritten before each call, and short calls are timed in batches, as in `hpcai bench`.
 A size is that of a rank's array of f32, or of its row in a scatter; uneven parts have half to one
 and a half times the mean. Both sides write to an array that exists. In `allgatherv` and `alltoallv`
 both exchange the counts first; in the rows "known" MPI has them already, and in the rows "changing"
@@ -13,27 +15,30 @@ rounds of MPI's time divided by hpcai's.
 from __future__ import annotations
 
 import itertools
+import json
 import statistics
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
 import hpcai
-from bench.fabric import all_sizes, lowest_ratio
+from bench.core.fabric import all_sizes, lowest_ratio
 from bench.harness import size_of
 from bench.harness.cli import new_parser, some_of
 from bench.harness.cores import bind_to_core
 from bench.harness.machine import machine
 from bench.harness.output import print_on_root, table_header, table_row
 from bench.harness.stats import median_ratio
+from hpcai.bench.collectives import BATCH_BYTES, MAX_BATCH
 from hpcai.bench.site_mpi import SiteMpi
 from hpcai.bench.timing import rounds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.plan_cache import MAX_PLANS
+from hpcai.core.text import format_size
 from hpcai.core.xp import Array
-from hpcai.doctor.tuning import format_size
 
 SIZES = sorted([*(8 << power for power in range(1, 23, 2)), 48 << 10, 96 << 10, 3 << 20])
 SHOWN = (16, 4 << 10, 64 << 10, 256 << 10, 3 << 20, 16 << 20)
@@ -217,9 +222,19 @@ ROWS = {
 }
 
 
+def in_turn(calls: list[Callable[[], Any]]) -> Callable[[], None]:
+    def call_all() -> None:
+        for call in calls:
+            call()
+
+    return call_all
+
+
 def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[float, float]:
     """Return hpcai's seconds for a call, and the ratio."""
-    sides = ROWS[name].sides(comm, comm.mpi, nbytes // 4)
+    batch_size = min(MAX_BATCH, max(1, BATCH_BYTES // nbytes))
+    batch = [ROWS[name].sides(comm, comm.mpi, nbytes // 4) for _ in range(batch_size)]
+    sides = batch[0]
     results = []
     for call in (sides.hpcai, sides.mpi):
         sides.out[...] = 0
@@ -227,18 +242,18 @@ def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[fl
         results.append(sides.out.copy())
     if not np.array_equal(results[0], results[1]):
         raise SystemExit(f"{name} of {nbytes} bytes differs from MPI's")
-    both = {"hpcai": sides.hpcai, "mpi": sides.mpi}
-    rewrite = dict.fromkeys(both, partial(sides.x.fill, 1))
+    both = {side: in_turn([getattr(each, side) for each in batch]) for side in ("hpcai", "mpi")}
+    rewrite = dict.fromkeys(both, in_turn([partial(each.x.fill, 1) for each in batch]))
     turns = partial(rounds_of, SiteMpi(comm), both, prepare=rewrite)
     once_s = next(turns(2))["hpcai"]
     calls = max(2, min(MAX_CALLS, int(TURN_S / once_s)))
     timed = list(itertools.islice(turns(calls, max(1, calls // 4)), rounds))
-    times = {side: [seconds[side] for seconds in timed] for side in both}
+    times = {side: [seconds[side] / batch_size for seconds in timed] for side in both}
     return statistics.median(times["hpcai"]), median_ratio(times["mpi"], times["hpcai"])
 
 
 def main() -> None:
-    parser = new_parser("mpi_calls", __doc__)
+    parser = new_parser("core.mpi_calls", __doc__)
     parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
     parser.add_argument(
         "-e", "--end", type=size_of, default=SIZES[-1], help="largest size in bytes (K, M, G)"
@@ -247,11 +262,13 @@ def main() -> None:
     parser.add_argument(
         "--all-sizes", action="store_true", help="show the time and the ratio at every size"
     )
+    parser.add_argument("--json", type=Path, help="write the ratios as hpcai bench does")
     arguments = parser.parse_args()
     comm = hpcai.init()
     bind_to_core(comm)
     print_on_root(comm, f"{comm.layout}. {machine(comm)}\n")
     print_on_root(comm, table_header("", *map(format_size, SHOWN), "mean", "lowest"))
+    records = []
     for name in arguments.rows.split(","):
         row = ROWS[name]
         sizes = [
@@ -266,6 +283,13 @@ def main() -> None:
         print_on_root(comm, table_row(name, *cells, f"{mean:.2f}", lowest_ratio(ratios)))
         if arguments.all_sizes:
             print_on_root(comm, all_sizes(results))
+        records += [
+            {"collective": name, "size": size, "hpcai": {"time_s": seconds}, "speedup": ratio}
+            for size, (seconds, ratio) in results.items()
+        ]
+    if arguments.json and comm.rank == 0:
+        run = {"mpi": {"library": comm.transport.describe()}, "collectives": records}
+        arguments.json.write_text(json.dumps(run))
 
 
 if __name__ == "__main__":
