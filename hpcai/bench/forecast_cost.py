@@ -18,7 +18,7 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.environment import host_algorithm
 from hpcai.errors import UsageError
-from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S
+from hpcai.reduce.overlap import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
 
 
 class CallCount(NamedTuple):
@@ -134,17 +134,13 @@ def _step_s(
     trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool
 ) -> float:
     """Return the seconds of a step in which a thread reduces early buckets beside backward."""
-    thread_end_s = 0.0
-    delay_s = 0.0  # how long backward is held up because the thread takes its core
+    early = []
     for bucket in trace.early:
         calls_time = _sum(map(time_of, bucket.calls))
         local_work_s = HANDOVER_S + bucket.coding_s
-        thread_end_s = (
-            max(thread_end_s, bucket.ready_s + delay_s) + local_work_s + calls_time.seconds
-        )
-        if not spare_core:
-            delay_s += local_work_s + calls_time.busy_s
-    waited_s = max(delay_s, thread_end_s - trace.backward_end_s)
+        busy_s = 0.0 if spare_core else local_work_s + calls_time.busy_s
+        early.append(ThreadWork(local_work_s + calls_time.seconds, busy_s, bucket.ready_s))
+    waited_s = exposed_s(early, trace.backward_end_s)
     return trace.computing_s + waited_s + trace.coding_s + _sum(map(time_of, trace.calls)).seconds
 
 

@@ -8,18 +8,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.bench import forecast_cost
-from hpcai.bench.forecast_rank import RecordedCall
 from hpcai.comm.algorithms import counter
-from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.base import tuning_cache
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.executors import cost_model, lossless_choice
+from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.core import arguments
 from hpcai.core.text import counted
-from hpcai.doctor.links import long_array
 from hpcai.errors import UsageError
 from hpcai.reduce.advice import measure_seconds
 
@@ -87,9 +82,8 @@ def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMac
         bytes_per_s, latency_s = comm.on_root(lambda: _read_link(file))
         machine = machine.with_link(bytes_per_s, latency_s, f"read from {file}")
     elif len(comm.layout.nodes) > 1 and None in (given.bytes_per_s, given.latency_s):
-        with lossless_choice.switched_off():
-            bytes_per_s, latency_s = _measure_link(comm, machine)
-        machine = machine.with_link(bytes_per_s, latency_s, f"measured on {comm.layout}")
+        link = comm.runner.links.measure()
+        machine = machine.with_link(link.bytes_per_s, link.latency_s, f"measured on {comm.layout}")
     return machine.with_link(given.bytes_per_s, given.latency_s, "given")
 
 
@@ -143,27 +137,3 @@ def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMac
         constants=constants,
         node_source=f"measured with {counted(comm.layout.largest, 'rank')} a node",
     )
-
-
-def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, float]:
-    """Return bytes per second and latency, from all-reduces along all rails at once. Collective."""
-    levels = comm.levels()
-    rail = comm if levels is None else levels.rail
-    rails = comm.layout.smallest
-    nodes = len(comm.layout.nodes)
-
-    def timed(x: np.ndarray, calls: int) -> tuple[float, forecast_cost.CallCount]:
-        """Return the seconds and the counted work of one all-reduce of `x`."""
-        call = Call("allreduce", x.size, x.itemsize)
-        recorded = RecordedCall(call, WorldShape(nodes, 1, nodes), sharers=rails)
-        seconds = measure_seconds(comm, lambda: rail.allreduce(x), calls)
-        return seconds, forecast_cost.count(recorded, machine.chosen_by)
-
-    short_s, short_count = timed(np.zeros(2, np.float32), calls=SHORT_CALLS)
-    latency_s = short_s / short_count.work.rounds
-    long_s, long_count = timed(long_array(comm, rail, rails), calls=2)
-    # The transfer time is what remains after the modeled other costs, but at least half the total.
-    infinite_bandwidth = machine.constants._replace(message_s=latency_s, network_byte_s=0.0)
-    overhead_s = forecast_cost.call_time(long_count, infinite_bandwidth).seconds
-    transfer_s = max(long_s - overhead_s, long_s / 2)
-    return long_count.link_bytes / transfer_s, latency_s

@@ -14,6 +14,7 @@ from hpcai.bench.kinds import CollectiveKind
 from hpcai.bench.machine import JobMachine
 from hpcai.bench.options import BenchOptions
 from hpcai.bench.sweep import LeftOut, Measured
+from hpcai.comm.executors.links import NodeLink
 from hpcai.core import strict_json
 from hpcai.core.files import atomic_write
 from hpcai.errors import HpcaiError
@@ -140,13 +141,6 @@ class StepDuel(Duel):
     batch: int
 
 
-class NodeLink(NamedTuple):
-    """A node's link, as MPI uses it. bytes_per_s: in one direction, while both are busy."""
-
-    latency_s: float
-    bytes_per_s: float
-
-
 @dataclass
 class BenchResults:
     """Everything that a run has measured.
@@ -198,6 +192,9 @@ class BenchResults:
             for name, value in vars(self.options).items()
             if name not in ("json", "plot")
         }
+        link = None
+        if self.link is not None:
+            link = {"latency_s": self.link.latency_s, "bytes_per_s": self.link.bytes_per_s}
         return {
             "version": JSON_VERSION,
             "verdict": verdict,
@@ -209,7 +206,7 @@ class BenchResults:
             "layout": layout,
             "method": METHOD,
             "options": options,
-            "link": None if self.link is None else self.link._asdict(),
+            "link": link,
             "collectives": [row.as_json() for row in self.collectives],
             "compression": [row.as_json() for row in self.compression],
             "step": None if self.step is None else self.step.as_json(),

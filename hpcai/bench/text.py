@@ -10,12 +10,12 @@ from hpcai.bench.results import (
     CodecDuel,
     CollectiveDuel,
     Duel,
-    NodeLink,
     SideTime,
     StepDuel,
 )
 from hpcai.bench.sweep import LeftOut
 from hpcai.bench.verdict import BenchVerdict, outcome_of
+from hpcai.comm.executors.links import NodeLink
 from hpcai.core.text import counted, format_size, printable
 
 WIDTH = 100

@@ -10,20 +10,12 @@ import numpy as np
 
 from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.base.timing import seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.launch import host
 from hpcai.core.text import format_size
 from hpcai.doctor.verdicts import Finding
-
-SIZES = (1 << 20, 1 << 22, 1 << 24, 1 << 26)
-"""The array grows through these bytes until an all-reduce takes LONG_S seconds."""
-
-LONG_S = 0.05
-
-TURNS = 3
-"""The best of this many timings counts."""
+from hpcai.reduce.advice import measure_seconds
 
 FULL = 0.7
 """From this share on, the link counts as the limit."""
@@ -36,7 +28,7 @@ class LinkUse(NamedTuple):
         nbytes: the size of the array.
         allreduce: bits per second in an all-reduce.
         plain: bits per second if the ranks only send and receive.
-        senders: the ranks of a node that use the link.
+        senders: the ranks of a node that use the link in the all-reduce.
     """
 
     nbytes: int
@@ -54,47 +46,24 @@ def findings(comm: Communicator) -> Iterator[Finding]:
             yield name, text, True
 
 
-def long_array(comm: Communicator, group: Communicator, rails: int = 1) -> np.ndarray:
-    """Return an array whose all-reduce in `group` is long enough to show the link's bandwidth.
-
-    Collective on `comm`. rails: how many such groups share a node's link.
-    """
-    for nbytes in SIZES:
-        x = np.full(nbytes // 4 // rails, 0, np.float32)
-        call = partial(group.allreduce, x)
-        if min(seconds_of(comm, call), seconds_of(comm, call)) > LONG_S:  # the first may connect
-            break
-    return x
-
-
 def measure(comm: Communicator) -> LinkUse:
-    """Time a long all-reduce, and plain transfers of as many bytes by the same ranks.
+    """Time the link, and an all-reduce of as many bytes.
 
     Collective; equal on all ranks.
 
     Of an array of n bytes at least 2n(N-1)/N must leave each of N nodes, and only these count.
     """
     shape, constants, _ = comm.selection()
-    x = long_array(comm, comm)
-    nbytes = x.nbytes
+    link = comm.runner.links.measure()
+    nbytes = link.nbytes
+    x = np.full(nbytes // 4, 0, np.float32)
     algorithm = comm.dispatch.algorithm
     if algorithm == "auto":
         algorithm = cost_model.choose(nbytes, shape, constants)
     senders = table.rails(comm.layout, Call("allreduce", x.size, x.itemsize), algorithm)
-    local_rank = comm.split_by_node().rank
-    rail = comm.split(local_rank if local_rank < senders else None)
-
-    def transfer() -> None:
-        if rail is not None:
-            for _ in range(2):
-                rail.allgather(x[: x.size // senders], algorithm="ring")
-
-    transfer()  # an untimed warm-up
-    calls = partial(comm.allreduce, x), transfer
-    timings = [[seconds_of(comm, call) for call in calls] for _ in range(TURNS)]
+    seconds = measure_seconds(comm, partial(comm.allreduce, x))
     bits = 8 * 2 * nbytes * (shape.nodes - 1) / shape.nodes
-    allreduce_bits_per_s, plain_bits_per_s = bits / np.min(timings, axis=0)
-    return LinkUse(nbytes, allreduce_bits_per_s, plain_bits_per_s, senders)
+    return LinkUse(nbytes, bits / seconds, 8 * link.bytes_per_s, senders)
 
 
 def describe(use: LinkUse, rate: float, interface: str) -> list[str]:

@@ -29,6 +29,7 @@ from hpcai.ops import wire
 from hpcai.ops.blocks import BLOCK
 from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.counting import Counting, Sent, SilentRank, node_bytes, sent_bytes
+from hpcai.reduce.overlap import ThreadWork, exposed_s
 from hpcai.reduce.reducer import Reducer
 from hpcai.reduce.wire import flat_call
 
@@ -202,13 +203,15 @@ def with_overlap(
 
     Args:
         predictions: without overlap.
-        share: the fraction of the overlapping time that is saved (see `measure_overlap`).
+        share: the fraction of a reduction's time that needs no core (see `measure_overlap`).
         backward_s: the seconds of the backward pass.
     """
-    return [
-        prediction._replace(hidden_s=share * min(prediction.wire_s - prediction.last_s, backward_s))
-        for prediction in predictions
-    ]
+    overlapped = []
+    for prediction in predictions:
+        early_s = prediction.wire_s - prediction.last_s
+        early = ThreadWork(early_s, busy_s=(1 - share) * early_s)
+        overlapped.append(prediction._replace(hidden_s=early_s - exposed_s([early], backward_s)))
+    return overlapped
 
 
 def measure_overlap(comm: Communicator, nbytes: int) -> float:

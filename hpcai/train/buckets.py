@@ -15,6 +15,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.launch import host
 from hpcai.reduce import compression
+from hpcai.reduce.overlap import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
 
 BUCKET_BYTES = compression.BUCKET_BYTES
 """The size of buckets that are all reduced after backward, and the largest size that is chosen."""
@@ -22,14 +23,8 @@ BUCKET_BYTES = compression.BUCKET_BYTES
 OVERLAPPED_BUCKET_BYTES = 1 << 20
 """The size of overlapped buckets on one node, and the smallest size that is chosen."""
 
-HANDOVER_S = 50e-6
-"""The cost in seconds of handing a call to another thread and waiting for its end."""
-
 TRANSFER_PER_LATENCY = 4
 """A bucket's transfer takes about this many times as long as the latency of its call."""
-
-CORE_BYTE_S = 0.3e-9
-"""The CPU seconds for each byte sent: copies in the MPI library, and the fold."""
 
 
 def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
@@ -79,10 +74,12 @@ def overlap_gain_s(
         spare_core: whether each rank has a core that backward does not need.
     """
     overlapped = bucket_bytes[:-1]
-    saved_byte_s = constants.network_byte_s
+    sent_bytes = sum(overlapped) * _sent_per_byte(layout)
+    seconds = sent_bytes * constants.network_byte_s
+    busy_s = len(overlapped) * HANDOVER_S
     if not spare_core:
-        saved_byte_s -= CORE_BYTE_S / layout.smallest  # the ranks of a node share the work
-    return sum(overlapped) * _sent_per_byte(layout) * saved_byte_s - len(overlapped) * HANDOVER_S
+        busy_s += sent_bytes * CORE_BYTE_S / layout.smallest  # the ranks of a node share the work
+    return seconds - exposed_s([ThreadWork(seconds, busy_s)], backward_end_s=math.inf)
 
 
 def overlap_pays(comm: Communicator, bucket_bytes: Sequence[int], on_gpu: bool) -> bool:

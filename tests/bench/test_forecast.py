@@ -22,7 +22,7 @@ from hpcai.comm.watchdog.background import Background
 from hpcai.core import memory
 from hpcai.data import sources
 from hpcai.ops import blas
-from hpcai.train.buckets import HANDOVER_S
+from hpcai.reduce.overlap import HANDOVER_S
 from hpcai.train.options.parser import parse
 from hpcai.train.planning import from_options
 from hpcai.train.step import train_step

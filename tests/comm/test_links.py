@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.algorithms import hierarchical, table
+from hpcai.comm.algorithms import counter, hierarchical, table
 from hpcai.comm.algorithms.schedule import Call, Check, Pacing, Receive, Send
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import links
@@ -22,6 +22,7 @@ from tests.comm.algorithms import symbolic
 from tests.comm.executors.test_executors import across_nodes, random_call
 from tests.comm.pacing import cut_finely
 from tests.comm.ways import made_up_trials
+from tests.support.nodes import on_nodes
 
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -387,3 +388,32 @@ def test_calls_above_60_kib_are_long_unless_the_opening_or_the_library_carries_t
     assert not links.is_long(Call("allreduce", 61440, 1), "ring")
     for algorithm in ("ring", "short", "mpi"):
         assert links.is_long(Call("allreduce", 61441, 1), algorithm) == (algorithm == "ring")
+
+
+@pytest.mark.parametrize(
+    "hosts, rounds, latency_s, bytes_per_s, mib",
+    [("ab", 1, 1e-6, 1e10, 64), ("abcdabcd", 2, 1e-3, 1e8, 16), ("abca", 3, 0.1, 1e6, 1)],
+)
+def test_a_measurement_finds_the_link_behind_the_times(hosts, rounds, latency_s, bytes_per_s, mib):
+    def seconds(way, rail_bytes, repeats, folds, laps=1):
+        assert not folds
+        if rail_bytes == links.PING_BYTES:
+            return (rounds + 2 * laps) * latency_s
+        return rail_bytes * hosts.count("b") / bytes_per_s
+
+    measured = links_of(hosts)
+    measured._time_transfer = seconds
+    assert measured.measure() == pytest.approx((latency_s, bytes_per_s, mib << 20))
+
+
+def test_each_ping_waits_for_the_one_before_it():
+    place = hierarchical.Place(NodeLayout("ab"), 0, 1)
+    call = Call("allreduce", links.PING_BYTES // 4, 4)
+    work = counter.work_of(links._trial_schedule(place, call, links.FABRIC, folds=False, laps=8))
+    assert (work.rounds, work.folded_bytes) == (1 + 2 * 8, 0)
+
+
+def test_ranks_of_uneven_nodes_measure_the_same_link():
+    sizes = links.MEASURED_BYTES[:1]
+    (link,) = set(on_nodes("abcab", lambda comm: comm.runner.links.measure(sizes)))
+    assert min(link) > 0

@@ -14,8 +14,8 @@ def made_up_trials(monkeypatch, gbit=10.0, eager=1.0, connections=1.0, coded=1.0
     timed = []
     time_transfer = links.Links._time_transfer
 
-    def made_up(self, way, rail_bytes, repeats):
-        time_transfer(self, way, rail_bytes, repeats)
+    def made_up(self, way, rail_bytes, repeats, **form):
+        time_transfer(self, way, rail_bytes, repeats, **form)
         if self.transport.rank == 0:
             timed.append(way)
         of_messages = eager if way.pacing == links.EAGER_PACING else 1.0

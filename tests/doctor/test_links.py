@@ -1,10 +1,9 @@
 """The share of the link that the doctor reports, by made-up times."""
 
-from functools import partial
-
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.executors.links import Links, NodeLink
 from hpcai.doctor import links
 from hpcai.doctor.links import LinkUse
 
@@ -19,21 +18,13 @@ def test_rates_count_the_bytes_that_must_leave_a_node(
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setenv("HPCAI_ALGORITHM", algorithm)
-    monkeypatch.setattr(
-        links, "seconds_of", lambda comm, call: 0.5 if isinstance(call, partial) else 0.25
-    )
+    monkeypatch.setattr(Links, "measure", lambda self: NodeLink(1e-6, 1e9, 1 << 20))
+    monkeypatch.setattr(links, "measure_seconds", lambda comm, call: 0.5)
     bits = 8 * 2 * (1 << 20) * (nodes - 1) / nodes
     assert (
         threads.run(size, links.measure)
-        == [pytest.approx((1 << 20, 2 * bits, 4 * bits, carriers))] * size
+        == [pytest.approx((1 << 20, 2 * bits, 8e9, carriers))] * size
     )
-
-
-def test_the_array_grows_until_two_calls_are_long_and_rails_share_it(monkeypatch):
-    times = iter([9, 0.01, 0.02, 9, 0.06, 0.06])
-    monkeypatch.setattr(links, "seconds_of", lambda comm, call: next(times))
-    comm = threads.alone()
-    assert links.long_array(comm, comm, rails=8).nbytes == (16 << 20) // 8
 
 
 def test_a_small_share_names_its_limit():

@@ -108,13 +108,14 @@ def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
     assert plain.sent == pytest.approx(2 * (size - 1) / size * 4 * (n + other))
 
 
-def test_backward_hides_a_fraction_of_the_shorter_time_but_not_the_last_bucket():
+def test_backward_hides_the_time_that_needs_no_core_but_not_the_last_bucket():
     slow = Prediction("none", 0.25, 1.0, 0.0, last_s=0.25)
     short = Prediction("int8", 0.5, 0.25, 0.0, last_s=0.125)
     long_backward = advice.with_overlap([slow, short], share=0.5, backward_s=10.0)
     assert [prediction.hidden_s for prediction in long_backward] == [0.375, 0.0625]
     assert [prediction.seconds for prediction in long_backward] == [0.875, 0.6875]
     assert advice.with_overlap([slow], share=1.0, backward_s=0.5)[0].seconds == 0.75
+    assert advice.with_overlap([slow], share=0.5, backward_s=0.25)[0].hidden_s == 0.25
     assert (
         advice.best(advice.with_overlap([slow, short], share=1.0, backward_s=10.0)).name == "none"
     )

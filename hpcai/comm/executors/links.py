@@ -8,11 +8,14 @@ ranks choose at their first long call, after they have compared it, and all get 
 3. A trial times MPI with short segments, and the connections (transport/tcp_ring.py), which must be
    faster by a tenth.
 4. On a slow link the codec has trials of its own (executors/lossless_choice.py).
+
+The same transfer gives the doctor, the benchmark and the forecast their latency and bandwidth.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import partial
 from time import perf_counter
 from typing import NamedTuple
@@ -92,6 +95,17 @@ It shows the cost of MPI's handshakes even where the link limits long transfers.
 LONG_REPEATS = 3
 SHORT_REPEATS = 7
 
+MEASURED_BYTES = tuple(1 << k for k in range(16, 27, 2))
+"""What a node sends in a measurement of the bandwidth grows fourfold, from 64 KiB to 64 MiB."""
+
+PING_BYTES = 16
+"""A transfer that measures the latency: two messages of 8 bytes, one after the other."""
+
+PING_LAPS = (1, 8, 64)
+"""How often one schedule repeats that transfer. The count grows until it takes PINGS_S seconds."""
+
+PINGS_S = 0.002
+
 MIN_SPEEDUP = 1.1
 """The speedup over MPI that connections need, in long transfers or in the mean of both lengths."""
 
@@ -115,6 +129,20 @@ class Way(NamedTuple):
     link: LinkKind = LinkKind.MESSAGES
     pacing: Pacing | None = None
     has_fast_path: bool = True
+
+
+class NodeLink(NamedTuple):
+    """A node's link, as measured.
+
+    Attributes:
+        latency_s: of a short message to the next node.
+        bytes_per_s: in one direction, while both are busy and all rails send.
+        nbytes: what a node sent in the transfer that showed this bandwidth.
+    """
+
+    latency_s: float
+    bytes_per_s: float
+    nbytes: int
 
 
 class Timing(NamedTuple):
@@ -243,6 +271,35 @@ class Links:
         if coding is not None:
             coding.count(call.array.nbytes)
 
+    def measure(
+        self, sizes: Sequence[int] = MEASURED_BYTES[2:], max_s: float = 1.0, way: Way | None = None
+    ) -> NodeLink:
+        """Measure the link between two or more nodes. Collective; equal on all ranks.
+
+        Args:
+            sizes: a run of MEASURED_BYTES. After the first, only those that fit into about `max_s`
+                seconds are sent. The last one that is sent counts.
+            way: by default that of an all-reduce of each size, without the codec.
+        """
+        for laps in PING_LAPS:
+            pings_s = self._time_transfer(Way(), PING_BYTES, LONG_REPEATS, folds=False, laps=laps)
+            if pings_s > PINGS_S:
+                break
+        opening_rounds = len(opening.rounds(len(self.layout.nodes), 0))
+        latency_s = pings_s / (opening_rounds + 2 * laps)
+
+        if way is None:
+            self.choose(Call("allreduce"), np.dtype(np.uint8))  # bytes are never coded
+        for nbytes in sizes:
+            sent_by = way or self._ring_way(Call("allreduce", nbytes))
+            rail_bytes = nbytes // self._place.rails
+            seconds = self._time_transfer(sent_by, rail_bytes, LONG_REPEATS, folds=False)
+            spent_s = (1 + LONG_REPEATS) * seconds
+            max_s -= spent_s
+            if 4 * spent_s > max_s:
+                break
+        return NodeLink(latency_s, nbytes / seconds, nbytes)
+
     def _coding_of(self, call: Call, dtype: np.dtype) -> CodingChoice | None:
         """Return the coding choice if it applies to the call's kind, dtype and size, else None."""
         if self.coding is None or call.kind not in CODED_KINDS or dtype not in CODED_DTYPES:
@@ -337,17 +394,21 @@ class Links:
     def _time_short_transfer(self, way: Way) -> float:
         return self._time_transfer(way, SHORT_TRANSFER_BYTES, SHORT_REPEATS)
 
-    def _time_transfer(self, way: Way, rail_bytes: int, repeats: int) -> float:
+    def _time_transfer(
+        self, way: Way, rail_bytes: int, repeats: int, folds: bool = True, laps: int = 1
+    ) -> float:
         """Return the median seconds of `repeats` transfers of `rail_bytes` per rail. Collective.
 
         Each time is a mean over the ranks, since a rank that ends early waits in the next transfer.
+        folds, laps: as for `_trial_schedule`.
         """
         # Random values, since the time of the codec depends on how well they compress.
         noise = np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32)
         even_length = rail_bytes // (2 * noise.itemsize) * 2
         x = np.resize(noise, even_length)
         pacing = way.pacing or pacing_of(self.transport)
-        schedule = _trial_schedule(self._place, Call("allreduce", x.size, x.itemsize), pacing)
+        call = Call("allreduce", x.size, x.itemsize)
+        schedule = _trial_schedule(self._place, call, pacing, folds, laps)
         executor = self.executor_of(way)
         routine = executor.compile(Routine(schedule, link=way.link))
         timestamps = [perf_counter()]
@@ -367,10 +428,16 @@ def _is_one_machine(facts: Facts) -> bool:
     return facts.network is not None
 
 
-def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
+def _trial_schedule(
+    place: Place, call: Call, pacing: Pacing, folds: bool = True, laps: int = 1
+) -> Schedule:
     """Return one step of each lap of a ring, which costs what an all-reduce on two nodes does.
 
     The array's length must be even.
+
+    Args:
+        folds: False only moves the bytes.
+        laps: how often both steps are made. Each step sends what the one before it received.
     """
     builder = Builder(pacing)
     opening.agree(builder, place)
@@ -380,10 +447,9 @@ def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
         first_half, second_half = call.array.cut(2, call.itemsize)
         stored_segments = first_half.cut(segment_count, call.itemsize)
         folded_segments = second_half.cut(segment_count, call.itemsize)
-        arrivals = [ring.Arrival(segment, folds=True) for segment in folded_segments]
+        arrivals = [ring.Arrival(segment, folds) for segment in folded_segments]
         arrivals += [ring.Arrival(segment) for segment in stored_segments]
         depth = min(segment_count, pacing.depth)
-        ring.stream(
-            builder, rail.peer(1), stored_segments + folded_segments, rail.peer(-1), arrivals, depth
-        )
+        outgoing = stored_segments + folded_segments
+        ring.stream(builder, rail.peer(1), laps * outgoing, rail.peer(-1), laps * arrivals, depth)
     return builder.finish(widens=False)
