@@ -5,8 +5,7 @@ from __future__ import annotations
 from hpcai.bench.setting import BenchSetting
 from hpcai.bench.sweep import LeftOut
 from hpcai.bench.timing import Budget
-from hpcai.comm.executors.cost_model import UNSEGMENTED
-from hpcai.comm.executors.links import MEASURED_BYTES, NodeLink, Way
+from hpcai.comm.executors.links import MEASURED_BYTES, NodeLink
 
 ARRAYS = 2
 """A rank's array, and MPI's buffers."""
@@ -19,7 +18,7 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[NodeLink | None, Lef
     left_s = budget.left_s()
     link = None
     if sizes and left_s > 0:
-        link = setting.comm.runner.links.measure(sizes, left_s, Way(pacing=UNSEGMENTED))
+        link = setting.comm.runner.links.measure(sizes, left_s, by_mpi=True)
     for size in MEASURED_BYTES:
         if link is None or size > link.nbytes:
             return link, LeftOut(size // rails, "time" if size in sizes else "memory")

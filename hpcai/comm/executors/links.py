@@ -272,14 +272,14 @@ class Links:
             coding.count(call.array.nbytes)
 
     def measure(
-        self, sizes: Sequence[int] = MEASURED_BYTES[2:], max_s: float = 1.0, way: Way | None = None
+        self, sizes: Sequence[int] = MEASURED_BYTES[2:], max_s: float = 1.0, by_mpi: bool = False
     ) -> NodeLink:
         """Measure the link between two or more nodes. Collective; equal on all ranks.
 
         Args:
             sizes: a run of MEASURED_BYTES. After the first, only those that fit into about `max_s`
                 seconds are sent. The last one that is sent counts.
-            way: by default that of an all-reduce of each size, without the codec.
+            by_mpi: whether to send MPI's messages even if an all-reduce would use the connections.
         """
         for laps in PING_LAPS:
             pings_s = self._time_transfer(Way(), PING_BYTES, LONG_REPEATS, folds=False, laps=laps)
@@ -288,12 +288,13 @@ class Links:
         opening_rounds = len(opening.rounds(len(self.layout.nodes), 0))
         latency_s = pings_s / (opening_rounds + 2 * laps)
 
-        if way is None:
-            self.choose(Call("allreduce"), np.dtype(np.uint8))  # bytes are never coded
         for nbytes in sizes:
-            sent_by = way or self._ring_way(Call("allreduce", nbytes))
+            call = Call("allreduce", nbytes)
+            if nbytes >= LONG_TRANSFER_BYTES:  # else the trials might take far more than max_s
+                self.choose(call, np.dtype(np.uint8))  # bytes are never coded
+            way = self.message_way if by_mpi else self._ring_way(call)
             rail_bytes = nbytes // self._place.rails
-            seconds = self._time_transfer(sent_by, rail_bytes, LONG_REPEATS, folds=False)
+            seconds = self._time_transfer(way, rail_bytes, LONG_REPEATS, folds=False)
             spent_s = (1 + LONG_REPEATS) * seconds
             max_s -= spent_s
             if 4 * spent_s > max_s:
