@@ -1,5 +1,6 @@
 """README: short, and its programs run and learn."""
 
+import re
 import subprocess
 import sys
 
@@ -31,3 +32,11 @@ def test_its_programs_run_one_after_the_other(tmp_path):
         cwd=tmp_path,
     )
     assert done.returncode == 0, done.stderr
+
+
+def test_its_figures_are_in_the_files_that_it_names():
+    rows = re.findall(r"\((bench/results/.*?)\)(.*)", README.read_text())
+    assert rows
+    for name, row in rows:
+        measured = re.findall(r"\d+\.\d+", (pages.ROOT / name).read_text())
+        assert set(re.findall(r"([\d.]+)x", row)) <= set(measured), name
