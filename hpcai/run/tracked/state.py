@@ -19,7 +19,7 @@ from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.state import Capture
-from hpcai.run.tracked import arrays, implicit, kinds, merging, reducers, structure
+from hpcai.run.tracked import arrays, implicit, kinds, merging, reducers, structure, unsaved
 from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
@@ -228,6 +228,9 @@ class TrackedState:
                 )
             self._undo_repeated_changes(variables)
             self._implicit.restore(resumption.saved, self._ranks, is_branch)
+            for name in self.values if self._ranks.rank == 0 else ():
+                if saved := resumption.saved.index[name].get("unsaved"):
+                    unsaved.warn_of_changes(saved, unsaved.in_tree(self._tree(name), name))
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
         self._restored.clear()
@@ -334,6 +337,7 @@ class TrackedState:
                 "rebound": name in self._rebound,
                 "objects": objects,
                 "settings": initial.settings,
+                "unsaved": unsaved.digests(unsaved.in_tree(tree, name)),
             }
         if own := self._implicit.tree(ranks):
             common = ranks.common(digests(own, implicit.NAME))

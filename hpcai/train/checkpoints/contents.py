@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.run.state import Capture
+from hpcai.run.tracked import unsaved
 from hpcai.train.checkpoints import identity
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name
@@ -94,6 +95,9 @@ def _meta(record: OptionsRecord, replica: Replica, progress: Progress, rank: int
     if rank == 0:  # rank 0 writes the manifest
         meta["provenance"] = provenance.for_options(record)
         meta["parents"] = progress.parents
+        # A forward pass may leave private samples in the model.
+        if meta["inputs"]["own_model"] and progress.privacy is None:
+            meta["unsaved"] = unsaved.digests(unsaved.in_code(replica.full_model, "model", set()))
         if progress.privacy is not None:
             meta["privacy"] = ledger.statement(progress.privacy)
     return meta

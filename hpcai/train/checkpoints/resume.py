@@ -17,6 +17,7 @@ from hpcai.errors import CheckpointError
 from hpcai.parallel.stages import Cut
 from hpcai.run.folder import RUN_FILES
 from hpcai.run.run import Run
+from hpcai.run.tracked import unsaved
 from hpcai.train.buckets import OVERLAPPED_BUCKET_BYTES
 from hpcai.train.checkpoints import identity, initial_weights
 from hpcai.train.checkpoints.origins import Origins
@@ -151,6 +152,8 @@ def restored(
     named_counters = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
     restoring.restore(replica, state, layout_counters, named_counters)
+    if comm.rank == 0 and (saved := meta.get("unsaved")):
+        unsaved.warn_of_changes(saved, unsaved.in_code(replica.full_model, "model", set()))
 
     progress = Progress.from_fields(meta["progress"])
     parents = [parent for parent in source.record.parents if parent["relation"] != "resume"]

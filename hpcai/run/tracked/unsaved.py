@@ -1,0 +1,95 @@
+"""Values that a model computes with, and that only its program can make.
+
+These are arrays in closures and globals, a module's tensors outside its state dict, and the static
+fields of pytrees. A checkpoint holds their digests, so that a resume can name those that differ.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any
+
+from hpcai.checkpoint.shards import checksum
+from hpcai.core import log
+from hpcai.core.text import name_list
+from hpcai.errors import UsageError
+from hpcai.run.tracked import arrays, kinds
+from hpcai.run.tracked.tree import ARRAY, StateNode, digest_of_text, nodes
+
+MAX_VALUES = 500
+MAX_ELEMENTS = 1 << 16
+"""Only a corner of an array is compared, since a closure may hold a whole data set."""
+
+Named = Iterable[tuple[str, Any]]
+
+
+def in_tree(tree: StateNode, name: str) -> Named:
+    """Yield such values of tracked state, with their paths."""
+    for path, node in nodes(tree, name):
+        if kinds.is_module(node.source):
+            yield from in_code(node.source, path, set())
+        elif node.kind == "pytree":
+            for key, value in getattr(node.source, "__dict__", {}).items():
+                if key not in node.members and type(value) in (int, float, str):
+                    yield f"{path}.{key}", value
+
+
+def in_code(value: Any, name: str, seen: set[int]) -> Named:
+    """Yield such arrays of a module, a function, or a tuple of these such as a Model."""
+    if id(value) in seen:
+        return
+    seen.add(id(value))
+    if isinstance(value, tuple):
+        for member in value:
+            yield from in_code(member, name, seen)
+    elif kinds.is_module(value):
+        for path, module in value.named_modules(prefix=name):
+            transient = module._non_persistent_buffers_set
+            buffers = {key: x for key, x in module._buffers.items() if key in transient}
+            yield from _arrays_among(vars(module) | buffers, path)
+    elif callable(value):
+        # Not a function, or one with a variable that is not set yet.
+        with contextlib.suppress(TypeError, ValueError):
+            function = inspect.unwrap(value)
+            scopes = inspect.getclosurevars(function)
+            variables = dict(scopes.nonlocals)
+            is_installed = "-packages/" in function.__code__.co_filename
+            if not is_installed and not str(function.__module__).startswith("hpcai."):
+                variables |= scopes.globals
+                yield from _arrays_among(variables, function.__name__)
+            for key, member in variables.items():
+                yield from in_code(member, key, seen)
+
+
+def _arrays_among(variables: Mapping[str, Any], path: str) -> Named:
+    for key, value in variables.items():
+        cls: type = type(value)
+        if arrays.library_of(cls) and not getattr(value, "requires_grad", False):
+            yield f"{path}.{key}", value
+
+
+def digests(values: Named) -> dict[str, str]:
+    """Return a digest for each name; values of one name share it."""
+    found: dict[str, str] = {}
+    for name, value in islice(values, MAX_VALUES):
+        with contextlib.suppress(UsageError, RuntimeError):  # a sparse or distributed array
+            if kinds.describe(value, name).kind == ARRAY:
+                edge = int(MAX_ELEMENTS ** (1 / max(value.ndim, 1)))
+                corner = value[(*[slice(edge)] * value.ndim, ...)]
+                value = checksum(arrays.as_bytes(arrays.host(corner)))
+            found[name] = digest_of_text(f"{found.get(name)} {value}")
+    return found
+
+
+def warn_of_changes(saved: Mapping[str, str], values: Named) -> None:
+    """Name the values that differ from their digests in a checkpoint."""
+    present = digests(values)
+    if changed := [name for name in saved if present.get(name, saved[name]) != saved[name]]:
+        log.warn(
+            f"the run resumes with other values of {name_list(changed)}, which no checkpoint "
+            "holds; make constants from a fixed seed, and keep what steps change in a persistent "
+            "buffer or in tracked state"
+        )
