@@ -317,7 +317,8 @@ def test_the_reference_names_the_members_that_it_shows():
 
 
 def test_the_figures_of_speed_are_in_the_files_that_the_page_names():
-    lines = (pages.DOCS / "speed.md").read_text().splitlines()
+    headline, *_ = (pages.DOCS / "speed.md").read_text().split("\n## ")
+    lines = headline.splitlines()
     rows = [line for line in lines if line.startswith("| ") and "/bench/results/" in line]
     assert len(rows) >= 5
     for row in rows:
