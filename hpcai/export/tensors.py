@@ -1,4 +1,4 @@
-"""Reads and writes tensor files: safetensors, and PyTorch's state dicts."""
+"""Writes tensor files: safetensors, and PyTorch's state dicts."""
 
 from __future__ import annotations
 
@@ -8,15 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array, bfloat16
-from hpcai.errors import CheckpointError, HpcaiError, UsageError
-
-_DTYPES = {
-    "F64": np.dtype(np.float64),
-    "F32": np.dtype(np.float32),
-    "F16": np.dtype(np.float16),
-    "BF16": bfloat16,
-}
+from hpcai.core.xp import Array
+from hpcai.errors import HpcaiError, UsageError
 
 
 def import_optional(package: str) -> Any:
@@ -43,31 +36,6 @@ def write_tensors(
     except package.SafetensorError as error:
         raise HpcaiError(f"{path} cannot be written: {error}") from None
     path.chmod(mode)  # the package makes the file readable only by its owner
-
-
-def read_tensors(folder: Path) -> dict[str, Array]:
-    """Return all floating-point tensors of a folder's safetensors files.
-
-    Raises: CheckpointError.
-    """
-    files = sorted(folder.glob("*.safetensors"))
-    if not files:
-        raise CheckpointError(
-            f"{folder} has no safetensors file; transformers write one: "
-            "model.save_pretrained(folder)"
-        )
-    package = import_optional("safetensors")
-    tensors = dict[str, Array]()
-    for path in files:
-        try:
-            stored = package.deserialize(path.read_bytes())
-        except package.SafetensorError as error:
-            raise CheckpointError(f"{path} is damaged: {error}") from None
-        for name, entry in stored:
-            if entry["dtype"] in _DTYPES:
-                flat = np.frombuffer(entry["data"], _DTYPES[entry["dtype"]])
-                tensors[name] = flat.reshape(entry["shape"])
-    return tensors
 
 
 def write_state_dict(tensors: dict[str, Array], path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.report.curve import LARGEST
+from hpcai.report.curve import LARGEST, Bins
 
 # The size of the picture, and the margins around its axes.
 WIDTH = 480
@@ -248,15 +248,5 @@ def downsample(
     if len(x) <= max_bins:
         return x, y, y, y
     bin_starts = np.linspace(0, len(x), max_bins + 1).astype(int)[:-1]
-    finite = np.isfinite(y)
-    count = np.add.reduceat(finite.astype(float), bin_starts)
-    count[count == 0] = np.nan
-    mean = np.add.reduceat(np.where(finite, y, 0.0), bin_starts) / count
-    low = np.minimum.reduceat(np.where(finite, y, np.inf), bin_starts)
-    high = np.maximum.reduceat(np.where(finite, y, -np.inf), bin_starts)
-    return (
-        x[bin_starts],
-        mean,
-        np.where(np.isfinite(low), low, np.nan),
-        np.where(np.isfinite(high), high, np.nan),
-    )
+    bins = Bins.of(x, y).merged_at(bin_starts)
+    return bins.step, bins.mean, bins.low, bins.high

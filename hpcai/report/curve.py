@@ -44,7 +44,10 @@ class Bins(NamedTuple):
 
     def merged(self, width: int) -> Bins:
         """Return a bin for each `width` of these."""
-        bin_starts = np.arange(0, len(self.step), width)
+        return self.merged_at(np.arange(0, len(self.step), width))
+
+    def merged_at(self, bin_starts: np.ndarray) -> Bins:
+        """Return the bins that begin at these indices."""
         return Bins(
             step=self.step[bin_starts],
             finite=np.add.reduceat(self.finite, bin_starts),

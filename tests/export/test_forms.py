@@ -10,8 +10,6 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import finding, privacy, weights
-from hpcai.errors import CheckpointError
-from hpcai.export import tensors
 from hpcai.export.__main__ import main, state_dict
 from hpcai.inference.model import restore
 from tests.serve.trained import GPT, points, text, trained
@@ -104,22 +102,6 @@ def test_a_missing_package_is_named(command, tmp_path, monkeypatch):
     assert "needs the package torch: pip install torch" in command(
         path, "--to torch-state-dict --output out", 2
     )
-
-
-def test_the_floats_of_all_files_of_a_folder_are_read(tmp_path):
-    with pytest.raises(CheckpointError, match="has no safetensors file"):
-        tensors.read_tensors(tmp_path)
-    safetensors.save_file(
-        {"a": np.float16([[1, 2]]), "ids": np.arange(3)}, tmp_path / "1.safetensors"
-    )
-    safetensors.save_file({"b": np.float64([0.1])}, tmp_path / "2.safetensors")
-    assert {name: x.tolist() for name, x in tensors.read_tensors(tmp_path).items()} == {
-        "a": [[1, 2]],
-        "b": [0.1],
-    }
-    (tmp_path / "2.safetensors").write_bytes(b"cut")
-    with pytest.raises(CheckpointError, match=r"2\.safetensors is damaged"):
-        tensors.read_tensors(tmp_path)
 
 
 def test_adapters_of_a_model_of_rows_do_not_go_to_peft(command, tmp_path):
