@@ -300,6 +300,45 @@ def test_the_kernels_take_any_counts_and_send_what_exact_plans_send(
             assert len(group.dispatch.plans) == 2
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("per_node", ["1", "2", "8"])
+def test_repeated_calls_with_a_root_skip_python_but_no_check(comm, monkeypatch, per_node):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
+    group = comm.split(0)
+    table = np.arange(group.size * 50_000.0).reshape(group.size, 2, -1)
+    for turn in range(2):
+        checked = group.dispatch.checked_calls
+        table += 1
+        x = table[group.rank]
+        for root in (0, group.size - 1):
+            for op in ("sum", "max"):
+                total = group.reduce(x, op, root, out=np.empty_like(x))
+                assert_same(total, getattr(table, op)(0) if group.rank == root else None)
+            stacked = group.gather(x, root, out=np.empty_like(table))
+            assert_same(stacked, table if group.rank == root else None)
+        if turn and group.runner.executor.native is not None:
+            assert group.dispatch.checked_calls == checked
+    assert group.calls == 12
+    with pytest.raises(RankMismatch, match="op max"):
+        group.reduce(x, "max" if group.rank else "sum", out=np.empty_like(x))
+    with pytest.raises(RankMismatch if group.rank else ValueError):
+        group.gather(x, out=np.empty_like(x))
+    total = table.sum(0)
+    assert_same(group.reduce(x, out=x), None if group.rank else total)
+
+
+@pytest.mark.parametrize("hosts", ["aaa", "aba"])
+@pytest.mark.parametrize("extra", [0, 1])
+def test_a_scatter_on_both_sides_of_the_staged_size(hosts, extra):
+    x = np.random.default_rng(0).integers(9, size=(3, rooted.STAGED_PART_BYTES + extra), dtype="u1")
+
+    def program(comm):
+        for root in range(3):
+            assert_same(comm.scatter(x, root), x[comm.rank])
+
+    on_nodes(hosts, program)
+
+
 def test_ranks_that_a_leader_releases():
     """Above 32 ranks on a node, only a leader compares the calls."""
 

@@ -137,7 +137,13 @@ def reduce(builder: Builder, place: Place, call: Call) -> None:
     sums = builder.scratch("payload", payload_bytes(call, place.layout.size))
     builder.copy(sums, call.array)
     place.on_node(builder, "allreduce", sums, call.fold_itemsize)
-    _exchange(builder, place, Payload(sums, lambda nodes: sums, call.divisor))
+
+    def part(nodes: range) -> Span:
+        if call.kind == "reduce_scatter" and place.layout.size == 2:
+            return sums.cut(2, call.fold_itemsize)[1 - nodes.start]  # the other rank's chunk
+        return sums
+
+    _exchange(builder, place, Payload(sums, part, call.divisor))
     if call.kind == "allreduce":
         wanted = slice(0, call.length)
     else:

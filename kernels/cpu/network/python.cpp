@@ -120,8 +120,8 @@ std::unique_ptr<Link> mpi_link(const Library& library, int handle_bytes, int tag
 
 void construct(PythonExecutor* self, const Library& library, int handle_bytes, int tag, int size,
                std::vector<int> members, PythonNode* node, bool crowded, bool has_spare_core) {
-    new (self) PythonExecutor(mpi_link(library, handle_bytes, tag, std::move(members)),
-                              node, crowded, has_spare_core);
+    new (self) PythonExecutor(mpi_link(library, handle_bytes, tag, std::move(members)), node,
+                              crowded, has_spare_core);
     self->size = size;
     if (node && node->size == size) self->guarded = node;
 }
@@ -248,8 +248,9 @@ UnevenCall uneven_call(PythonExecutor& executor, Phase header, Phase data, nb::o
                        std::int64_t max_bytes) {
     const auto sent_parts = std::int64_t(parts.back().size());
     Scale scale{std::move(parts), std::move(totals), scratch_start, short_bytes, max_bytes};
-    return {executor, header, {data.first.routine, std::move(scale)}, data.second, numbers,
-            elements_of<std::int64_t>(numbers), std::move(order), sent_parts, row_bytes};
+    return {executor,         header,     {data.first.routine, std::move(scale)},
+            data.second,      numbers,    elements_of<std::int64_t>(numbers),
+            std::move(order), sent_parts, row_bytes};
 }
 
 // expected: a dict that is not empty while the program awaits headers of messages. A wait reads
