@@ -141,6 +141,17 @@ def test_the_folders_of_comm_import_only_those_below_them_in_its_map(modules):
             assert depth.get(target, len(rooms)) >= depth[name], f"{name} imports {target}"
 
 
+def test_no_file_of_comm_uses_private_members_of_another_object(modules):
+    planted = ast.parse("from a import _b; self.c._d; getattr(e, '_f'); vars(g)['_h']; self._i")
+    assert set(structure.foreign_private_members(planted)) == {"_b", "_d", "_f", "_h"}
+    of_named_tuples = {"_asdict", "_fields", "_make", "_replace"}
+    of_libraries = {"_exit", "_getframe", "_current_frames", "_DummyThread", "_sizeof"}
+    for name, tree in modules.items():
+        if ".comm." in name:
+            used = set(structure.foreign_private_members(tree))
+            assert not used - of_named_tuples - of_libraries, name
+
+
 def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
     assert structure.string_importers(modules) == [
         "hpcai.__init__",

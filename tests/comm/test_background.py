@@ -137,6 +137,14 @@ def test_without_a_thread_abandoned_calls_are_not_made_later():
     assert calls == [2]
 
 
+def test_a_forked_child_gets_its_own_background_for_requests(monkeypatch):
+    monkeypatch.setattr(background, "_workers", set())
+    of_parent = background.of_this_thread()
+    assert background.of_this_thread() is of_parent
+    background._reset_after_fork()
+    assert background.of_this_thread() is not of_parent
+
+
 def test_a_forked_child_has_no_thread_for_calls():
     runner = Background()
     runner._pid = -1  # another process made it
@@ -342,8 +350,9 @@ def test_the_kernels_know_who_calls_and_computes_until_a_wait_or_a_fork(monkeypa
         set_computing=lambda computing: known.update(computing=computing),
     )
     monkeypatch.setattr(background.native, "kernels", lambda: kernels)
-    for name in ("acts_as", "outstanding", "_workers"):
+    for name in ("acts_as", "outstanding", "deputies"):
         monkeypatch.setattr(background, name, {})
+    monkeypatch.setattr(background, "_workers", set())
     runner = Background()
     caller = threading.get_ident()
     for end in (runner.wait, background._reset_after_fork):

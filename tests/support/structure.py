@@ -114,6 +114,24 @@ def repeated_classes(modules: Modules) -> list[str]:
     return sorted(name for name, count in names.items() if count > 1)
 
 
+def foreign_private_members(tree: ast.Module) -> Iterator[str]:
+    """Yield the private names that a module imports, or uses on another object than `self`."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(value=ast.Name("self" | "cls")):
+                continue
+            case (
+                ast.Attribute(attr=name)
+                | ast.alias(name=name)
+                | ast.Call(
+                    ast.Name("getattr" | "setattr" | "hasattr" | "delattr"),
+                    [_, ast.Constant(name), *_],
+                )
+                | ast.Subscript(ast.Call(ast.Name("vars")), ast.Constant(name))
+            ) if name.startswith("_") and not name.endswith("__"):
+                yield name
+
+
 def words_of(tree: ast.Module) -> Iterator[str]:
     """Yield the identifiers and strings of a module, without its docstrings."""
     docstrings = {

@@ -32,16 +32,16 @@ class NodeLayout:
     ([[0, 2, 4], [1, 3]], (1, 1), '2 nodes of 2 to 3 ranks')
     """
 
-    def __init__(self, hosts: Iterable[Hashable]):
-        """hosts: for each rank, any value that is equal for the ranks of a node."""
+    def __init__(self, hosts: Iterable[Hashable] = (), nodes: Iterable[Sequence[int]] = ()):
+        """Give either argument.
+
+        hosts: for each rank, any value that is equal for the ranks of a node.
+        nodes: as for `of_nodes`.
+        """
         ranks_by_host: dict[Hashable, list[int]] = {}
         for rank, host in enumerate(hosts):
             ranks_by_host.setdefault(host, []).append(rank)
-        self._set_nodes(map(rank_lists.compact, ranks_by_host.values()))
-
-    def _set_nodes(self, nodes: Iterable[Sequence[int]]) -> None:
-        """Set all attributes from the ranks of each node."""
-        self.nodes = tuple(nodes)
+        self.nodes = tuple(nodes or map(rank_lists.compact, ranks_by_host.values()))
         self.size = sum(map(len, self.nodes))
         self.smallest = min(map(len, self.nodes))
         self.largest = max(map(len, self.nodes))
@@ -55,9 +55,7 @@ class NodeLayout:
     @classmethod
     def of_nodes(cls, nodes: Iterable[Sequence[int]]) -> NodeLayout:
         """Return the layout with these compact lists of ranks, ordered by their lowest ranks."""
-        layout = cls.__new__(cls)
-        layout._set_nodes(nodes)
-        return layout
+        return cls(nodes=nodes)
 
     @classmethod
     def of_sizes(cls, sizes: Iterable[int]) -> NodeLayout:

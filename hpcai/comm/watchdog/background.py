@@ -13,6 +13,7 @@ import queue
 import threading
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from hpcai.comm.watchdog import streams
@@ -43,9 +44,9 @@ A background thread maps to its caller, whose fast path it takes. The caller map
 deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
     weakref.WeakKeyDictionary()
 )
-"""Maps a heartbeat thread (patience.py) to the thread on whose behalf it makes calls."""
+"""Maps a background or heartbeat thread (patience.py) to the thread for which it makes calls."""
 
-_workers: weakref.WeakValueDictionary[threading.Thread, Background] = weakref.WeakValueDictionary()
+_workers = weakref.WeakSet[threading.Thread]()
 
 
 class Background:
@@ -77,7 +78,7 @@ class Background:
         self._thread: threading.Thread | None = None
         self._caller: threading.Thread | None = None
         self._pid = os.getpid()
-        self._waits_implicitly = False
+        self.waits_implicitly = False
         self.unreported: list[Exception] = []
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
@@ -90,26 +91,27 @@ class Background:
         thread = threading.current_thread()
         self._check_start(call, thread)
         if self._thread is None:
-            thread_args = self._calls, weakref.ref(self)
             self._thread = threading.Thread(
-                target=_run_calls, args=thread_args, daemon=True, name="hpcai background"
+                target=_run_calls, args=[self._calls], daemon=True, name="hpcai background"
             )
             # When this object is collected, None in the queue ends the thread.
             weakref.finalize(self, self._calls.put, None).atexit = False
-            _workers[self._thread] = self
+            _workers.add(self._thread)
             self._thread.start()
         _set_computing(True)
         with self._idle:
             if self._caller is None:
                 self._caller = thread
                 outstanding[thread] = self
+                deputies[self._thread] = thread
                 acts_as[thread.ident] = 0
                 acts_as[self._thread.ident] = thread.ident
                 _update_fast_path()
             if thread is self._caller:
-                self._waits_implicitly = False
+                self.waits_implicitly = False
             self._pending += 1
-        self._calls.put((call, arguments, streams.mark(arguments)))
+        run = partial(self._run_call, call, arguments, streams.mark(arguments))
+        self._calls.put((run, self._finish_call))
 
     def submit(self, call: Callable[[], Any]) -> None:
         """As `start`, but the caller's next call on a communicator waits instead of being refused.
@@ -118,7 +120,7 @@ class Background:
         call raises the first error that the library has left in the list `unreported`.
         """
         self.start(call)
-        self._waits_implicitly = True
+        self.waits_implicitly = True
 
     def settle(self) -> None:
         """As `wait`; also raise the first error in `unreported`, and empty that list."""
@@ -186,6 +188,7 @@ class Background:
         self.abandoned = None
         if self._caller is not None and self._thread is not None:
             outstanding.pop(self._caller, None)
+            deputies.pop(self._thread, None)
             if self._caller.is_alive():  # else a new thread may have its identifier
                 acts_as.pop(self._caller.ident, None)
             acts_as.pop(self._thread.ident, None)
@@ -252,19 +255,18 @@ class Background:
             self._idle.notify_all()
 
 
-Calls = queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...], streams.Mark | None] | None]
-"""The queue of a background thread; None ends the thread."""
+Calls = queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]
+"""The queue of a background thread: functions that run and finish a call. None ends the thread."""
 
 
-def _run_calls(calls: Calls, background_ref: weakref.ref[Background]) -> None:
+def _run_calls(calls: Calls) -> None:
     """Run the calls of a Background, without keeping it alive between calls."""
     while (entry := calls.get()) is not None:
-        background = background_ref()
-        assert background is not None, "`outstanding` keeps a Background with queued calls alive"
-        error = background._run_call(*entry)
-        del entry  # an idle thread must not keep the reduced arrays alive
-        background._finish_call(error)
-        del background, error
+        run, finish = entry
+        error = run()
+        del entry, run  # an idle thread must not keep the reduced arrays alive
+        finish(error)
+        del finish, error
 
 
 class Deferred:
@@ -332,7 +334,7 @@ class Request:
             # A later call's error belongs to that call's `wait`; a signal handler's error is raised
             # here.
             has_ended = self._result or self._error
-            if not has_ended or not getattr(error, "_of_a_call", False):
+            if not has_ended or not getattr(error, "is_of_background_call", False):
                 raise
         if self._error:
             raise self._error[0]
@@ -346,14 +348,14 @@ class Request:
 
 def _mark_call_error(error: BaseException) -> BaseException:
     """Mark an error as raised by a background call, not by a signal handler during a wait."""
-    vars(error)["_of_a_call"] = True
+    vars(error)["is_of_background_call"] = True
     return error
 
 
 def of_this_thread() -> Background:
     """Return the Background that runs this thread's requests."""
     background: Background | None = getattr(_thread_local, "background", None)
-    if background is None or background._pid != os.getpid():
+    if background is None:
         background = Background()
         _thread_local.background = background
     return background
@@ -365,7 +367,7 @@ _thread_local = threading.local()
 def settle_submitted(thread: threading.Thread) -> None:
     """Wait for the thread's background calls if the last one came from `Background.submit`."""
     pending = outstanding.get(thread)
-    if pending is not None and pending._waits_implicitly and pending.abandoned is None:
+    if pending is not None and pending.waits_implicitly and pending.abandoned is None:
         pending.settle()
 
 
@@ -379,14 +381,8 @@ def why_abandoned(error: BaseException) -> str:
 
 
 def acting_for(thread: threading.Thread) -> threading.Thread:
-    """Return the thread on whose behalf `thread` makes calls.
-
-    That is the thread itself, unless it belongs to a Background or is a deputy.
-    """
-    background = _workers.get(thread)
-    if background is None or background._caller is None:
-        return deputies.get(thread, thread)
-    return background._caller
+    """Return the thread on whose behalf `thread` makes calls: itself, unless it is a deputy."""
+    return deputies.get(thread, thread)
 
 
 def _set_computing(is_computing: bool) -> None:
@@ -409,6 +405,8 @@ def _reset_after_fork() -> None:
     acts_as.clear()
     _update_fast_path()
     _workers.clear()
+    deputies.clear()
+    _thread_local.background = None
 
 
 if hasattr(os, "register_at_fork"):

@@ -242,10 +242,14 @@ class CallGuard:
             _callers[self.owner] = thread
         for guard in list(_guards):
             if guard.owner is self.owner:
-                guard.ident = self.owner.ident if thread is self.owner else 0
-                if not guard.inside:
-                    guard.thread = 0  # `_become_caller` sets it at each call of another thread
-                    guard._open_fast_path()
+                guard.follow_caller()
+
+    def follow_caller(self) -> None:
+        """Let the owner call without checks, unless another thread made the last call for it."""
+        self.ident = 0 if self.owner in _callers else self.owner.ident
+        if not self.inside:
+            self.thread = 0  # `_become_caller` sets it at each call of another thread
+            self._open_fast_path()
 
     def hand_over(self) -> None:
         """Make this thread the owner.
@@ -258,10 +262,8 @@ class CallGuard:
         if self.inside:
             self.check("hand_over")
         self.owner = background.acting_for(threading.current_thread())
-        self.ident = self.owner.ident
-        self.thread = 0
         _callers.pop(self.owner, None)
-        self._open_fast_path()
+        self.follow_caller()
 
     def take_over(self) -> None:
         """Make this thread the owner if the present owner is not in a call.

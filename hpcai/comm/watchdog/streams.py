@@ -244,7 +244,7 @@ class WatchedWork:
         self.transport = transport
         self.event = event
         self.activity = ""
-        self._since = 0.0
+        self.since = 0.0
         self._is_queued = True
         self._device = sys.modules["cupy"].cuda.Device()
         self._started = 0
@@ -259,7 +259,7 @@ class WatchedWork:
         activity: names the work in the error.
         """
         self.activity = activity
-        self._since = time.monotonic()
+        self.since = time.monotonic()
         self._is_queued = False
         self._started += 1
         try:
@@ -275,8 +275,8 @@ class WatchedWork:
 
     def forgive(self, seconds: float) -> None:
         """Extend the timeout by the seconds for which the job was suspended."""
-        if self._since:
-            self._since += seconds
+        if self.since:
+            self.since += seconds
 
     def is_late(self) -> bool:
         """Return whether the work has exceeded the timeout by WATCH_INTERVAL_S.
@@ -292,7 +292,7 @@ class WatchedWork:
         if self._is_queued and self._poll():
             self._finished = started
             return False
-        return time.monotonic() - self._since > self.transport.timeout_s + WATCH_INTERVAL_S
+        return time.monotonic() - self.since > self.transport.timeout_s + WATCH_INTERVAL_S
 
     def _poll(self) -> bool:
         with contextlib.suppress(RuntimeError):  # the query reports a broken device
@@ -321,7 +321,7 @@ def _watch_loop() -> None:
         time.sleep(WATCH_INTERVAL_S)
         suspended_s = max(0.0, time.monotonic() - before - WATCH_INTERVAL_S - timeouts.SUSPENDED_S)
         # later work may only wait for the oldest
-        for work in sorted(_watched, key=lambda work: work._since):
+        for work in sorted(_watched, key=lambda work: work.since):
             work.forgive(suspended_s)
             if work.is_late():
                 raise gpu_stalled(work.transport, work.activity)

@@ -110,7 +110,7 @@ class MpiTransport:
         self.waiting_since = 0.0
         self.waited_s = 0.0
         self._was_split = False
-        self._node: int | None = None
+        self.real_node: int | None = None
         self.idle: dict[tuple[Any, ...], Any] = {}
         self.dropping: weakref.finalize | None = None
         # Buffers for `agree`: a key of up to 8 numbers, followed by their negatives.
@@ -336,7 +336,7 @@ class MpiTransport:
         """Return a transport on a new communicator of these ranks."""
         ranks = rank_lists.take(self.ranks, members)
         child = MpiTransport(new_comm, self.family, ranks, self.route_among(members, purpose))
-        child._node = self._node
+        child.real_node = self.real_node
         return child
 
     def _free_when_dropped(self, child: MpiTransport, tag: int = -1) -> MpiTransport:
@@ -413,10 +413,10 @@ class MpiTransport:
 
         A first transport's first call is collective.
         """
-        if self._node is None:  # on every rank, since only some may simulate nodes
-            self._node = self._find_node()
+        if self.real_node is None:  # on every rank, since only some may simulate nodes
+            self.real_node = self._find_node()
         simulated_node = pretended_node(self.MPI.COMM_WORLD.rank)
-        return self._node if simulated_node is None else -1 - simulated_node
+        return self.real_node if simulated_node is None else -1 - simulated_node
 
     def _find_node(self) -> int:
         """Return the lowest rank that shares memory with this one, as MPI says.

@@ -76,10 +76,9 @@ class Node:
         self.native = native.node(
             transport.rank, transport.size, slots, timeouts.timeout_s(), is_oversubscribed
         )
-        # in a cycle, a dropped communicator would keep its memory until the collector runs
-        this = weakref.proxy(self)
+        # No methods: in a cycle, a dropped communicator would keep its memory until a collection.
         self.pool = BlockPool(
-            transport, partial(Node._allocate, this), partial(Node._give_back, this)
+            transport, partial(_allocate, transport, self.native), partial(_give_back, self.native)
         )
         self.blocks = self.pool.blocks
         transport.on_failure(self.revoke)
@@ -252,18 +251,6 @@ class Node:
                 f"{cause} while rank {ranks[self.transport.rank]} waited in {call_name}{advice}"
             )
 
-    def _allocate(self, number: int, stride: int) -> _SharedBlock | None:
-        """Return a new block with `stride` bytes per rank; None without memory. Collective."""
-        memory = self.transport.shared(stride)
-        if memory is None:
-            return None
-        self.native.add_block(number, memory.ctypes.data, stride, mapping.descriptor(memory))
-        return _SharedBlock(memory, stride)
-
-    def _give_back(self, numbers: Sequence[int]) -> None:
-        for number in numbers:
-            self.native.remove_block(number)
-
 
 def _progress_of(transport: Transport) -> Callable[[], None]:
     """Return `transport.progress`, without keeping the transport alive.
@@ -354,3 +341,19 @@ def grant_attach_rights(transport: Transport) -> bool:
         allowed = [pid for pid in ancestors if pid in _allowed_ancestors]
         granted = native.kernels().allow_attach(allowed[-1])
     return votes.all_true(transport, granted)
+
+
+def _allocate(
+    transport: Transport, native_node: Any, number: int, stride: int
+) -> _SharedBlock | None:
+    """Return a new block with `stride` bytes per rank; None without memory. Collective."""
+    memory = transport.shared(stride)
+    if memory is None:
+        return None
+    native_node.add_block(number, memory.ctypes.data, stride, mapping.descriptor(memory))
+    return _SharedBlock(memory, stride)
+
+
+def _give_back(native_node: Any, numbers: Sequence[int]) -> None:
+    for number in numbers:
+        native_node.remove_block(number)
