@@ -310,6 +310,7 @@ def test_a_tensor_of_pytorch():
     assert threads.run(2, program) == [[2, 2, 2]] * 2
 
 
+@pytest.mark.slow
 def test_a_cuda_parameter_of_pytorch_is_written_under_no_grad(monkeypatch):
     """PyTorch's own methods run, and refuse a parameter. Only the memory is the simulated GPU's."""
     torch = pytest.importorskip("torch")

@@ -155,7 +155,6 @@ def test_a_checkpoint_without_spaces_loads_and_resumes(algorithm, tmp_path, monk
     assert train(algorithm, spaces, 2, run_dir=tmp_path, resume="auto").iterations == 2
 
 
-@pytest.mark.smoke
 def test_buffers_and_frozen_parameters_are_state(algorithm, tmp_path):
     torch = pytest.importorskip("torch")
 
