@@ -5,30 +5,16 @@ from __future__ import annotations
 import resource
 import sys
 from pathlib import Path
-from typing import NamedTuple
+
+from hpcai.core import linux
 
 _ROOT = Path("/")
 
-
-class _CgroupFiles(NamedTuple):
-    """Where one version of control groups reports memory."""
-
-    mount: str
-    limit_file: str
-    usage_file: str
-    cache_key: str  # in memory.stat
-
-
-_CGROUP_FILES = {
-    "": _CgroupFiles("sys/fs/cgroup", "memory.max", "memory.current", "inactive_file"),
-    "memory": _CgroupFiles(
-        "sys/fs/cgroup/memory",
-        "memory.limit_in_bytes",
-        "memory.usage_in_bytes",
-        "total_inactive_file",
-    ),
-}
-"""By the controllers in a line of /proc/self/cgroup: none in version 2, "memory" in version 1."""
+_CGROUP_FILES = (
+    ("memory.max", "memory.current", "inactive_file"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+)
+"""For cgroup versions 2 and 1: the files of limit and usage, and the page cache's key."""
 
 
 def available() -> int:
@@ -44,11 +30,8 @@ def available() -> int:
 
 def machine() -> int | None:
     """Return the bytes that the kernel can give without swapping; None if it does not say."""
-    for line in _read_lines("proc/meminfo"):
-        if line.startswith("MemAvailable:"):
-            available_kib = int(line.split()[1])
-            return available_kib * 1024
-    return None
+    available_kib = linux.read_field(_ROOT / "proc/meminfo", "MemAvailable").removesuffix("kB")
+    return int(available_kib) * 1024 if available_kib else None
 
 
 def control_groups() -> list[tuple[Path, int]]:
@@ -57,20 +40,16 @@ def control_groups() -> list[tuple[Path, int]]:
     These are its own groups, of version 2 or 1, and their parents.
     """
     groups = []
-    for line in _read_lines("proc/self/cgroup"):
-        _, controllers, path = line.split(":", 2)
-        files = _CGROUP_FILES.get(controllers)
-        if files is None:
-            continue
-        mount = _ROOT / files.mount
-        group = mount / path.strip("/")
-        depth = len(group.parts) - len(mount.parts)
-        for folder in [group, *group.parents][: depth + 1]:
-            limit_bytes = _read_number(folder / files.limit_file)
-            used_bytes = _read_number(folder / files.usage_file)
-            if limit_bytes is not None and used_bytes is not None:
-                free_bytes = limit_bytes - used_bytes + _reclaimable(folder, files.cache_key)
-                groups.append((folder, free_bytes))
+    for folder in linux.cgroups(_ROOT, "memory"):
+        for limit_file, usage_file, cache_key in _CGROUP_FILES:
+            limit_bytes = linux.read_number(folder / limit_file)
+            if limit_bytes is None:
+                continue
+            used_bytes = linux.read_number(folder / usage_file)
+            if used_bytes is not None:
+                # The page cache counts as used, but is freed on demand.
+                cached_bytes = int(linux.read_field(folder / "memory.stat", cache_key) or 0)
+                groups.append((folder, limit_bytes - used_bytes + cached_bytes))
     return groups
 
 
@@ -78,26 +57,7 @@ def limit() -> int | None:
     """Return the bytes of address space that ulimit -v leaves; None if there is no limit."""
     limit_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
     # The first field of statm is the size of the address space, in pages.
-    used_pages = next(iter(_read_lines("proc/self/statm")), "0").split()[0]
+    used_pages = (linux.read(_ROOT / "proc/self/statm") or "0").split()[0]
     if limit_bytes == resource.RLIM_INFINITY:
         return None
     return limit_bytes - int(used_pages) * resource.getpagesize()
-
-
-def _reclaimable(group: Path, cache_key: str) -> int:
-    """Return the bytes in the group's page cache, which count as used but are freed on demand."""
-    lines = _read_lines(group / "memory.stat")
-    return sum(int(line.split()[1]) for line in lines if line.startswith(f"{cache_key} "))
-
-
-def _read_number(path: Path) -> int | None:
-    """Return the number in a file; None if the file has none, as with `max`."""
-    text = next(iter(_read_lines(path)), "")
-    return int(text) if text.isdigit() else None
-
-
-def _read_lines(path: str | Path) -> list[str]:
-    try:
-        return (_ROOT / path).read_text(encoding="ascii", errors="replace").splitlines()
-    except OSError:
-        return []

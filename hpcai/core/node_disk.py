@@ -11,6 +11,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpcai.core import linux
+
 MOUNTS = Path("/proc/self/mounts")
 
 SHARED_FILE_SYSTEMS = (
@@ -38,10 +40,7 @@ COMPILE_WAIT_S = 60.0
 
 def file_system(path: Path, mounts: Path = MOUNTS) -> str:
     """Return the type of the file system that holds a path, such as "lustre"; "" if unknown."""
-    try:
-        entries = re.findall(r"^\S+ (\S+) (\S+)", os.fsdecode(mounts.read_bytes()), re.MULTILINE)
-    except OSError:
-        return ""
+    entries = re.findall(r"^\S+ (\S+) (\S+)", linux.read(mounts), re.MULTILINE)
     # A later mount hides an earlier one. The kernel writes a space in a path as \040.
     type_by_mount = {Path(point.replace("\\040", " ")): fs_type for point, fs_type in entries}
     real = Path(os.path.realpath(path))

@@ -71,7 +71,5 @@ def test_limits_of_control_groups_of_version_1(tmp_path, monkeypatch):
 
 
 def test_a_kernel_that_reports_no_available_memory_gives_none(monkeypatch):
-    monkeypatch.setattr(
-        memory, "_read_lines", lambda name: ["MemTotal: 1000 kB", "MemFree: 500 kB"]
-    )
+    monkeypatch.setattr(memory.linux, "read", lambda path: "MemTotal: 1000 kB\nMemFree: 500 kB")
     assert memory.machine() is None

@@ -6,15 +6,16 @@ import contextlib
 import json
 import os
 import platform
-import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from hpcai.core import files
+from hpcai.core import files, linux
 from hpcai.core.files import cache_folder
 
 T = TypeVar("T")
+
+CPUINFO = "/proc/cpuinfo"
 
 
 def cache_file(name: str) -> Path:
@@ -24,20 +25,13 @@ def cache_file(name: str) -> Path:
 
 def machine() -> str:
     """Return the processor's name and its number of cores, as text."""
-    return f"{_cpuinfo('model name') or platform.machine()}, {os.cpu_count()} cores"
+    processor = linux.read_field(CPUINFO, "model name") or platform.machine()
+    return f"{processor}, {os.cpu_count()} cores"
 
 
 def vendor() -> str:
     """Return the processor's vendor ID, such as GenuineIntel; empty if it is not known."""
-    return _cpuinfo("vendor_id")
-
-
-def _cpuinfo(field: str) -> str:
-    try:
-        match = re.search(rf"{field}\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    except OSError:
-        return ""
-    return match[1] if match else ""
+    return linux.read_field(CPUINFO, "vendor_id")
 
 
 def read(name: str, parse: Callable[[Mapping[str, Any]], T]) -> dict[str, T]:

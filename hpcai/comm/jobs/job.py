@@ -580,7 +580,7 @@ def _exit_if_preempted(error: BaseException) -> None:
     is_main_thread = threading.current_thread() is threading.main_thread()
     if isinstance(error, Preempted) and error.run_size and is_main_thread:
         if error.run_rank == 0:
-            _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
+            _print_error(error)
         raise SystemExit(error.exit_code)
 
 
@@ -643,7 +643,7 @@ def _single_rank_excepthook(kind: type[BaseException], error: BaseException, tra
     if not issubclass(kind, HpcaiError) or hasattr(sys, "ps1") or sys.flags.interactive:
         sys.__excepthook__(kind, error, trace)
         return
-    _write_stderr(f"{kind.__name__}: {one_line(error)}\n")
+    _print_error(error)
     raise SystemExit(exit_code(error))
 
 
@@ -672,8 +672,12 @@ def _end_together(error: HpcaiError) -> None:
         # otherwise `end` asks all ranks, as it does on ranks that joined later
         init().leave()
     if init().rank == 0:
-        _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
+        _print_error(error)
     raise SystemExit(end(exit_code(error)))  # Python honors SystemExit from an excepthook
+
+
+def _print_error(error: BaseException) -> None:
+    _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
 
 
 def _write_stderr(text: str) -> None:

@@ -16,6 +16,8 @@ from typing import NamedTuple
 from hpcai.comm.launch.launcher import knows_local_size, launch
 from hpcai.comm.launch.processes import ancestors as ancestors
 from hpcai.comm.launch.processes import name as name
+from hpcai.comm.launch.processes import status
+from hpcai.core import linux
 
 SIOCGIFADDR = 0x8915
 """The ioctl request for the IPv4 address of a network interface (Linux)."""
@@ -51,6 +53,14 @@ class Process(NamedTuple):
         likely = sorted(self.addresses, key=lambda address: network_of(address) not in networks)
         return ["127.0.0.1", *likely] if self.boot == other.boot else likely
 
+    def remote_endpoints(self, other: Process) -> list[tuple[str, int]]:
+        """Return the addresses and the port to try from another host or network namespace.
+
+        Addresses that `other` has too, such as bridges of containers, would lead back there.
+        """
+        own = (*other.addresses, "127.0.0.1")
+        return [(address, self.port) for address in self.seen_from(other) if address not in own]
+
 
 def this_process(port: int) -> Process:
     """Return the record of this process, which listens on `port`."""
@@ -69,7 +79,7 @@ def process_state(process: Process) -> str:
     """Return the kernel's letter for a process's state, "gone", or "" if it is not visible."""
     if not process.pids or (process.boot, process.pids) != (boot_id(), namespace()):
         return ""
-    state, started = _stat(process.pid)
+    state, _, started = status(process.pid)
     if not state and os.path.exists(f"/proc/{process.pid}"):
         # unreadable, as without a free descriptor
         return ""
@@ -78,8 +88,7 @@ def process_state(process: Process) -> str:
 
 def started(pid: int) -> str:
     """Return a process's start time in clock ticks since boot; empty if it does not exist."""
-    _, start_time = _stat(pid)
-    return start_time
+    return status(pid).started
 
 
 def age_s() -> float | None:
@@ -117,20 +126,15 @@ def ipv4_interfaces() -> dict[str, str]:
 def _speed(interface: str) -> int:
     """Return an interface's speed in Mbit/s; 0 if unknown, and for bridges to local guests."""
     folder = _ROOT / "sys/class/net" / interface
-    try:
-        with open(f"{folder}/speed", encoding="ascii") as file:
-            return 0 if os.path.exists(f"{folder}/bridge") else max(0, int(file.read()))
-    except (OSError, ValueError):
-        return 0
+    speed = linux.read_number(folder / "speed")
+    return speed if speed and not os.path.exists(folder / "bridge") else 0
 
 
 def fastest_link() -> tuple[float, str]:
     """Return the bits per second and the name of this host's fastest link; 0 if none is known."""
     links = [(1e6 * _speed(folder.name), folder.name) for folder in _ROOT.glob("sys/class/net/*")]
-    for port in _ROOT.glob("sys/class/infiniband/*/ports/*"):
-        if "ACTIVE" not in _read(port / "state"):
-            continue
-        rate = re.match(r"([0-9]+(?:\.[0-9]+)?) Gb", _read(port / "rate"))
+    for port in _active_ports():
+        rate = re.match(r"([0-9]+(?:\.[0-9]+)?) Gb", linux.read(port / "rate"))
         if rate:
             links.append((1e9 * float(rate[1]), port.parents[1].name))
     return max(links, default=(0.0, ""))
@@ -148,10 +152,13 @@ def fabrics() -> list[FabricAdapter]:
     found = [
         FabricAdapter("Slingshot", folder.name) for folder in sorted(_ROOT.glob("sys/class/cxi/*"))
     ]
-    for port in sorted(_ROOT.glob("sys/class/infiniband/*/ports/*")):
-        if "ACTIVE" in _read(port / "state"):
-            found.append(FabricAdapter(_kind_of(port), port.parents[1].name))
+    found += [FabricAdapter(_kind_of(port), port.parents[1].name) for port in _active_ports()]
     return sorted(dict.fromkeys(found), key=lambda fabric: fabric.kind == "RoCE")
+
+
+def _active_ports() -> list[Path]:
+    ports = sorted(_ROOT.glob("sys/class/infiniband/*/ports/*"))
+    return [port for port in ports if "ACTIVE" in linux.read(port / "state")]
 
 
 def _kind_of(port: Path) -> str:
@@ -162,7 +169,7 @@ def _kind_of(port: Path) -> str:
         return "Omni-Path"
     if driver == "efa" or device.name.startswith("efa"):
         return "EFA"
-    return "RoCE" if _read(port / "link_layer") == "Ethernet" else "InfiniBand"
+    return "RoCE" if linux.read(port / "link_layer") == "Ethernet" else "InfiniBand"
 
 
 def has_rdma() -> bool:
@@ -172,45 +179,27 @@ def has_rdma() -> bool:
 
 def mapped_files() -> set[str]:
     """Return the paths of the libraries and devices that this process has mapped."""
-    return set(re.findall(r"^(?:\S+ +){5}(/.*)$", _read(_ROOT / "proc/self/maps"), re.MULTILINE))
+    return set(
+        re.findall(r"^(?:\S+ +){5}(/.*)$", linux.read(_ROOT / "proc/self/maps"), re.MULTILINE)
+    )
 
 
 def network_id() -> str:
     """Return an identifier that is equal for the processes of one machine and network namespace."""
-    try:
-        return f"{boot_id()} {os.readlink('/proc/self/ns/net')}"
-    except OSError:
-        return boot_id()
+    return f"{boot_id()} {namespace('net')}".rstrip()
 
 
 def boot_id() -> str:
     """Return an identifier that differs between machines, and between boots of one machine."""
-    try:
-        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-            return file.read().strip()
-    except OSError:
-        return socket.gethostname()
+    return linux.read("/proc/sys/kernel/random/boot_id") or socket.gethostname()
 
 
-def namespace() -> str:
-    """Return this process's pid namespace; "" without /proc."""
+def namespace(kind: str = "pid") -> str:
+    """Return this process's namespace of this kind; "" without /proc."""
     try:
-        return os.readlink("/proc/self/ns/pid")
+        return os.readlink(f"/proc/self/ns/{kind}")
     except OSError:
         return ""
-
-
-def _stat(pid: int) -> tuple[str, str]:
-    """Return the state and the start time of a process; empty if there is no such process."""
-    try:
-        with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
-            # The fields after the process's name, which is in parentheses and may contain spaces.
-            fields = file.read().rsplit(")", 1)[1].split()
-    except OSError:
-        return "", ""
-    state = fields[0]
-    start_time = fields[19]  # field 22 in proc(5)
-    return state, start_time
 
 
 def cores_per_rank() -> int:
@@ -232,10 +221,10 @@ def _quotas() -> Iterator[int]:
 
     It is rounded down, since the kernel pauses all threads of a cgroup that exceeds it.
     """
-    for group in _cgroups("cpu"):
+    for group in linux.cgroups(_ROOT, "cpu"):
         text = (
-            _read(group / "cpu.max")
-            or f"{_read(group / 'cpu.cfs_quota_us')} {_read(group / 'cpu.cfs_period_us')}"
+            linux.read(group / "cpu.max")
+            or f"{linux.read(group / 'cpu.cfs_quota_us')} {linux.read(group / 'cpu.cfs_period_us')}"
         )
         if match := re.fullmatch(r"([0-9]+) ([1-9][0-9]*)", text):
             # no quota is "max" in version 2 and -1 in version 1
@@ -243,31 +232,11 @@ def _quotas() -> Iterator[int]:
 
 
 def _cpusets() -> Iterator[int]:
-    """Yield the number of cores in each cpuset, which is a list such as 0-3,8."""
-    for group in _cgroups("cpuset"):
-        text = _read(group / "cpuset.cpus.effective") or _read(group / "cpuset.effective_cpus")
-        if ranges := re.findall(r"([0-9]+)(?:-([0-9]+))?", text):
-            yield sum(int(last or first) - int(first) + 1 for first, last in ranges)
-
-
-def _cgroups(controller: str) -> Iterator[Path]:
-    """Yield the folders of this process's cgroup and its ancestors, in cgroup versions 1 and 2.
-
-    Some may not exist: a container can have its own cgroup mounted at the top while /proc shows the
-    host's path.
-    """
-    memberships = _read(_ROOT / "proc/self/cgroup")
-    for controllers, path in re.findall(r"^[0-9]+:([^:\n]*):/+(.*)$", memberships, re.MULTILINE):
-        if not controllers or controller in controllers.split(","):
-            top = _ROOT / "sys/fs/cgroup" / (controller if controllers else "")
-            yield from (top / group for group in (Path(path), *Path(path).parents))
-
-
-def _read(path: Path) -> str:
-    try:
-        return os.fsdecode(path.read_bytes()).strip()
-    except OSError:
-        return ""
+    """Yield the number of cores in each cpuset."""
+    for group in linux.cgroups(_ROOT, "cpuset"):
+        for file in ("cpuset.cpus.effective", "cpuset.effective_cpus"):
+            if cores := linux.read_cores(group / file):
+                yield len(cores)
 
 
 @functools.cache

@@ -8,6 +8,9 @@ import time
 
 DIGEST_BYTES = 32
 
+KEPT_ALIVE_S = 60
+"""The idle time before a keep-alive packet, since firewalls forget silent connections."""
+
 
 def listener(backlog: int) -> socket.socket | None:
     """Return a socket that listens on any free port; None if listening is forbidden."""
@@ -15,6 +18,14 @@ def listener(backlog: int) -> socket.socket | None:
         return socket.create_server(("", 0), backlog=backlog)
     except OSError:
         return None
+
+
+def configure(connection: socket.socket) -> None:
+    """Prepare a lasting connection: it never blocks, sends at once, and is kept alive."""
+    connection.setblocking(False)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
 def digest(key: bytes, text: bytes) -> bytes:

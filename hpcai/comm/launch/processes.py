@@ -2,25 +2,36 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
+from typing import NamedTuple
+
+from hpcai.core import linux
+
+
+class ProcessStatus(NamedTuple):
+    """state: the kernel's letter. parent: a pid. started: in clock ticks since boot."""
+
+    state: str = ""
+    parent: int = 0
+    started: str = ""
+
+
+def status(pid: int) -> ProcessStatus:
+    """Return a process's status; an empty one if there is no such process."""
+    # The fields after the process's name, which is in parentheses and may contain spaces.
+    fields = linux.read(f"/proc/{pid}/stat").rpartition(")")[2].split()
+    if not fields:
+        return ProcessStatus()
+    return ProcessStatus(fields[0], int(fields[1]), fields[19])  # 3, 4 and 22 in proc(5)
 
 
 def name(pid: int) -> str:
     """Return a process's name, which Linux cuts at 15 characters; empty if it does not exist."""
-    try:
-        with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
-            return file.read().strip()
-    except OSError:
-        return ""
+    return linux.read(f"/proc/{pid}/comm")
 
 
 def words(pid: int, file: str) -> list[str]:
     """Return the words of a process's file in /proc; none if this process may not read it."""
-    try:
-        return os.fsdecode(Path(f"/proc/{pid}/{file}").read_bytes()).split("\0")[:-1]
-    except OSError:
-        return []
+    return linux.read(f"/proc/{pid}/{file}").split("\0")[:-1]
 
 
 def ancestors(pid: int) -> list[int]:
@@ -28,10 +39,5 @@ def ancestors(pid: int) -> list[int]:
     lineage = []
     while pid:
         lineage.append(pid)
-        try:
-            stat = Path(f"/proc/{pid}/stat").read_bytes()
-        except OSError:
-            break
-        _state, parent, *_ = stat.rsplit(b")", 1)[1].split()
-        pid = int(parent)
+        pid = status(pid).parent
     return lineage

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
+
+from hpcai.core import linux
 
 _SYSTEM = Path("/sys/devices/system")
 
@@ -25,7 +26,7 @@ def location(cores: Iterable[int] | None = None) -> Location:
     """Return the location of these cores; default: those on which the calling thread may run."""
     bound = set(os.sched_getaffinity(0) if cores is None else cores)
     caches = [
-        (_read(folder / "level"), _cores(folder / "shared_cpu_list"))
+        (linux.read(folder / "level"), linux.read_cores(folder / "shared_cpu_list"))
         for folder in _SYSTEM.glob(f"cpu/cpu{min(bound)}/cache/index*")
     ]
     _, last_level = max(caches, key=lambda cache: cache[0], default=("", set[int]()))
@@ -40,7 +41,7 @@ def location(cores: Iterable[int] | None = None) -> Location:
 def numa_nodes() -> dict[int, set[int]]:
     """Return the cores of each NUMA node that has cores; empty if Linux does not tell."""
     nodes = {
-        int(folder.name[4:]): _cores(folder / "cpulist")
+        int(folder.name[4:]): linux.read_cores(folder / "cpulist")
         for folder in _SYSTEM.glob("node/node[0-9]*")
     }
     return {number: cores for number, cores in nodes.items() if cores}
@@ -49,18 +50,5 @@ def numa_nodes() -> dict[int, set[int]]:
 def threads_per_core() -> int:
     """Return the number of logical processors of a core; 1 if Linux does not tell."""
     core = min(os.sched_getaffinity(0))
-    siblings = _cores(_SYSTEM / f"cpu/cpu{core}/topology/thread_siblings_list")
+    siblings = linux.read_cores(_SYSTEM / f"cpu/cpu{core}/topology/thread_siblings_list")
     return len(siblings) or 1
-
-
-def _cores(path: Path) -> set[int]:
-    """Return the cores in a file with a list such as 0-3,8."""
-    ranges = re.findall(r"([0-9]+)(?:-([0-9]+))?", _read(path))
-    return {core for first, last in ranges for core in range(int(first), int(last or first) + 1)}
-
-
-def _read(path: Path) -> str:
-    try:
-        return os.fsdecode(path.read_bytes()).strip()
-    except OSError:
-        return ""

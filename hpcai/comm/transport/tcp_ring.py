@@ -45,9 +45,6 @@ HANDSHAKE_S = 2.0
 
 BACKLOG = 64
 
-KEPT_ALIVE_S = 60
-"""The idle time before a keep-alive packet, since firewalls forget silent connections."""
-
 ENDING_S = 1.0
 """How long to wait for the job's abort after a neighbor has ended, which may have said why."""
 
@@ -121,7 +118,7 @@ class TcpConnections:
         self.interface = names.get(sockets[0].getsockname()[0], "lo") if sockets else ""
         self.has_zero_copy = has_zero_copy
         for connection in sockets:
-            connection.setblocking(False)
+            keyed.configure(connection)
         self.descriptors = [connection.detach() for connection in sockets]
         self.close = weakref.finalize(self, _close, self.descriptors)
         self.close.atexit = False
@@ -258,18 +255,10 @@ def _hello(key: bytes, source: int, to: int) -> bytes:
 
 
 def _endpoints(remote: Offer, local: host.Process) -> list[tuple[str, int]]:
-    """Return where to try a neighbor.
-
-    Addresses that this host has too, such as bridges of containers, would lead back here.
-    """
+    """Return where to try a neighbor."""
     if remote.network == host.network_id():
         return [("127.0.0.1", remote.process.port)]
-    others = [
-        address
-        for address in remote.process.seen_from(local)
-        if address not in (*local.addresses, "127.0.0.1")
-    ]
-    return [(address, remote.process.port) for address in others[:ADDRESSES]]
+    return remote.process.remote_endpoints(local)[:ADDRESSES]
 
 
 def _dial(
@@ -281,9 +270,6 @@ def _dial(
             connection = attempt.enter_context(
                 socket.create_connection(endpoint, timeout=CONNECT_S)
             )
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.sendall(hello)
             opened.push(attempt.pop_all())  # `opened` now owns the socket
             return connection
@@ -302,7 +288,6 @@ def _accept(
             with contextlib.ExitStack() as attempt, contextlib.suppress(OSError):
                 attempt.enter_context(peer).settimeout(HELLO_S)
                 if hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, HELLO_S), hello):
-                    peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     peer.sendall(keyed.digest(key, hello))
                     opened.push(attempt.pop_all())  # `opened` now owns the socket
                     return peer

@@ -7,7 +7,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -244,25 +244,10 @@ class ThreadTransport:
         """Register `release`, which is called when a thread fails."""
         self.group.world.on_failure(release)
 
-    def revoke(self) -> None:
-        """Not supported. Raises: UsageError."""
+    def _refuse_recovery(self, *arguments: Any, **named: Any) -> NoReturn:
         raise UsageError(self.why_not_elastic())
 
-    def shrink(self) -> ThreadTransport:
-        """Not supported. Raises: UsageError."""
-        raise UsageError(self.why_not_elastic())
-
-    def grow(self, count: int, command: Sequence[str]) -> ThreadTransport:
-        """Not supported. Raises: UsageError."""
-        raise UsageError(self.why_not_elastic())
-
-    def connect_all(self) -> None:
-        """Not supported. Raises: UsageError."""
-        raise UsageError(self.why_not_elastic())
-
-    def all_agree(self, fine: bool) -> bool:
-        """Not supported. Raises: UsageError."""
-        raise UsageError(self.why_not_elastic())
+    revoke = shrink = grow = connect_all = all_agree = _refuse_recovery
 
     def why_not_elastic(self, growing: bool = False) -> str:
         """Return the reason: all threads end with their process."""

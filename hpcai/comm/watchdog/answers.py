@@ -38,6 +38,13 @@ class RankAnswer(NamedTuple):
     process: Process | None = None
 
 
+def waits(answer: RankAnswer) -> list[dict[str, Any]]:
+    """Return the calls in which a rank waits; none if it gave no answer."""
+    if not answer.snapshot:
+        return []
+    return [call for call in answer.snapshot["calls"] if call["waited_s"]]
+
+
 def packed(answers: Mapping[int, RankAnswer]) -> list[dict[str, Any]]:
     """Return the answers as JSON values.
 
@@ -60,8 +67,7 @@ def unpacked(entries: list[dict[str, Any]], contact: Process) -> dict[int, RankA
 
 
 def _waited_s(answer: RankAnswer) -> float:
-    calls = answer.snapshot["calls"] if answer.snapshot else []
-    return max((call["waited_s"] for call in calls), default=0.0)
+    return max((call["waited_s"] for call in waits(answer)), default=0.0)
 
 
 def _group_key(rank: int, answer: RankAnswer) -> str:

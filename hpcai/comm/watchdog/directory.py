@@ -59,17 +59,11 @@ def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes
     node = layout.node_of(rank)
     as_contact = {rank: process} if rank in contacts(layout, node) else {}
     processes = transport.allreduce_object(as_contact, operator.or_)
-    for members in (list(layout.nodes[node]), *_pairs(rank, layout.size)):
-        group: Any = _Subgroup(transport, members)
-        processes.update(zip(members, tree.allgather_object(group, process), strict=True))
+    members = list(layout.nodes[node])
+    group: Any = _Subgroup(transport, members)
+    processes.update(zip(members, tree.allgather_object(group, process), strict=True))
+    left = (rank - 1) % layout.size
+    right = (rank + 1) % layout.size
+    processes[left] = tree.shift(transport, process, to=right, source=left)
+    processes[right] = tree.shift(transport, process, to=left, source=right)
     return WatchDirectory(processes, transport.broadcast_object(secret))
-
-
-def _pairs(rank: int, size: int) -> list[list[int]]:
-    """Return this rank's two pairs of neighbors on a ring.
-
-    All ranks take their pairs in one order, so their waits cannot deadlock.
-    """
-    # A pair begins at an even rank, at an odd rank, or at the last rank, in this order.
-    starts = sorted({(rank - 1) % size, rank}, key=lambda start: (start == size - 1, start % 2))
-    return [[start, (start + 1) % size] for start in starts]

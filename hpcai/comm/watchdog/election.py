@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.watchdog.answers import waits
 from hpcai.comm.watchdog.watch import Watch
 
 LOWER = 8
@@ -20,8 +21,7 @@ def is_lowest(watcher: Watch, would_report: Callable[[dict[str, Any]], bool]) ->
     """Return whether no lower rank waits in a call that it `would_report`."""
     for ranks in _lower_ranks(watcher.layout, watcher.rank):
         for answer in watcher.ask(ranks).values():
-            calls = answer.snapshot["calls"] if answer.snapshot else []
-            if any(call["waited_s"] and would_report(call) for call in calls):
+            if any(map(would_report, waits(answer))):
                 return False
     return True
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from hpcai.comm.launch.naming import MAX_ENTRIES, host_list, rank_ranges
-from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer
+from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, waits
 from hpcai.core.text import counted
 
 SILENT_HOSTS = 256
@@ -34,13 +34,6 @@ def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
         if not any(call["path"] == path for call in waits(answer)):
             late_ranks.append(rank)
     return late_ranks
-
-
-def waits(answer: RankAnswer) -> list[dict[str, Any]]:
-    """Return the calls in which a rank waits; none if it gave no answer."""
-    if not answer.snapshot:
-        return []
-    return [call for call in answer.snapshot["calls"] if call["waited_s"]]
 
 
 def is_silent(answer: RankAnswer) -> bool:

@@ -2,10 +2,10 @@
 
 So a rank that times out can report the cause.
 
-Answers go over TCP, not MPI, since MPI may be what hangs. A question is 32 bytes: a digest of the
+Answers go over TCP, not MPI, since MPI may be what hangs. A question begins with a digest of the
 answering side's challenge under a key that rank 0 draws and MPI distributes. A peer without the key
-gets no answer. An answer is JSON of limited length. In a job that encrypts, the key, questions and
-answers travel over TLS.
+gets no answer. The request that follows, and the answer, are JSON of limited length. In a job that
+encrypts, the key, questions and answers travel over TLS.
 
 A rank asks the ranks of its own node itself. For another node it asks one contact there
 (directory.py), which asks its node and sees the states of its processes. If that contact is silent,
@@ -69,9 +69,6 @@ BACKLOG = 128
 
 RELAYS = 16
 """The number of questions for its node that a contact relays at the same time; the rest wait."""
-
-RELAY = "relay"
-"""The kind of question that asks for ranks of the answering rank's node."""
 
 LENGTH_BYTES = 4
 
@@ -175,20 +172,27 @@ class Watch:
         """Answer a question, and return whether another thread has taken over the connection."""
         challenge = secrets.token_bytes(keyed.DIGEST_BYTES)
         peer.sendall(challenge)
-        question = keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S)
-        if hmac.compare_digest(question, keyed.digest(self.key, challenge)):
-            peer.sendall(json.dumps(self._snapshot()).encode()[:ANSWER_BYTES])
-        elif hmac.compare_digest(question, keyed.digest(self.key, challenge + RELAY.encode())):
-            length = int.from_bytes(keyed.receive(peer, LENGTH_BYTES, ANSWER_S), "little")
-            request = json.loads(keyed.receive(peer, min(length, ANSWER_BYTES), ANSWER_S))
+        proof = keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S)
+        if not hmac.compare_digest(proof, keyed.digest(self.key, challenge)):
+            return False
+        length = int.from_bytes(keyed.receive(peer, LENGTH_BYTES, ANSWER_S), "little")
+        request = json.loads(keyed.receive(peer, min(length, ANSWER_BYTES), ANSWER_S))
+        if LEFT in request:
+            self.left[request[LEFT]] = {tuple(path): count for path, count in request["calls"]}
+        elif request["ranks"]:
             threading.Thread(
                 target=self._relay, args=(peer, request), daemon=True, name="hpcai ask node"
             ).start()
             return True
-        elif hmac.compare_digest(question, keyed.digest(self.key, challenge + LEFT.encode())):
-            rank, calls = json.loads(keyed.receive(peer, ANSWER_BYTES, ANSWER_S, exact=False))
-            self.left[rank] = {tuple(path): count for path, count in calls}
+        else:
+            peer.sendall(json.dumps(self._snapshot()).encode()[:ANSWER_BYTES])
         return False
+
+    def _send_request(self, peer: socket.socket, request: dict[str, Any], limit_s: float) -> None:
+        """Meet the peer's challenge, and send a request for its `_answer_question`."""
+        proof = keyed.digest(self.key, keyed.receive(peer, keyed.DIGEST_BYTES, limit_s))
+        text = json.dumps(request).encode()
+        peer.sendall(proof + len(text).to_bytes(LENGTH_BYTES, "little") + text)
 
     def _snapshot(self) -> dict[str, Any]:
         return {"rank": self.rank, **stacks.snapshot(list(self.family))}
@@ -213,7 +217,6 @@ class Watch:
         If some ranks have ended while others wait for them, two of them are neighbors.
         """
         calls = [[comm.path, comm.calls] for comm in list(self.family)]
-        message = json.dumps([self.rank, calls]).encode()
         neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
         for rank in neighbors - set(self.left):
             process = self.processes[rank]
@@ -223,8 +226,7 @@ class Watch:
                     socket.create_connection((address, process.port), timeout=CONNECT_S) as plain,
                     identity.secured(plain) as peer,
                 ):
-                    challenge = keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S)
-                    peer.sendall(keyed.digest(self.key, challenge + LEFT.encode()) + message)
+                    self._send_request(peer, {LEFT: self.rank, "calls": calls}, ANSWER_S)
                     break
 
     def _addresses(self, process: Process) -> Sequence[str]:
@@ -331,16 +333,10 @@ class Watch:
     ) -> dict[str, Any]:
         """Return the reply to a question on a new connection. Raises: OSError, ValueError."""
         with identity.secured(connection) as peer:
-            challenge = keyed.receive(peer, keyed.DIGEST_BYTES, limit_s / 3)
-            if not relayed:
-                peer.sendall(keyed.digest(self.key, challenge))
-                return json.loads(keyed.receive(peer, ANSWER_BYTES, limit_s / 3, exact=False))
-            request = json.dumps({"ranks": list(relayed), "limit_s": limit_s}).encode()
-            question = keyed.digest(self.key, challenge + RELAY.encode())
-            peer.sendall(question + len(request).to_bytes(LENGTH_BYTES, "little") + request)
-            node_s = limit_s * (1 + ceil_div(len(relayed), ASKERS))
-            peer.settimeout(node_s)
-            return json.loads(keyed.receive(peer, NODE_BYTES, node_s, exact=False))
+            self._send_request(peer, {"ranks": list(relayed), "limit_s": limit_s}, limit_s / 3)
+            reply_s = limit_s * (1 + ceil_div(len(relayed), ASKERS)) if relayed else limit_s / 3
+            peer.settimeout(reply_s)
+            return json.loads(keyed.receive(peer, NODE_BYTES, reply_s, exact=False))
 
 
 def _may_answer(answer: RankAnswer) -> bool:

@@ -2,7 +2,6 @@
 looks at the states of processes.
 """
 
-import io
 import os
 import socket
 import subprocess
@@ -10,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from hpcai.comm.launch import host
+from hpcai.comm.launch import host, processes
+from hpcai.core import linux
 
 HERE = host.Process("a", "boot", "pids", 1, "9", 5000, ("10.0.0.1", "192.168.5.1", "10.0.7.1"))
 
@@ -56,35 +56,28 @@ def test_a_process_by_its_number():
         child.wait()
     assert host.name(child.pid) == ""
     assert host.started(child.pid) == ""
-    assert host._stat(child.pid) == ("", "")
+    assert processes.status(child.pid) == ("", 0, "")
 
 
 @pytest.mark.parametrize("odd", ["a b", "a) R 1 2 (b", "sleep"])
-def test_names_may_be_of_anything(tmp_path, monkeypatch, odd):
+def test_names_may_be_of_anything(monkeypatch, odd):
     fields = " ".join(str(n) for n in range(4, 53))
-    (tmp_path / "stat").write_text(f"77 ({odd}) T {fields}\n")
-    inner = open
-    monkeypatch.setattr(
-        host,
-        "open",
-        lambda path, **how: inner(tmp_path / path.rsplit("/", 1)[1], **how),
-        raising=False,
-    )
-    assert host._stat(77) == ("T", "22")  # proc(5) counts them from 1
+    monkeypatch.setattr(linux, "read", {"/proc/77/stat": f"77 ({odd}) T {fields}"}.get)
+    assert processes.status(77) == ("T", 4, "22")  # proc(5) counts them from 1
 
 
 def test_without_proc_nothing_is_known(monkeypatch):
     def refuse(*arguments, **more):
         raise OSError("no such file")
 
-    monkeypatch.setattr(host, "open", refuse, raising=False)
+    monkeypatch.setattr(linux, "open", refuse, raising=False)
     monkeypatch.setattr(host.os, "readlink", refuse)
     assert host.boot_id() == socket.gethostname()
     assert host.namespace() == ""
     assert host.process_state(host.this_process(1)) == ""
 
 
-def test_addresses_are_those_of_interfaces_but_the_loopbacks(monkeypatch):
+def test_addresses_are_those_of_interfaces_but_the_loopbacks(tmp_path, monkeypatch):
     """Fast ones first; a bridge says the speed of what it leads to, which is this host's guests."""
     fcntl = pytest.importorskip("fcntl")
     interfaces = {
@@ -97,18 +90,11 @@ def test_addresses_are_those_of_interfaces_but_the_loopbacks(monkeypatch):
     interfaces |= {"docker0": "172.17.0.1", "fast": "10.9.0.1"}
     speeds = {"eth0": "1000\n", "x" * 15: "-1\n", "docker0": "40000\n", "fast": "25000\n"}
     monkeypatch.setattr(host.socket, "if_nameindex", lambda: list(enumerate(interfaces, 1)))
-    monkeypatch.setattr(
-        host.os.path, "exists", lambda path: path == "/sys/class/net/docker0/bridge"
-    )
-
-    def speed(path, **how):
-        if (
-            speed := speeds.get(path.removeprefix("/sys/class/net/").removesuffix("/speed"))
-        ) is None:
-            raise OSError("no speed")
-        return io.StringIO(speed)
-
-    monkeypatch.setattr(host, "open", speed, raising=False)
+    monkeypatch.setattr(host, "_ROOT", tmp_path)
+    for name, speed in speeds.items():
+        (tmp_path / "sys/class/net" / name).mkdir(parents=True)
+        (tmp_path / "sys/class/net" / name / "speed").write_text(speed)
+    (tmp_path / "sys/class/net/docker0/bridge").mkdir()
 
     def ioctl(fd, number, request):
         assert number == 0x8915

@@ -211,10 +211,3 @@ def test_one_rank_reports_and_no_rank_is_dialed_often(layout, frozen):
     ] == waiting[:1]
     assert max(job.dialed.values()) <= 4
     assert job.dialed_between_nodes <= 3 * NODES
-
-
-@pytest.mark.parametrize("size, order", [(5, [0, 2, 1, 3, 4]), (6, [0, 2, 4, 1, 3, 5])])
-def test_neighbors_meet_in_even_pairs_then_in_odd_pairs_then_around_the_end(size, order):
-    pairs = [[start, (start + 1) % size] for start in order]
-    for rank in range(size):
-        assert directory._pairs(rank, size) == [pair for pair in pairs if rank in pair]

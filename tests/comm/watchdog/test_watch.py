@@ -48,8 +48,11 @@ def called(watcher, key):
         ("127.0.0.1", watcher.listener.getsockname()[1]), timeout=5
     ) as peer:
         peer.settimeout(5)
-        peer.sendall(keyed.digest(key, keyed.receive(peer, keyed.DIGEST_BYTES, 5)))
-        return keyed.receive(peer, watch.ANSWER_BYTES, 5, exact=False)
+        watch.Watch._send_request(SimpleNamespace(key=key), peer, {"ranks": []}, 5)
+        try:
+            return keyed.receive(peer, watch.ANSWER_BYTES, 5, exact=False)
+        except ConnectionResetError:  # closed with the request unread
+            return b""
 
 
 def test_a_rank_tells_its_collectives_and_its_stack():
@@ -145,7 +148,7 @@ def test_where_no_socket_can_be_opened_the_rank_is_silent(monkeypatch):
 def test_the_state_of_processes_of_this_host_is_known():
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(1000)"])
     try:
-        place = host.this_process(1)._replace(pid=child.pid, started=host._stat(child.pid)[1])
+        place = host.this_process(1)._replace(pid=child.pid, started=host.started(child.pid))
         if not place.pids:
             pytest.skip("there is no /proc")
         child.send_signal(signal.SIGSTOP)
@@ -428,7 +431,7 @@ def program(comm):
         os._exit(0 if watch.watch is None else 1)
     assert os.waitpid(pid, 0)[1] == 0
     with socket.create_connection(("127.0.0.1", watch.watch.processes[0].port), timeout=20) as peer:
-        peer.sendall(keyed.digest(watch.watch.key, keyed.receive(peer, keyed.DIGEST_BYTES, 5)))
+        watch.watch._send_request(peer, {"ranks": []}, 5)
         assert keyed.receive(peer, watch.ANSWER_BYTES, 5, exact=False)
 threads.run(1, program)
 """

@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NoReturn, Protocol, TypeGuard, cast
 
-from hpcai.comm.launch import identity
+from hpcai.comm.launch import identity, keyed
 from hpcai.comm.transport.tls.matching import InboundMessage, Matcher, Transfer
 
 HEADER = struct.Struct("<16sqqq")
@@ -63,9 +63,6 @@ CONNECT_S = 2.5
 
 ROUNDS = 3
 """How often each address is tried."""
-
-KEPT_ALIVE_S = 60
-"""The idle time before a keep-alive packet, since firewalls forget silent connections."""
 
 BLOCKED = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 ENDED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
@@ -176,7 +173,7 @@ class Outgoing(TlsConnection):
             self.address = self.untried.popleft()
             try:
                 self.socket = socket.socket()
-                _configure(self.socket)
+                keyed.configure(self.socket)
                 code = self.socket.connect_ex(self.address)
                 if code not in (0, errno.EINPROGRESS):
                     raise OSError(code, os.strerror(code))
@@ -341,7 +338,7 @@ class Incoming(TlsConnection):
     def __init__(self, owner: ConnectionOwner, accepted: socket.socket):
         """Raises: OSError."""
         super().__init__(owner)
-        _configure(accepted)
+        keyed.configure(accepted)
         self.socket = owner.own.server.wrap_socket(
             accepted, server_side=True, do_handshake_on_connect=False
         )
@@ -432,13 +429,6 @@ class Incoming(TlsConnection):
             with contextlib.suppress(*BLOCKED):
                 self.unsent = self.unsent[tls.write(self.unsent) :]
         return bool(self.unsent)
-
-
-def _configure(connection: socket.socket) -> None:
-    connection.setblocking(False)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
 def _write_corked(tls: ssl.SSLSocket, piece: memoryview) -> int:

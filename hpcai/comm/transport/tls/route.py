@@ -352,17 +352,10 @@ def _network() -> TlsNetwork:
 
 
 def _endpoints(remote: host.Process, local: host.Process) -> list[tuple[str, int]]:
-    """Return where to try a process.
-
-    Addresses that this host has too, such as bridges of containers, would lead back here.
-    """
+    """Return where to try a process."""
     if remote.boot == local.boot and remote.addresses == local.addresses[:ADDRESSES]:
         return [("127.0.0.1", remote.port)]
-    return [
-        (address, remote.port)
-        for address in remote.seen_from(local)
-        if address not in (*local.addresses, "127.0.0.1")
-    ]
+    return remote.remote_endpoints(local)
 
 
 def _hash(*parts: bytes) -> bytes:
