@@ -36,7 +36,7 @@ ROOT = Path(__file__).parents[1]
 WHOLE_S = 9 * 60 - 20
 """The total time budget, including the build that make did before (--since)."""
 
-RANKS = "tests/comm/test_gpu_ranks.py"
+RANKS = "tests/comm/gpu/test_gpu_ranks.py"
 LAWS = (
     "tests/ops/gpu/test_device.py",
     *(

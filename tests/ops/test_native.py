@@ -153,7 +153,7 @@ FILES_OF_KERNELS = {
 def test_older_instruction_sets_obey_the_same_laws(kernels, lanes):
     files = [Path(__file__).with_name(f"test_{name}.py") for name in FILES_OF_KERNELS[kernels]]
     if kernels == "core":
-        files.append(Path(__file__).parents[1] / "comm/test_same_bytes.py")
+        files.append(Path(__file__).parents[1] / "comm/calls/test_same_bytes.py")
     command = [
         sys.executable,
         "-m",

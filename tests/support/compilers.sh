@@ -46,7 +46,7 @@ for compiler in "$@"; do
         python -m zipfile -e wheel/*.whl .
     fi
     "$python" -c 'import os, numpy, hpcai._native as kernels; assert kernels.__file__.startswith(os.getcwd()); print(kernels.lanes())'
-    "$python" -m pytest -q -rf --tb=short tests/comm/test_same_bytes.py
+    "$python" -m pytest -q -rf --tb=short tests/comm/calls/test_same_bytes.py
     "$python" -m pytest -q -rf --tb=short -k "not numba and not device and not older_instruction and not the_text_for" "${TESTS[@]}"
     popd > /dev/null
     rm -rf "$tree"

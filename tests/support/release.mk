@@ -14,7 +14,7 @@ OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
-    tests/comm/transport/shared_memory/test_node.py tests/comm/test_collectives.py
+    tests/comm/transport/shared_memory/test_node.py tests/comm/calls/test_collectives.py
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
 
@@ -30,7 +30,7 @@ long-test: $(VENV)/frameworks
 	mpirun -n 4 pytest -q -m "long and not big"
 
 # All tests for Open MPI, with the libraries that some need, and those that depend most on the launcher (MPI=openmpi).
-LAUNCHING := tests/comm/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
+LAUNCHING := tests/comm/jobs/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
 openmpi-long-test: $(VENV)/dev-$(MPI)
 	pip install -q --no-compile torch==2.13.0 dp-accounting tokenizers
 	$(PYTEST) -m open_mpi
@@ -40,7 +40,7 @@ openmpi-long-test: $(VENV)/dev-$(MPI)
 intel-test:
 ifeq ($(MPI),intel)
 	$(MAKE) MPI_RANKS="2 4" mpi-test
-	$(PYTEST) tests/comm/test_shared_jobs.py
+	$(PYTEST) tests/comm/jobs/test_shared_jobs.py
 	pytest -q -m "" tests/submit/test_pbs.py -k after_the_warning
 else
 	$(MAKE) MPI=intel VENV=.venv-intel EXTRAS=test intel-test
@@ -85,7 +85,7 @@ asan: $(VENV)/dev-$(MPI)
 	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests bench pyproject.toml build/asan/tree
 	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
 	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or node" $(CHECKED)
-	cd build/asan/tree && mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors tests/comm/test_fuzz.py
+	cd build/asan/tree && mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors/test_executors.py tests/comm/calls/test_fuzz.py
 
 # The node's collectives with ThreadSanitizer, on ranks that are threads.
 tsan:
@@ -143,7 +143,7 @@ many-hosts: $(VENV)/dev-$(MPI)
 # Random collectives on 1 to 8 ranks, on one node and on several: with cross-memory attach, without it, and by messages alone.
 fuzz: $(VENV)/dev-$(MPI)
 	for pair in $(FUZZ); do for way in HPCAI_REACH=1 HPCAI_REACH=0 HPCAI_NODE=0; do \
-	    env $$way HPCAI_FUZZ=$${pair#*:} HPCAI_FUZZ_SEED=$(SEED) mpirun -n $${pair%:*} pytest -m "" -q -rP tests/comm/test_fuzz.py tests/comm/executors -k 'numpy or same_bytes' || exit 1; \
+	    env $$way HPCAI_FUZZ=$${pair#*:} HPCAI_FUZZ_SEED=$(SEED) mpirun -n $${pair%:*} pytest -m "" -q -rP tests/comm/calls/test_fuzz.py tests/comm/executors/test_executors.py -k 'numpy or same_bytes' || exit 1; \
 	done; done
 
 # 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (MINUTES, SEED).
@@ -158,7 +158,7 @@ ifeq ($(MPI),openmpi)
 	$(TORTURE) --freeze $$(($(KILLS) / 5))
 	$(TORTURE) --kills $$(($(KILLS) / 10)) --replicas
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --servers async --upon 0.3
-	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/comm/test_killed.py --timeout 7200
+	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/comm/jobs/test_killed.py --timeout 7200
 endif
 	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/comm/transport/shared_memory/test_node_failures.py -k histories
 	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/checkpoint/test_format.py -k kill --timeout 1800

@@ -11,7 +11,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import LaunchError, UsageError
-from tests.comm import test_two_hosts as two_hosts
+from tests.comm.transport import test_two_hosts as two_hosts
 from tests.support import command
 from tests.support.command import needs_mpirun
 

@@ -17,7 +17,7 @@ from hpcai.comm import threads
 from hpcai.comm.transport.shared_memory import node
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.ops import native
-from tests.comm.histories import KINDS, is_right, values
+from tests.comm.transport.shared_memory.histories import KINDS, is_right, values
 from tests.support.clock import Clock
 from tests.support.command import needs_mpirun, run, wait_for
 
@@ -78,7 +78,7 @@ def test_random_histories_of_failures_change_no_memory(tmp_path):
     )
     variables = os.environ | {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {library}"}
     done = subprocess.run(
-        [sys.executable, "-m", "tests.comm.histories", count],
+        [sys.executable, "-m", "tests.comm.transport.shared_memory.histories", count],
         capture_output=True,
         text=True,
         env=variables,

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.comm.test_two_hosts import SCRIPT
+from tests.comm.transport.test_two_hosts import SCRIPT
 from tests.comm.transport.tls import programs
 from tests.comm.transport.tls.relay import STRIKES
 from tests.support.command import (

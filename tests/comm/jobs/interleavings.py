@@ -1,7 +1,7 @@
 """A host program in mpi4py with hpcai's calls between its own, in random orders that all ranks draw
 alike.
 
-mpirun -n 3 python -m tests.comm.interleavings [FIRST_SEED] COUNT
+mpirun -n 3 python -m tests.comm.jobs.interleavings [FIRST_SEED] COUNT
 """
 
 import random

@@ -252,5 +252,5 @@ def test_the_advice_for_a_tensor_that_cannot_be_written_keeps_the_result():
 @pytest.mark.parametrize("library", ["torch", "jax"])
 def test_calls_in_compiled_functions(library):
     pytest.importorskip(library)
-    code, _, errors = command.run(2, library, program=("-m", "tests.comm.compiled"))
+    code, _, errors = command.run(2, library, program=("-m", "tests.comm.calls.compiled"))
     assert code == 0, errors

@@ -19,7 +19,7 @@ SIZES = (0, 1, 2, 3, 17, 1001, 9001)
 
 
 def operations(name):
-    """Return the operations for this dtype that tests/comm/test_collectives.py leaves out."""
+    """Return the operations for this dtype that tests/comm/calls/test_collectives.py leaves out."""
     return (
         ["prod"]
         if name in DTYPES

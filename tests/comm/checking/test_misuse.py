@@ -5,7 +5,7 @@ launch under real MPI.
 import pytest
 
 from hpcai.comm import threads
-from tests.comm import misuse
+from tests.comm.checking import misuse
 from tests.support.command import needs_mpirun, run
 
 ON_THREADS = [cell for cell in misuse.CELLS if not cell.only_mpi]
@@ -25,7 +25,9 @@ def test_on_threads(cell, shared, monkeypatch):
 @pytest.mark.parametrize("shared", ["1", "0"])
 @pytest.mark.long_except("1")
 def test_under_mpi(shared):
-    code, out, err = run(2, program=("-m", "tests.comm.misuse"), limit=250, HPCAI_NODE=shared)
+    code, out, err = run(
+        2, program=("-m", "tests.comm.checking.misuse"), limit=250, HPCAI_NODE=shared
+    )
     print(out)
     assert code == 0, out[-2000:] + err[-4000:]
     assert f"{len(misuse.CELLS)} cells, 0 wrong" in out

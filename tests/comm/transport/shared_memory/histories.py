@@ -1,5 +1,5 @@
-"""`python -m tests.comm.histories COUNT [SEED]`: random collectives among processes, of which one
-is late, frozen, killed or interrupted.
+"""`python -m tests.comm.transport.shared_memory.histories COUNT [SEED]`: random collectives among
+processes, of which one is late, frozen, killed or interrupted.
 
 Every call that succeeds must have the right result. No call may change a byte beside its array, and
 after a call that failed no byte may change at all. The time limit is so short that it also passes

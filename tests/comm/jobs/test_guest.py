@@ -14,7 +14,7 @@ from hpcai.comm import threads
 from hpcai.comm.jobs import guest
 from hpcai.comm.watchdog import watch
 from hpcai.errors import RankMismatch, UsageError
-from tests.comm import interleavings
+from tests.comm.jobs import interleavings
 
 
 @pytest.fixture

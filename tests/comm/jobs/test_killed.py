@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.ops import native
-from tests.comm import killed
+from tests.comm.jobs import killed
 from tests.support.command import run, ulfm
 
 KILLS = int(os.environ.get("HPCAI_TORTURE", "4"))

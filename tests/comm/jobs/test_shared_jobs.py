@@ -20,7 +20,7 @@ from tests.support.tied import tied
 
 pytestmark = [needs_mpirun, pytest.mark.slow]
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PRELUDE = """\
 import os, signal, sys, time
 import numpy as np

@@ -19,7 +19,7 @@ from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import streams
 from hpcai.core.xp import copy_into
 from hpcai.errors import UsageError
-from tests.comm.test_gpu_ranks import all_are_right, needs_kernels
+from tests.comm.gpu.test_gpu_ranks import all_are_right, needs_kernels
 from tests.support import device
 
 pytestmark = [device.only_standin, pytest.mark.slow]

@@ -2,8 +2,8 @@
 
 Each is refused by name, or right; none crashes, hangs or lies.
 
-`mpirun -n 2 python -m tests.comm.misuse` runs all cells on real ranks and prints the matrix; tests
-run most of them on threads too.
+`mpirun -n 2 python -m tests.comm.checking.misuse` runs all cells on real ranks and prints the
+matrix; tests run most of them on threads too.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from tests.support.tied import tied
 
 pytestmark = pytest.mark.open_mpi
 
-SCRIPT = Path(__file__).parents[2] / "bench" / "two_hosts.sh"
+SCRIPT = Path(__file__).parents[3] / "bench" / "two_hosts.sh"
 PROGRAM = """
 import sys, numpy as np, hpcai
 from hpcai.comm.watchdog.background import Background

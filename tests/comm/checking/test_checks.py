@@ -1,6 +1,6 @@
 """The argument checks without ranks: both sides of each limit.
 
-tests/comm/misuse.py makes such calls on ranks.
+tests/comm/checking/misuse.py makes such calls on ranks.
 """
 
 import pickle
