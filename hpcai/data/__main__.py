@@ -116,7 +116,7 @@ def _open(
     They are read one after the other. Collective.
     """
     from hpcai.comm.work_group import WorkGroup
-    from hpcai.data.loading import listing, media
+    from hpcai.data.loading import listing
     from hpcai.data.loading.feed import Feed
     from hpcai.data.loading.formats.format import ReadOptions
     from hpcai.data.loading.index import build_splits
@@ -146,8 +146,6 @@ def _open(
     indexes = build_splits(places, reading, Storage(), ranks, choose_splits)
     first_index = next(iter(indexes.values()))
     first_index.left_out += notes
-    columns = [column for index in indexes.values() for column in index.columns]
-    ranks.on_all(lambda: media.require_for(columns))
     return {split: Feed(index, ranks, limit, cache=True) for split, index in indexes.items()}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil, prod
 from typing import Any
 
@@ -12,7 +12,15 @@ import numpy as np
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data import array_scales
-from hpcai.data.dataset import Dataset, Samples, hold_out, take_samples
+from hpcai.data.dataset import (
+    Dataset,
+    Samples,
+    empty_dataset,
+    hold_out,
+    map_splits,
+    split_arrays,
+    take_samples,
+)
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import (
     MAX_ENCODED_COLUMNS,
@@ -129,7 +137,7 @@ def as_f32(dataset: Dataset) -> Dataset:
     if "largest" not in (dataset.encoding or {}):
         return dataset
     rows: dict[str, Any] = {
-        key: flat_rows(dataset.name, key, x) for key, x in _inputs(dataset).items()
+        key: flat_rows(dataset.name, key, x) for key, x in split_arrays(dataset, "x").items()
     }
     return dataset._replace(**rows)
 
@@ -397,7 +405,7 @@ def with_scales(dataset: Dataset, fields: dict[str, Any]) -> Dataset:
     """Standardize the features by these fields of an encoding, and record them."""
     encoding = (dataset.encoding or {"label": None}) | fields
     scaler = array_scales.Scaler(dataset.inputs | encoding)
-    return map_inputs(dataset, lambda x: scaler.inputs(f"{dataset.name}: x", x))._replace(
+    return map_splits(dataset, "x", lambda x: scaler.inputs(f"{dataset.name}: x", x))._replace(
         encoding=encoding,
         warnings=tuple(warning for warning in dataset.warnings if _UNSCALED not in warning),
         notes=(array_scales.STANDARDIZED, *dataset.notes),
@@ -408,22 +416,7 @@ def with_flat_labels(dataset: Dataset) -> Dataset:
     """Return a data set whose class numbers have the shape (n,) if they had (n, 1)."""
     if not dataset.classes or dataset.context:
         return dataset
-    splits = {split: getattr(dataset, split) for split in ("y_train", "y_test", "y_validation")}
-    flat: dict[str, Any] = {
-        split: y[:, 0] for split, y in splits.items() if np.shape(y)[1:] == (1,)
-    }
-    return dataset._replace(**flat)
-
-
-def map_inputs(dataset: Dataset, convert: Callable[[Array], Array]) -> Dataset:
-    """Return a data set with the rows of each split converted."""
-    converted: dict[str, Any] = {key: convert(x) for key, x in _inputs(dataset).items()}
-    return dataset._replace(**converted)
-
-
-def _inputs(dataset: Dataset) -> NamedArrays:
-    splits = {key: getattr(dataset, key) for key in ("x_train", "x_test", "x_validation")}
-    return {key: x for key, x in splits.items() if x is not None}
+    return map_splits(dataset, "y", lambda y: y[:, 0] if np.shape(y)[1:] == (1,) else y)
 
 
 def _array_targets(train: Array, test: Array, options: DataOptions) -> Targets:
@@ -765,9 +758,7 @@ def from_samples(
         if not len(samples):
             raise DataError(f"{name}: {split} has no samples; expected at least one")
     x, y = take_samples((train,), np.zeros(1, np.int64), np.float64, allows_masks=True)
-    rows = np.zeros((0, int(np.prod(x.shape[1:]))))
-    labels = np.zeros(0, np.int64)
-    dataset = Dataset(name, rows, labels, rows, labels, x.shape[1:], classes)
+    dataset = empty_dataset(name, x.shape[1:], classes)
     unit = (1.0,) * y.size if y.size > 1 and not classes else 1.0
     return dataset._replace(samples=tuple(named.values()), target_unit=unit)
 

@@ -227,6 +227,18 @@ def empty_dataset(name: str, shape: tuple[int, ...], classes: int) -> Dataset:
     return Dataset(name, rows, labels, rows, labels, shape, classes)
 
 
+def split_arrays(dataset: Dataset, key: str) -> dict[str, Array]:
+    """Return the "x" or the "y" of each split, by the name of its field."""
+    names = (f"{key}_{split}" for split in ("train", "test", "validation"))
+    return {name: array for name in names if (array := getattr(dataset, name)) is not None}
+
+
+def map_splits(dataset: Dataset, key: str, convert: Callable[[Array], Any]) -> Dataset:
+    """Return a data set with the "x" or the "y" of each split converted."""
+    converted = {name: convert(array) for name, array in split_arrays(dataset, key).items()}
+    return dataset._replace(**converted)
+
+
 def constant_score(dataset: Dataset) -> float | None:
     """Return the test score of a baseline that ignores its input.
 

@@ -179,19 +179,19 @@ def _open_only_member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
             examples = f" ({names}, ...)" if names else ""
             raise DataError(f"{path} holds {len(members)} files{examples}; expected one")
         (member,) = members
-        if member.flag_bits & 1:  # the flag of encryption
-            raise DataError(
-                f"{path}: {member.filename!r} in it is encrypted; extract it and give the file "
-                "itself"
-            )
-        try:
-            return cast(BinaryIO, archive.open(member)), member.header_offset
-        except (NotImplementedError, RuntimeError) as error:
-            # RuntimeError: this Python lacks the method
-            raise DataError(
-                f"{path}: {member.filename!r} in it is compressed in an unknown way ({error}); "
-                "extract it and give that"
-            ) from None
+        where = f"{path}: {member.filename!r} in it"
+        content = open_member(where, archive, member, "extract it and give the file itself")
+        return content, member.header_offset
+
+
+def open_member(where: str, archive: zipfile.ZipFile, member: zipfile.ZipInfo, advice: str) -> Any:
+    """Open a file in a zip archive. Raises: DataError, which ends with the advice."""
+    if member.flag_bits & 1:  # the flag of encryption
+        raise DataError(f"{where} is encrypted; {advice}")
+    try:
+        return archive.open(member)
+    except RuntimeError as error:  # also if this Python lacks the method
+        raise DataError(f"{where} is compressed in an unknown way ({error}); {advice}") from None
 
 
 def _is_macos_metadata(name: str) -> bool:

@@ -9,7 +9,7 @@ import numpy as np
 import xxhash
 
 from hpcai.core.xp import Array
-from hpcai.data.dataset import Dataset
+from hpcai.data.dataset import Dataset, map_splits
 from hpcai.data.preprocessing import parse_integer
 from hpcai.ops import foreign
 
@@ -107,15 +107,12 @@ def with_old_class_numbers(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
         return dataset
 
     old_class = np.array([old_values.index(number) for number in numbers])
-    targets: dict[str, Any] = {}
-    for field in ("y_train", "y_test", "y_validation"):
-        if getattr(dataset, field) is not None:
-            targets[field] = old_class[getattr(dataset, field)]
+    dataset = map_splits(dataset, "y", old_class.take)
     encoding = (dataset.encoding or {}) | {"label": label_encoding | {"values": old_values}}
     if strata := encoding.get("rows", {}).get("strata"):  # one for each class
         old_strata = [strata[numbers.index(value)] for value in old_values]
         encoding["rows"] = encoding["rows"] | {"strata": old_strata}
-    return dataset._replace(classes=max(2, len(old_values)), encoding=encoding, **targets)
+    return dataset._replace(classes=max(2, len(old_values)), encoding=encoding)
 
 
 def describe_change(then: Contents, now: Contents) -> str:

@@ -13,7 +13,7 @@ from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data import arrays
 from hpcai.data.array_scales import INSPECTED_ROWS, far_target_warning
-from hpcai.data.dataset import Dataset
+from hpcai.data.dataset import Dataset, map_splits, split_arrays
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import UNSCALED, Task, decode_labels, encoded, label_unit, scale_of
 from hpcai.data.sparse import SparseRows
@@ -118,7 +118,7 @@ def _with_columns(dataset: Dataset, model: DataSpec, positions: list[int]) -> Da
     for key in {"columns", "names", "scales"} & set(encoding):
         encoding[key] = [encoding[key][position] for position in positions]
     is_absent = np.less(features, 0)
-    dataset = arrays.map_inputs(dataset, lambda x: np.where(is_absent, 0, x.take(features, 1)))
+    dataset = map_splits(dataset, "x", lambda x: np.where(is_absent, 0, x.take(features, 1)))
     unused = [names[feature] for feature in sorted(set(range(len(names))) - set(features))]
     if unused:
         warning = f"not used, since the checkpoint's model does not take them: {name_list(unused)}"
@@ -169,8 +169,8 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
         # The numeric columns come first, and the categories after them.
         numbers = [column for column in data.columns if column["kind"] == "number"]
         encoding["columns"] = [*map(with_scale, numbers, scales), *data.columns[len(numbers) :]]
-        dataset = arrays.map_inputs(
-            dataset, lambda x: scale_of(scales).apply(_unscaled(x, data)).astype(np.float32)
+        dataset = map_splits(
+            dataset, "x", lambda x: scale_of(scales).apply(_unscaled(x, data)).astype(np.float32)
         )
         return dataset._replace(encoding=encoding)
     if data.scale != model.scale:
@@ -261,8 +261,7 @@ def _targets(dataset: Dataset) -> dict[str, Array]:
     """Return the arrays of targets by their fields. The splits of sparse rows share one matrix."""
     if dataset.samples is not None:
         return {"labels": dataset.samples[0].matrix.labels}
-    fields = {name: getattr(dataset, name) for name in ("y_train", "y_test", "y_validation")}
-    return {name: y for name, y in fields.items() if y is not None}
+    return split_arrays(dataset, "y")
 
 
 def _with_label(

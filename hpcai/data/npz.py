@@ -165,8 +165,6 @@ def _read_array(
     where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_bytes: int
 ) -> Array:
     """Read one array of the archive. `where` names it in errors."""
-    if info.flag_bits & 1:  # the flag of encryption
-        raise DataError(f"{where} is encrypted; write the archive without a password")
     compressed_bytes = min(info.compress_size, archive_bytes)
     if info.file_size > max(files.FREE_BYTES, files.MAX_EXPANSION * compressed_bytes):
         raise DataError(
@@ -174,14 +172,7 @@ def _read_array(
             "its size; if that is right, write it with np.savez, uncompressed"
         )
     with files.reporting_damage(where):
-        try:
-            member = archive.open(info)
-        except (NotImplementedError, RuntimeError) as error:
-            # RuntimeError: this Python lacks the method
-            raise DataError(
-                f"{where} is compressed in an unknown way ({error}); write it with np.savez"
-            ) from None
-        with member:
+        with files.open_member(where, archive, info, "write it with np.savez") as member:
             shape, is_fortran, dtype = _read_header(where, member, info.file_size)
             values = np.empty(prod(shape), dtype)
             content = values.view(np.uint8)

@@ -14,7 +14,7 @@ from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
-from hpcai.data.loading import encoders, fitting, held_out, listing, media
+from hpcai.data.loading import encoders, fitting, held_out, listing
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
@@ -26,6 +26,7 @@ from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
 from hpcai.data.spec import LABELS, DataSpec, choose_label, column_positions
 from hpcai.data.table import apply, cells
+from hpcai.data.table.names import has_class_names
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError, UsageError
 from hpcai.inference.model import Restored
@@ -64,7 +65,6 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> 
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
     indexes = build_splits(listing.source_paths(place), options, Storage(), ranks, choose)
     first_index = next(iter(indexes.values()))
-    ranks.on_all(lambda: media.require_for(first_index.columns))
     warnings = first_index.warnings
     if restored.encoding.get(held_out.FILES, {}).get("transformed"):
         warnings.append(
@@ -161,20 +161,10 @@ class FileParts:
         spec = self.spec
         where = self.rows.samples.name
         label = _label_among([*first_sample], spec, where)
-        if label and labeled and spec.classes:
-            classes = spec.class_names or [*range(spec.classes)]
-            has_names = any(isinstance(name, str) for name in classes)
-            declared_classes = (
-                fitting.declared_classes(self.rows.samples, label) if has_names else ()
-            )
-            self._targets = encoders.ClassTargets(label, classes, declared_classes)
-        elif label and labeled:
-            self._targets = encoders.NumberTargets(label, spec)
-        missing_marks = spec.encoding.get("missing")
-        if label and self._targets and missing_marks:
-            self._targets = functools.partial(
-                encoders.without_missing_labels, label, missing_marks, self._targets
-            )
+        if label and labeled:
+            has_names = has_class_names(spec.label)
+            declared = fitting.declared_classes(self.rows.samples, label) if has_names else ()
+            self._targets = encoders.target_encoder(label, spec, declared)
         if not spec.inputs:
             self._inputs = fitting.unnamed_inputs(spec, first_sample, label, where)
             if not self._inputs:

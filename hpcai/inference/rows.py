@@ -18,7 +18,7 @@ from hpcai.core.xp import Array
 from hpcai.data import arrays, sources, text
 from hpcai.data.array_scales import Scaler
 from hpcai.data.arrays import as_array, as_frame, as_samples, is_frame
-from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, windows
+from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, map_splits, windows
 from hpcai.data.number_columns import with_all_inputs
 from hpcai.data.preprocessing import encoded, label_columns
 from hpcai.data.sparse import CsrMatrix, SparseRows
@@ -247,7 +247,9 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     if source.form == "text":
         return _open_text(paths[0], restored, selection)._replace(identity=identity)
     if source.read_raw is None:
-        count, take = _open_images(sources.load(spec, folder), restored, selection)
+        images = sources.load(spec, folder)
+        shaped = map_splits(images, "x", lambda x: x.reshape(-1, *images.shape))
+        count, take = _open_archive(images.name, shaped._asdict(), restored, selection)
     elif source.form == "sparse":
         count, take = _open_matrix(str(paths[0]), source.read_raw(paths[0]), restored, selection)
     else:
@@ -398,17 +400,6 @@ def _selected_rows(rows: int, selection: RowSelection) -> Array:
     """Return the sorted numbers of the test rows or of the training rows."""
     train_rows, test_rows = hold_out(rows)
     return np.sort(test_rows if selection.subset == "test" else train_rows)
-
-
-def _open_images(dataset: Dataset, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
-    """Return the number of selected images of digits or MNIST, and their `Take`."""
-    splits = ("train", "test") if selection.subset == "all" else (selection.subset,)
-    named = {
-        key: np.concatenate([getattr(dataset, f"{key}_{split}") for split in splits])
-        for key in "xy"
-    }
-    named["x"] = named["x"].reshape(-1, *dataset.shape)
-    return _open_arrays(dataset.name, named, restored, selection)
 
 
 def _open_archive(

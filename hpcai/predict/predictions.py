@@ -14,7 +14,7 @@ from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm.jobs import job
 from hpcai.core import log
 from hpcai.core.xp import Array
-from hpcai.data.dataset import Dataset, merged_unseen
+from hpcai.data.dataset import empty_dataset, merged_unseen
 from hpcai.data.rank_rows import require_same
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.model import restore, with_sparse_kernels
@@ -158,15 +158,7 @@ def _predict_into_file(work: PredictionJob, store: FolderStore, output: str | Pa
 def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
     """Return the user's model for data of this encoding. Raises: UsageError."""
     inputs = ModelInputs.parse(encoding)
-    empty = np.zeros((0, int(np.prod(inputs.shape))))
-    data = Dataset(
-        "",
-        empty,
-        empty,
-        empty,
-        empty,
-        inputs.shape,
-        inputs.classes,
+    data = empty_dataset("", inputs.shape, inputs.classes)._replace(
         scale=inputs.scale,
         shift=inputs.shift,
         context=inputs.context,

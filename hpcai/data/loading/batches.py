@@ -25,6 +25,9 @@ SAMPLE_RATE = "sample_rate"
 MIN_AHEAD_BYTES = 16 << 20
 """Batches that are decoded ahead may take an eighth of a rank's memory, or these bytes."""
 
+DECODED_AT_ONCE = 16
+"""The number of images or sounds that a pass decodes at a time, to bound its memory."""
+
 EXAMPLE_SAMPLES = 8
 """A rank with an empty first share decodes this many samples to learn the shapes and dtypes."""
 
@@ -71,6 +74,14 @@ class Decoder:
         Raises: DataError for a broken sample unless the options skip it, and as transforms do.
         """
         return self._finish(self._decode(share, seed, epoch))
+
+    def in_parts(self, rows: Rows, ids: Array) -> Iterator[Decoded]:
+        """Yield any number of rows as batches that fit into memory."""
+        step = DECODED_AT_ONCE if self.media else len(ids)
+        for start in range(0, len(ids), step):
+            part = slice(start, start + step)
+            share = Share({name: cells[part] for name, cells in rows.items()}, ids[part], total=0)
+            yield self.decode(share, seed=0, epoch=0)
 
     def _decode(self, share: Share, seed: int, epoch: int) -> Decoded:
         """Return the intact samples of a share. Several threads may call this at once."""

@@ -238,6 +238,17 @@ class NumberTargets:
         return self.scaler.targets(f"column {self.name!r}", values)
 
 
+def target_encoder(name: str, spec: DataSpec, stated: Sequence[str]) -> Callable[[Columns], Array]:
+    """Return the function that gives the targets of a batch. stated: see ClassTargets."""
+    targets: Callable[[Columns], Array]
+    if spec.classes:
+        targets = ClassTargets(name, spec.class_names or range(spec.classes), stated)
+    else:
+        targets = NumberTargets(name, spec)
+    marks = spec.encoding.get("missing")
+    return functools.partial(without_missing_labels, name, marks, targets) if marks else targets
+
+
 def without_missing_labels(
     name: str, marks: Sequence[str], targets: Callable[[Columns], Array], batch: Columns
 ) -> Array:

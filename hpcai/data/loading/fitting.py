@@ -18,10 +18,10 @@ from hpcai.data.arrays import flat_labels
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.encoders import ADDED_COLUMNS, Columns, input_columns, label_names, stacked
-from hpcai.data.loading.feed import Share
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.index import SourceIndex
-from hpcai.data.loading.survey import DECODED_AT_ONCE, survey
+from hpcai.data.loading.order import numbering
+from hpcai.data.loading.survey import survey
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import (
     MAX_REQUESTED_CLASSES,
@@ -217,12 +217,10 @@ def _random_samples(index: SourceIndex, count: int) -> Array:
     rng = random.generator(0, FITTING_STREAM)
     blocks = rng.permutation(len(index.rows))[:MAX_FITTED_BLOCKS]
     affordable_blocks = int(np.searchsorted(np.cumsum(index.sizes[blocks]), FITTED_BYTES))
-    subset = index.of_blocks(np.sort(blocks[: max(affordable_blocks, MIN_FITTED_BLOCKS)]))
-    chosen = np.sort(rng.choice(subset.samples, min(count, subset.samples), replace=False))
-    # Map the numbers within those blocks back to numbers in the index.
-    block_of = np.searchsorted(subset.starts, chosen, "right") - 1
-    starts_in_index = index.starts[np.sort(blocks[: len(subset.rows)])]
-    return starts_in_index[block_of] + chosen - subset.starts[block_of]
+    blocks = np.sort(blocks[: max(affordable_blocks, MIN_FITTED_BLOCKS)])
+    samples = int(index.rows[blocks].sum())
+    chosen = np.sort(rng.choice(samples, min(count, samples), replace=False))
+    return numbering(index.starts, blocks)(chosen)
 
 
 def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
@@ -395,7 +393,7 @@ def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
         index = copy.copy(index)
         index.columns = (column,)
         work = functools.partial(_distinct_in_files, column)
-    [values] = survey(
+    values = survey(
         index, source.feed.ranks, lambda rows, ids, broken: work(rows, ids), _union, set[Any]()
     )
     expected = f"{index.name}: expected a class for each sample in column {label.name!r}"
@@ -417,17 +415,13 @@ def _distinct_in_files(column: FileColumn, rows: Rows, ids: Array) -> set[Any]:
 def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: Array) -> set[Any]:
     """Return the distinct values of a column after decoding and transforming the rows."""
     values: set[Any] = set()
-    step = DECODED_AT_ONCE if source.plain.media else len(ids)
-    for start in range(0, len(ids), step):
-        part = slice(start, start + step)
-        share = Share({key: cells[part] for key, cells in rows.items()}, ids[part], total=0)
-        batch = source.plain.decode(share, seed=0, epoch=0).values
-        if name not in batch:
+    for batch in source.plain.in_parts(rows, ids):
+        if name not in batch.values:
             raise DataError(
                 f"{source.feed.index.name}: expected a column {name!r}, as the training data "
                 "have, got none"
             )
-        values |= _distinct(name, batch[name])
+        values |= _distinct(name, batch.values[name])
     return values
 
 

@@ -22,7 +22,7 @@ from hpcai.comm.work_group import WorkGroup
 from hpcai.core import progress
 from hpcai.core.text import counted, did_you_mean, name_list, one_line, printable
 from hpcai.core.xp import Array
-from hpcai.data.loading import changes, partitions, records
+from hpcai.data.loading import changes, media, partitions, records
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, MissingValues, Rows
 from hpcai.data.loading.formats.arrow import Parquet
@@ -369,6 +369,8 @@ def build_splits(
     for split in splits:
         reader = format_class(storage, options._replace(split=split))
         indexes[split or ALL] = _build_split(listing, reader, ranks)
+    columns = [column for index in indexes.values() for column in index.columns]
+    ranks.on_all(lambda: media.require_for(columns))
     first_index = next(iter(indexes.values()))
     duplicate_warnings = _duplicate_warnings(list(indexes.values()), ranks)
 

@@ -22,7 +22,7 @@ from hpcai.core.text import counted, format_bytes, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import sharding, transforms
 from hpcai.data.loading import index as indexing
-from hpcai.data.loading import listing, media, splits
+from hpcai.data.loading import listing, splits
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.columns import label_classes
 from hpcai.data.loading.feed import Feed
@@ -163,7 +163,6 @@ def loader(
             "with drop_last expected a batch of at most the "
             f"{counted(index.samples, 'sample')}, got {batch:,}"
         )
-    ranks.on_all(lambda: media.require_for(index.columns))
     decoder = Decoder(index, _transform_list(transform))
     if ranks.rank == 0:
         for warning in index.warnings:

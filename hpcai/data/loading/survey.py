@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import functools
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TypeVar
 
 import numpy as np
@@ -15,18 +14,15 @@ from hpcai.comm.work_group import WorkGroup
 from hpcai.core.xp import Array
 from hpcai.data.loading.batches import Decoder
 from hpcai.data.loading.columns import Rows
-from hpcai.data.loading.feed import Feed, Share
+from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.index import Broken, SourceIndex, describe_broken
-from hpcai.data.loading.order import numbering, ranges, unshuffled
-from hpcai.data.loading.reading import ReadAhead, ReadPlan, num_rows
+from hpcai.data.loading.order import ranges, unshuffled
+from hpcai.data.loading.reading import ReadAhead, num_rows
 
 T = TypeVar("T")
 
 AHEAD_BYTES = 32 << 20
 """The maximum that a rank prefetches."""
-
-DECODED_AT_ONCE = 16
-"""The number of images or sounds that a pass decodes at a time, to bound its memory."""
 
 
 def survey(
@@ -35,8 +31,8 @@ def survey(
     work: Callable[[Rows, Array, list[tuple[int, Broken]]], T],
     combine: Callable[[T, T], T],
     empty: T,
-) -> Iterator[T]:
-    """Yield one value on all ranks: the combined result of `work` for the source. Collective.
+) -> T:
+    """Return on all ranks the combined result of `work` for the source. Collective.
 
     Args:
         work: work(rows, their numbers, broken parts) returns the result for a part of the source.
@@ -47,26 +43,22 @@ def survey(
     ahead_bytes = min(AHEAD_BYTES, index.format.options.block_limit // 4)
     reader = ReadAhead(index, [blocks], ranks.rank, ranks.size, ahead_bytes)
 
-    def process_local_tasks(plan: ReadPlan) -> T:
+    def process_local_tasks() -> T:
         """Return the combined result of `work` for the pieces of this rank's tasks."""
         result = empty
         for task in plan.tasks_of(ranks.rank):
-            task_blocks = plan.blocks_of(task)
-            to_index_ids = numbering(index.starts, task_blocks)
-            offset = 0
+            start = plan.row_starts[task]
             for rows, broken in reader.pieces():
-                ids = to_index_ids(np.arange(offset, offset + num_rows(rows)))
-                offset += len(ids)
+                ids = start + np.arange(num_rows(rows))
+                start += len(ids)
                 if len(ids):
                     result = combine(result, work(rows, ids, broken))
         return result
 
     with contextlib.closing(reader):
         plan = reader.next_window()
-        local_result = ranks.on_all(
-            functools.partial(process_local_tasks, plan), "reading all samples"
-        )
-    yield ranks.allreduce_object(local_result, combine)
+        local_result = ranks.on_all(process_local_tasks, "reading all samples")
+    return ranks.allreduce_object(local_result, combine)
 
 
 def find_broken(index: SourceIndex, ranks: WorkGroup) -> tuple[list[Broken], Array]:
@@ -79,14 +71,11 @@ def find_broken(index: SourceIndex, ranks: WorkGroup) -> tuple[list[Broken], Arr
     def check(rows: Rows, ids: Array, parts: list[tuple[int, Broken]]) -> dict[int, Broken]:
         """Return the broken parts and the samples that do not decode, by sample number."""
         found = dict(parts)
-        step = DECODED_AT_ONCE if decoder.media else len(ids)
-        for start in range(0, len(ids), step):
-            part = {name: values[start : start + step] for name, values in rows.items()}
-            share = Share(part, ids[start : start + step], total=0)
-            found |= decoder.decode(share, seed=0, epoch=0).broken
+        for batch in decoder.in_parts(rows, ids):
+            found |= batch.broken
         return found
 
-    [by_sample] = survey(index, ranks, check, operator.or_, dict[int, Broken]())
+    by_sample = survey(index, ranks, check, operator.or_, dict[int, Broken]())
     broken = dict(sorted(by_sample.items()))
     starts = np.array([*broken], np.int64)
     counts = np.array([part.samples for part in broken.values()], np.int64)

@@ -16,9 +16,7 @@ from hpcai.data.fingerprint import FILE_CHECKSUMS
 from hpcai.data.loading import encoders, fitting, held_out
 from hpcai.data.loading.encoders import (
     ArrayInputs,
-    ClassTargets,
     Columns,
-    NumberTargets,
     TableInputs,
 )
 from hpcai.data.loading.file_source import FileSource
@@ -165,18 +163,9 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
             dtype = np.int64 if gives_integers else options.dtype
             encode = ArrayInputs(spec, inputs.names, inputs.first_dtype, dtype)
         source.gives_integers = gives_integers
-        targets: Callable[[Columns], Array]
-        if label.outputs:
-            targets = NumberTargets(label.name, spec)
-        else:
-            index = source.feed.index
-            declared = () if label.is_transformed else fitting.declared_classes(index, label.name)
-            targets = ClassTargets(label.name, spec.class_names, declared)
-        missing_values = spec.encoding.get("missing")
-        if missing_values:
-            targets = functools.partial(
-                encoders.without_missing_labels, label.name, missing_values, targets
-            )
+        index = source.feed.index
+        declared = () if label.is_transformed else fitting.declared_classes(index, label.name)
+        targets = encoders.target_encoder(label.name, spec, declared)
         source.convert = functools.partial(encoders.sample_of, encode, targets)
     return dataset
 

@@ -6,8 +6,10 @@ import contextlib
 import functools
 import io
 import json
+import operator
 import os
 import shutil
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -68,25 +70,22 @@ def write(
     """
     ranks = next(iter(feeds.values())).ranks
     partial = ranks.on_root(lambda: _begin(folder))
-    split_order = [*feeds, "test"]
-    local_counts: Counts = {}
+    files = Counter[str]()
+    samples = Counter[str]()
     activity = f"writing {folder}"
     lines = progress.ProgressLines(activity)
 
-    def write_splits(
-        feed: Feed, number: int, rows: Rows, masks: dict[str, Array]
-    ) -> dict[str, int]:
-        """Write a shard for each split whose mask has rows; return its samples or tokens."""
-        counts = {}
+    def write_splits(feed: Feed, number: int, rows: Rows, masks: dict[str, Array]) -> None:
+        """Write a shard for each split whose mask has rows, and count its samples or tokens."""
         for name, chosen in masks.items():
             if chosen.any():
                 part = rows if chosen.all() else columnar.take_rows(rows, np.flatnonzero(chosen))
                 stem = partial / f"{name}-{number:05d}"
                 if tokenizing is None:
-                    counts[name] = _write_parquet(stem, feed.index.columns, part)
+                    samples[name] += _write_parquet(stem, feed.index.columns, part)
                 else:
-                    counts[name] = _write_tokens(stem, feed.index.columns[0], part, tokenizing)
-        return counts
+                    samples[name] += _write_tokens(stem, feed.index.columns[0], part, tokenizing)
+                files[name] += 1
 
     try:
         for split, feed in feeds.items():
@@ -97,13 +96,13 @@ def write(
                 if test:
                     masks["test"] = is_test
                 work = functools.partial(write_splits, feed, number, rows, masks)
-                for name, count in ranks.on_all(work, activity).items():
-                    local_counts = _add_counts(local_counts, {name: (1, count)})
+                ranks.on_all(work, activity)
                 if ranks.rank == 0:
                     lines.update(f"{counted(number + ranks.size, 'shard')} of {split}")
             feed.release()
-        totals = ranks.allreduce_object(local_counts, _add_counts)
-        counts = {name: totals[name] for name in sorted(totals, key=split_order.index)}
+        files = ranks.allreduce_object(files, operator.add)
+        samples = ranks.allreduce_object(samples, operator.add)
+        counts = {name: (files[name], samples[name]) for name in (*feeds, "test") if files[name]}
         if test and len(counts) < 2:
             raise DataError(
                 f"--test {test:g}: expected samples for training and for testing, got only "
@@ -115,15 +114,6 @@ def write(
             shutil.rmtree(partial, ignore_errors=True)
         raise
     return counts
-
-
-def _add_counts(first: Counts, second: Counts) -> Counts:
-    """Return the sums of files and of samples, by split."""
-    total = dict(first)
-    for split, (files, count) in second.items():
-        files_before, count_before = total.get(split, (0, 0))
-        total[split] = files_before + files, count_before + count
-    return total
 
 
 def _begin(folder: Path) -> Path:

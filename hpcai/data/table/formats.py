@@ -517,21 +517,12 @@ def _json_values(content: bytes) -> list[Any]:
     Raises: ValueError.
     """
     # here, since CSV files need none of the loader
-    from hpcai.data.loading.formats.json_lines import parse_lines
+    from hpcai.data.loading.formats.json_lines import parse_lines, parse_values
 
     if content.startswith(b"{"):
         with suppress(ValueError):
             return parse_lines(content, first_line=1, skipped=None)
-    text = content.decode("utf-8-sig").rstrip()
-    decoder = json.JSONDecoder()
-    values = []
-    position = 0
-    while position < len(text):
-        while text[position].isspace():
-            position += 1
-        value, position = decoder.raw_decode(text, position)
-        values.append(value)
-    return values
+    return [*parse_values(content.decode("utf-8-sig").rstrip())]
 
 
 def _records_of(document: Any) -> list[Any]:

@@ -8,6 +8,7 @@ pre-tokenizer, on any number of ranks.
 from __future__ import annotations
 
 import json
+import pickle
 import re
 from collections import Counter
 from collections.abc import Sequence
@@ -180,11 +181,13 @@ def count_words(ranks: WorkGroup, texts: corpus.Corpus) -> tuple[Counter[str], i
         for text in words.texts(texts.text_files, comm.chunk(total_bytes)):
             count([text])
 
-    def add(text: Array, numbers: Array) -> None:
-        """Add another rank's words and counts, as `_as_arrays` returns them."""
-        received_words = text.tobytes().decode().split("\0")[:-1]
-        counts.update(dict(zip(received_words, numbers.tolist(), strict=True)))
-        check_size()
+    def add(messages: dict[int, Any]) -> None:
+        """Add the words and counts that other ranks have sent, and free their messages."""
+        while messages:
+            text, numbers = pickle.loads(messages.popitem()[1])
+            received_words = text.tobytes().decode().split("\0")[:-1]
+            counts.update(dict(zip(received_words, numbers.tolist(), strict=True)))
+            check_size()
 
     file_count = len(texts.text_files)
     if texts.sources:
@@ -193,32 +196,12 @@ def count_words(ranks: WorkGroup, texts: corpus.Corpus) -> tuple[Counter[str], i
     # Reduce the counts to rank 0 along a binomial tree.
     for level in range((comm.size - 1).bit_length()):
         distance = 1 << level
-        received = _as_arrays(Counter())
+        sent = {}
         if comm.rank % (2 * distance) == distance:
-            _send(comm, *_as_arrays(counts), comm.rank - distance)
+            sent[comm.rank - distance] = pickle.dumps(_as_arrays(counts), protocol=5)
             counts.clear()
-            measured_words = 0
-        elif comm.rank % (2 * distance) == 0 and comm.rank + distance < comm.size:
-            received = _receive(comm, comm.rank + distance)
-        ranks.on_all(partial(add, *received), COUNTING)
+        ranks.on_all(partial(add, ranks.alltoall(sent)), COUNTING)
     return counts, file_count
-
-
-def _send(comm: Communicator, text: Array, numbers: Array, destination: int) -> None:
-    """Send the result of `_as_arrays` to a rank that calls `_receive`."""
-    # The counts go in 8 parts, so that no message exceeds 2**30 bytes.
-    for array in (np.array([len(text), len(numbers)]), text, *np.array_split(numbers, 8)):
-        comm.isend(array, destination).wait()
-
-
-def _receive(comm: Communicator, source: int) -> tuple[Array, Array]:
-    """Return the words' bytes and their counts that rank `source` sends with `_send`."""
-    length, distinct = comm.recv(np.empty(2, np.int64), source)
-    text = np.empty(length, np.uint8)
-    numbers = np.empty(distinct, np.int64)
-    for array in (text, *np.array_split(numbers, 8)):
-        comm.recv(array, source)
-    return text, numbers
 
 
 def _as_arrays(counts: Counter[str]) -> tuple[Array, Array]:

@@ -151,6 +151,5 @@ def read_sources(corpus: Corpus, ranks: WorkGroup, use: Callable[[list[str]], No
         use([cell for cell in from_stored(columns[0], rows[columns[0].name]) if cell])
         return True
 
-    # `survey` is a generator. It is run for the calls of `use`, and its result has no meaning.
-    list(survey(index, ranks, use_rows, operator.or_, empty=False))
+    survey(index, ranks, use_rows, operator.or_, empty=False)
     return len(index.shards)

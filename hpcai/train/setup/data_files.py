@@ -188,7 +188,6 @@ def _open(
         index,
         listing,
         loader,
-        media,
         survey,
     )
     from hpcai.data.loading.formats.format import ReadOptions
@@ -210,8 +209,6 @@ def _open(
         )
     places = listing.source_paths(sources.place_of(settings.source, settings.folder))
     indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
-    columns = [column for split in indexes.values() for column in split.columns]
-    ranks.on_all(lambda: media.require_for(columns))
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.reading.validation is not None or not held_out.has_test_files(indexes)

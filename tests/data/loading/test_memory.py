@@ -162,7 +162,7 @@ def test_a_large_row_group_is_surveyed_and_peeked_in_parts(tmp_path, monkeypatch
         assert rows["id"].tolist() == numbers.tolist()
         return columns.nbytes_of(rows)
 
-    assert max(survey.survey(small.index, small.ranks, size, max, 0)) < LIMIT / 2
+    assert survey.survey(small.index, small.ranks, size, max, 0) < LIMIT / 2
     blocks = []
     read = SourceIndex.read
     monkeypatch.setattr(

@@ -263,14 +263,20 @@ def _objects(line: bytes) -> list[dict[str, Any]]:
 
     Where files were joined there may be several, which Arrow's parser takes too.
     """
-    text = line.removeprefix(codecs.BOM_UTF8).strip().decode()
     objects = []
-    start = 0
-    while start < len(text):
-        value, start = _DECODER.raw_decode(text, start)
+    for value in parse_values(line.removeprefix(codecs.BOM_UTF8).strip().decode()):
         if not isinstance(value, dict):
             raise ValueError(f"got {type(value).__name__}")
         objects.append(value)
-        while text[start : start + 1].isspace():
-            start += 1
     return objects
+
+
+def parse_values(text: str) -> Iterator[Any]:
+    """Yield the JSON values that follow each other in a text. Raises: ValueError."""
+    start = 0
+    while start < len(text):
+        if text[start].isspace():
+            start += 1
+        else:
+            value, start = _DECODER.raw_decode(text, start)
+            yield value
