@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +21,7 @@ from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.formats.format import ReadOptions
-from hpcai.data.loading.index import SourceIndex, build_splits
+from hpcai.data.loading.index import SourceIndex, build, build_splits
 from hpcai.data.loading.loader import memory_limit
 from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
@@ -48,7 +49,9 @@ class FileRows(NamedTuple):
     memory: int
 
 
-def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> FileRows:
+def find_rows(
+    place: str, restored: Restored, subset: str, keep: Sequence[str], ranks: WorkGroup
+) -> FileRows:
     """Return "all" samples of a source, or those that training took for "test" or "train".
 
     Collective.
@@ -57,7 +60,11 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> 
     """
     memory = memory_limit(None, ranks)
     rule = listing.listing_like(None if subset == "all" else restored.encoding)
-    options = ReadOptions(memory // 2, as_table=True, listing=rule, is_ordered=True)
+    record = restored.encoding.get(held_out.FILES, {})
+    unread = record.get("unread_npy", [])
+    options = ReadOptions(
+        memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
+    )
     context = restored.inputs.context
     if context:
         token_dtype = encoders.token_dtype(restored.inputs.classes)
@@ -66,7 +73,7 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> 
     indexes = build_splits(listing.source_paths(place), options, Storage(), ranks, choose)
     first_index = next(iter(indexes.values()))
     warnings = first_index.warnings
-    if restored.encoding.get(held_out.FILES, {}).get("transformed"):
+    if record.get("transformed"):
         warnings.append(
             "the model was trained on samples after transforms, but these files are predicted as "
             "they are"
@@ -74,15 +81,33 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> 
     if ranks.rank == 0:
         for warning in warnings:
             log.warn(warning)
-    index = (
-        first_index if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
-    )
+    index = first_index if subset == "all" else ranks.share(lambda: _split(indexes, subset, record))
+    if unread and keep:
+        index = _with_kept_files(index, keep, ranks)
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
 
 
-def _split(indexes: Mapping[str, SourceIndex], subset: str, restored: Restored) -> SourceIndex:
+def _with_kept_files(index: SourceIndex, keep: Sequence[str], ranks: WorkGroup) -> SourceIndex:
+    """Return the same samples with the kept .npy files that training ignored. Collective.
+
+    These files change the blocks, so the rows of training are found without them.
+    """
+    options = index.format.options
+    unread = [
+        name
+        for name in options.unread_npy
+        if not any(fnmatchcase(name.casefold(), part.strip().casefold()) for part in keep)
+    ]
+    wider = build(index.places, options._replace(unread_npy=unread), index.format.storage, ranks)
+    if index.original_starts is None:
+        return wider
+    return ranks.share(lambda: wider.subset(index.original_numbers(np.arange(index.samples))))
+
+
+def _split(
+    indexes: Mapping[str, SourceIndex], subset: str, record: Mapping[str, Any]
+) -> SourceIndex:
     """Return the "train" or "test" samples, held out as the model's training held them out."""
-    record = restored.encoding.get(held_out.FILES, {})
     name = next(iter(indexes.values())).name
     if subset == "test" and held_out.has_test_files(indexes):
         return indexes.get("test") or indexes["validation"]

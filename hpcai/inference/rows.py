@@ -139,7 +139,7 @@ def _open_files(
     place = sources.place_of(spec, selection.folder)
     if is_text:
         ranks.on_root(lambda: _require_same_tokenizer(place, restored))
-    rows = file_rows.find_rows(place, restored, selection.subset, ranks)
+    rows = file_rows.find_rows(place, restored, selection.subset, selection.keep, ranks)
 
     by_position = partial(_encode_unnamed, restored, selection)
     size = _part_size(restored)

@@ -310,3 +310,32 @@ def test_a_module_and_its_loss_see_the_field(container):
     assert expected.size == x.size
     [written] = threads.run(1, lambda comm: hpcai.predictions("run", x, comm, model=built))
     np.testing.assert_allclose(written.columns["prediction"], expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("by_blocks", [False, True])
+def test_the_test_rows_are_found_beside_ignored_npy_files(by_blocks, monkeypatch):
+    if by_blocks:
+        monkeypatch.setattr("hpcai.data.loading.held_out.MAX_SHUFFLED", 0)
+        monkeypatch.setattr("hpcai.data.loading.formats.format.BLOCK_BYTES", 1000)
+    data = save_folder(x=X, y=Y, id=np.arange(1, 601), grid=GRID)
+    run = fit(data, epochs=1, ignore_columns="id,grid")
+    plain = predict(data, rows="test")
+    kept = predict(data, rows="test", keep_columns="I*")
+    for predicted in (plain, kept):
+        assert predicted.summary["test_loss"] == pytest.approx(run.summary["test_loss"], rel=1e-5)
+        np.testing.assert_array_equal(predicted.columns["row"], kept.columns["id"])
+    assert predict(data, keep_columns="id").columns["id"].tolist() == [*range(1, 601)]
+
+
+def test_only_rank_0_takes_samples_for_the_scales():
+    sizes = []
+
+    class Counted(Taken):
+        def take(self, index):
+            sizes.append(len(index))
+            return super().take(index)
+
+    run = fit((Counted(X, Y), Taken(X, Y)), ranks=3, epochs=1)
+    assert sizes.count(len(X)) == 1
+    alone = fit((Taken(X, Y), Taken(X, Y)), epochs=1, run_dir="alone")
+    assert run.summary["test_loss"] == pytest.approx(alone.summary["test_loss"], rel=1e-3)

@@ -571,7 +571,8 @@ def _may_compare(reader: FileFormat) -> bool:
     """
     if reader.splits_by_folder:
         return reader.options.verify
-    return not (reader.skips_unwanted and (reader.options.columns or reader.options.ignore))
+    options = reader.options
+    return not (reader.skips_unwanted and (options.columns or options.ignore or options.unread_npy))
 
 
 def _merge_shards(

@@ -22,7 +22,7 @@ from hpcai.data.loading.encoders import (
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.fitting import FileOptions, FittedInputs, FittedLabel, TrainingRows
 from hpcai.data.loading.formats.named_arrays import NamedArrays
-from hpcai.data.loading.formats.npy import TOKENS
+from hpcai.data.loading.formats.npy import TOKENS, Npy
 from hpcai.data.preprocessing import label_unit
 from hpcai.data.spec import DataSpec
 from hpcai.data.text import Tokens
@@ -72,6 +72,8 @@ def dataset_of(
         }
         if isinstance(index.format, NamedArrays):
             record["sorted"] = True  # its columns, by name
+        if isinstance(index.format, Npy) and index.format.options.ignore:
+            record["unread_npy"] = [*index.format.options.ignore]
         encoding = dataset.encoding or {"label": None}
         dataset = dataset._replace(
             encoding=encoding | {held_out.FILES: record, "listing": index.format.options.listing}

@@ -209,7 +209,8 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     blas.limit_threads(invitation.cores)
     if dataset is None:
         dataset = _share_dataset(
-            comm, lambda: load_local(invitation.plan.data, invitation.plan.origins)
+            comm,
+            lambda: load_local(invitation.plan.data, invitation.plan.origins, fits_scales=False),
         )
     replica = transfer.rebuild_replica(
         invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True

@@ -109,11 +109,13 @@ def with_synchronous_steps(plan: TrainingPlan, dataset: Dataset) -> TrainingPlan
     return from_options.plan_of(options, dataset, math.prod(plan.parallelism.axes), plan.origins)
 
 
-def load_local(options: Options, origins: Origins | None = None) -> Dataset:
+def load_local(
+    options: Options, origins: Origins | None = None, fits_scales: bool = True
+) -> Dataset:
     """Return the data set on this rank only, split as in the runs that the options build on."""
     origins = origins or from_options.origins(options)
     options = _override(options, small_table.inherited(options, origins))
-    return data.load_local(from_options.data(options), origins)
+    return data.load_local(from_options.data(options), origins, fits_scales)
 
 
 def _override(options: Options, chosen: Mapping[str, Any]) -> Options:
@@ -180,7 +182,7 @@ def _load(
     dataset = data.broadcast_dataset(
         comm,
         lambda: prepare(options, origins, ranks),
-        lambda: load_local(options, origins),
+        lambda: load_local(options, origins, fits_scales=False),
         function=data.function_of(settings),
     )
     chosen = WorkGroup(comm).on_root(lambda: small_table.choose(options, origins, dataset))

@@ -63,7 +63,7 @@ def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Datase
     if data_files.is_read_together(settings):
         return data_files.dataset(settings, origins, comm, lambda: load_tokens(settings, origins))
     return broadcast_dataset(
-        comm, lambda: load_local(settings, origins), function=function_of(settings)
+        comm, lambda: load_local(settings, origins, comm.rank == 0), function=function_of(settings)
     )
 
 
@@ -72,8 +72,11 @@ def function_of(settings: DataSettings) -> str:
     return "" if settings.own is None else f"--data {settings.own.name}"
 
 
-def load_local(settings: DataSettings, origins: Origins) -> Dataset:
-    """Return the data set on this rank only. A resumed run reads it as it did before."""
+def load_local(settings: DataSettings, origins: Origins, fits_scales: bool = True) -> Dataset:
+    """Return the data set on this rank only. A resumed run reads it as it did before.
+
+    fits_scales: false on a rank that gets rank 0's scales from `broadcast_dataset`.
+    """
     parent = origins.readable_parent_meta()
     resumed = origins.readable_resumed_meta()
     previous_meta = resumed or parent
@@ -94,7 +97,7 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
         if settings.own:
             waiting = progress.waiting_for(function_of(settings))
         with waiting:
-            dataset = load_like(lambda options: _load(settings, options), data_options)
+            dataset = load_like(lambda options: _load(settings, options, fits_scales), data_options)
         return arrays.as_f32(dataset)
 
     reading = _Reading(template_time)
@@ -146,7 +149,7 @@ def _match_fingerprint(
     return readings[0], read(readings[0])
 
 
-def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
+def _load(settings: DataSettings, reading: DataOptions, fits_scales: bool) -> Dataset:
     """Read the data set.
 
     reading: that of `settings`, with the tokenizer and an earlier run's encoding.
@@ -164,6 +167,8 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
     else:
         folder = Path(settings.folder) if settings.folder else None
         dataset = sources.load_dataset(settings.source, folder, reading)
+    if not fits_scales:
+        return dataset
     if settings.for_own_model and not reading.impute and "sampled" not in (reading.like or {}):
         return dataset
     dataset = scaled_samples.fit_encoding(arrays.with_flat_labels(dataset), reading)

@@ -48,6 +48,7 @@ class ReadOptions(NamedTuple):
         as_table: whether times are read as for tables; see `columns.times_as_in_tables`.
         listing: one of LISTINGS.
         is_ordered: whether the user sees the samples in the order of the files.
+        unread_npy: columns to ignore if they are .npy files. They need not exist.
     """
 
     block_limit: int
@@ -62,6 +63,7 @@ class ReadOptions(NamedTuple):
     as_table: bool = False
     listing: str = BY_NUMBER
     is_ordered: bool = False
+    unread_npy: Sequence[str] = ()
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""

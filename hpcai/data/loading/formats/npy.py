@@ -67,7 +67,7 @@ class Npy(FileFormat):
         groups: dict[tuple[Any, ...], list[DataFile]] = {}
         for file in files:
             column, number = _parse_name(file)
-            if self.options.wants(column):
+            if self.options.wants(column) and column not in self.options.unread_npy:
                 groups.setdefault((file.folder, file.split, number), []).append(file)
         if not groups:
             return super().shards(files, listed)
