@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,18 +15,19 @@ from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
-from hpcai.data.loading import encoders, fitting, held_out, listing, media
+from hpcai.data.loading import encoders, fitting, held_out, listing
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.formats.format import ReadOptions
-from hpcai.data.loading.index import SourceIndex, build_splits
+from hpcai.data.loading.index import SourceIndex, build, build_splits
 from hpcai.data.loading.loader import memory_limit
 from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
 from hpcai.data.spec import LABELS, DataSpec, choose_label, column_positions
 from hpcai.data.table import apply, cells
+from hpcai.data.table.names import has_class_names
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError, UsageError
 from hpcai.inference.model import Restored
@@ -47,7 +49,9 @@ class FileRows(NamedTuple):
     memory: int
 
 
-def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> FileRows:
+def find_rows(
+    place: str, restored: Restored, subset: str, keep: Sequence[str], ranks: WorkGroup
+) -> FileRows:
     """Return "all" samples of a source, or those that training took for "test" or "train".
 
     Collective.
@@ -56,7 +60,11 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> 
     """
     memory = memory_limit(None, ranks)
     rule = listing.listing_like(None if subset == "all" else restored.encoding)
-    options = ReadOptions(memory // 2, as_table=True, listing=rule, is_ordered=True)
+    record = restored.encoding.get(held_out.FILES, {})
+    unread = record.get("unread_npy", [])
+    options = ReadOptions(
+        memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
+    )
     context = restored.inputs.context
     if context:
         token_dtype = encoders.token_dtype(restored.inputs.classes)
@@ -64,9 +72,8 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> 
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
     indexes = build_splits(listing.source_paths(place), options, Storage(), ranks, choose)
     first_index = next(iter(indexes.values()))
-    ranks.on_all(lambda: media.require_for(first_index.columns))
     warnings = first_index.warnings
-    if restored.encoding.get(held_out.FILES, {}).get("transformed"):
+    if record.get("transformed"):
         warnings.append(
             "the model was trained on samples after transforms, but these files are predicted as "
             "they are"
@@ -74,15 +81,33 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: WorkGroup) -> 
     if ranks.rank == 0:
         for warning in warnings:
             log.warn(warning)
-    index = (
-        first_index if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
-    )
+    index = first_index if subset == "all" else ranks.share(lambda: _split(indexes, subset, record))
+    if unread and keep:
+        index = _with_kept_files(index, keep, ranks)
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
 
 
-def _split(indexes: Mapping[str, SourceIndex], subset: str, restored: Restored) -> SourceIndex:
+def _with_kept_files(index: SourceIndex, keep: Sequence[str], ranks: WorkGroup) -> SourceIndex:
+    """Return the same samples with the kept .npy files that training ignored. Collective.
+
+    These files change the blocks, so the rows of training are found without them.
+    """
+    options = index.format.options
+    unread = [
+        name
+        for name in options.unread_npy
+        if not any(fnmatchcase(name.casefold(), part.strip().casefold()) for part in keep)
+    ]
+    wider = build(index.places, options._replace(unread_npy=unread), index.format.storage, ranks)
+    if index.original_starts is None:
+        return wider
+    return ranks.share(lambda: wider.subset(index.original_numbers(np.arange(index.samples))))
+
+
+def _split(
+    indexes: Mapping[str, SourceIndex], subset: str, record: Mapping[str, Any]
+) -> SourceIndex:
     """Return the "train" or "test" samples, held out as the model's training held them out."""
-    record = restored.encoding.get(held_out.FILES, {})
     name = next(iter(indexes.values())).name
     if subset == "test" and held_out.has_test_files(indexes):
         return indexes.get("test") or indexes["validation"]
@@ -161,20 +186,10 @@ class FileParts:
         spec = self.spec
         where = self.rows.samples.name
         label = _label_among([*first_sample], spec, where)
-        if label and labeled and spec.classes:
-            classes = spec.class_names or [*range(spec.classes)]
-            has_names = any(isinstance(name, str) for name in classes)
-            declared_classes = (
-                fitting.declared_classes(self.rows.samples, label) if has_names else ()
-            )
-            self._targets = encoders.ClassTargets(label, classes, declared_classes)
-        elif label and labeled:
-            self._targets = encoders.NumberTargets(label, spec)
-        missing_marks = spec.encoding.get("missing")
-        if label and self._targets and missing_marks:
-            self._targets = functools.partial(
-                encoders.without_missing_labels, label, missing_marks, self._targets
-            )
+        if label and labeled:
+            has_names = has_class_names(spec.label)
+            declared = fitting.declared_classes(self.rows.samples, label) if has_names else ()
+            self._targets = encoders.target_encoder(label, spec, declared)
         if not spec.inputs:
             self._inputs = fitting.unnamed_inputs(spec, first_sample, label, where)
             if not self._inputs:

@@ -16,15 +16,13 @@ from hpcai.data.fingerprint import FILE_CHECKSUMS
 from hpcai.data.loading import encoders, fitting, held_out
 from hpcai.data.loading.encoders import (
     ArrayInputs,
-    ClassTargets,
     Columns,
-    NumberTargets,
     TableInputs,
 )
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.fitting import FileOptions, FittedInputs, FittedLabel, TrainingRows
 from hpcai.data.loading.formats.named_arrays import NamedArrays
-from hpcai.data.loading.formats.npy import TOKENS
+from hpcai.data.loading.formats.npy import TOKENS, Npy
 from hpcai.data.preprocessing import label_unit
 from hpcai.data.spec import DataSpec
 from hpcai.data.text import Tokens
@@ -74,6 +72,8 @@ def dataset_of(
         }
         if isinstance(index.format, NamedArrays):
             record["sorted"] = True  # its columns, by name
+        if isinstance(index.format, Npy) and index.format.options.ignore:
+            record["unread_npy"] = [*index.format.options.ignore]
         encoding = dataset.encoding or {"label": None}
         dataset = dataset._replace(
             encoding=encoding | {held_out.FILES: record, "listing": index.format.options.listing}
@@ -165,18 +165,9 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
             dtype = np.int64 if gives_integers else options.dtype
             encode = ArrayInputs(spec, inputs.names, inputs.first_dtype, dtype)
         source.gives_integers = gives_integers
-        targets: Callable[[Columns], Array]
-        if label.outputs:
-            targets = NumberTargets(label.name, spec)
-        else:
-            index = source.feed.index
-            declared = () if label.is_transformed else fitting.declared_classes(index, label.name)
-            targets = ClassTargets(label.name, spec.class_names, declared)
-        missing_values = spec.encoding.get("missing")
-        if missing_values:
-            targets = functools.partial(
-                encoders.without_missing_labels, label.name, missing_values, targets
-            )
+        index = source.feed.index
+        declared = () if label.is_transformed else fitting.declared_classes(index, label.name)
+        targets = encoders.target_encoder(label.name, spec, declared)
         source.convert = functools.partial(encoders.sample_of, encode, targets)
     return dataset
 
