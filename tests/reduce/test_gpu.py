@@ -355,6 +355,12 @@ def test_the_coding_kernels_of_an_int8_bucket_grow_with_log_n(nodes, per_node, k
     assert sum(isinstance(step, Code) for step in schedule.steps) <= kernels
 
 
+@pytest.mark.parametrize("pacing", [gpu.DEVICE_PACING, gpu.STAGED_PACING])
+def test_two_gpus_encode_and_decode_once_for_any_number_of_messages(pacing):
+    schedule = compressed.build(NodeLayout.of_sizes([2]), 0, flat_call("bf16", (), BUCKET), pacing)
+    assert sum(isinstance(step, Code) for step in schedule.steps) == 2
+
+
 def python_calls(name, sizes, x):
     """Return how many functions a bucket's second reduction calls."""
     comm = Idle(0, sum(sizes), NodeLayout.of_sizes(sizes))

@@ -350,6 +350,8 @@ class _Records:
         self._owners = stage.owners
         self._ranks = ranks
         self._slot = slot
+        # A CPU codes each message when it is due. A GPU takes fewer, longer kernels.
+        self._is_for_gpu = builder.pacing.is_for_gpu
         self._record_bytes = wire.record_bytes(call.form)
         self._own = self._scratch("records", len(stage.blocks))
 
@@ -357,9 +359,11 @@ class _Records:
         """Swap all records with the other node, and decode the sum of both."""
         everything = range(len(self._blocks))
         theirs = self._scratch("terms", len(everything))
-        self._transfer(1, everything, theirs, terms=[])
+        if self._is_for_gpu:
+            self._code(everything, [], out=self._own)
+        self._transfer(1, everything, theirs, None if self._is_for_gpu else [])
         yield True
-        for blocks in self._messages(everything):
+        for blocks in [everything] if self._is_for_gpu else self._messages(everything):
             self._code(blocks, [self._own, theirs])
 
     def in_rounds(self) -> Iterator[bool]:
@@ -385,15 +389,13 @@ class _Records:
 
         inbox = self._scratch("terms", sum(len(peer.near) for peers in rounds for peer in peers))
         terms: list[Span] = []
-        # A CPU codes each message when it is due. A GPU takes fewer, longer kernels.
-        is_for_gpu = self._builder.pacing.is_for_gpu
         for peers in rounds:
-            if is_for_gpu:
+            if self._is_for_gpu:
                 self._code(range(peers[0].far.start, peers[-1].far.stop), terms, out=self._own)
             for distance, far, near in peers:
                 term = self._part(inbox, near)
                 inbox = inbox._replace(start=term.stop)
-                self._transfer(distance, far, term, None if is_for_gpu else terms)
+                self._transfer(distance, far, term, None if self._is_for_gpu else terms)
                 terms.append(term)
             yield True
 
@@ -402,9 +404,9 @@ class _Records:
         for peers in reversed(rounds if self._call.kind == "allreduce" else []):
             for distance, far, near in peers:
                 self._transfer(-distance, near, self._part(self._own, far))
-            if not is_for_gpu:
+            if not self._is_for_gpu:
                 self._code(complete, [self._own])
-            complete = range(0 if is_for_gpu else complete.stop, peers[-1].far.stop)
+            complete = range(0 if self._is_for_gpu else complete.stop, peers[-1].far.stop)
             yield True
         self._code(complete, [self._own])
 
