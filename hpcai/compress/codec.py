@@ -81,6 +81,8 @@ def encode_with_feedback(
     with gpu_of(x):
         memory += x
         payload, state = codec.encode(memory, state)
+        # A codec may return views of its argument, such as x[::2].
+        payload = tuple(part.copy() if device.overlap(part, memory) else part for part in payload)
         memory -= codec.decode(payload, x.size)
     return payload, state
 

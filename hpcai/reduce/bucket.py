@@ -21,7 +21,7 @@ from hpcai.comm.base.protocols import Collectives
 from hpcai.core import log
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
-from hpcai.reduce import by_node, wire
+from hpcai.reduce import by_node, lengths, wire
 from hpcai.reduce.combine import (
     ErrorFeedbackState,
     ScatterState,
@@ -179,7 +179,7 @@ class BucketReducer:
             return
         layout = layout_of(comm)
         # On a GPU, a repetition with the same layout skips the checks of `by_node.prepare`.
-        with by_node.repeated_reduction(layout is self._last_layout):
+        with lengths.in_bucket(repeats=layout is self._last_layout):
             if self._exempt:
                 self._reduce_with_exempt(x, comm)
             else:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import TypeVar
 
 import numpy as np
@@ -19,9 +18,9 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels
 from hpcai.comm.base.protocols import Collectives
 from hpcai.core.xp import Array, namespace
-from hpcai.errors import RankMismatch
 from hpcai.ops.blocks import BLOCK
 from hpcai.ops.gpu import payload_launches
+from hpcai.reduce.lengths import bucket_repeats, require_equal_length
 
 T = TypeVar("T")
 
@@ -32,8 +31,6 @@ Messages are padded to whole blocks, which then adds 3 %.
 """
 
 EMPTY = slice(0, 0)
-
-_is_repeated = ContextVar("is_repeated", default=False)
 
 
 def rail_chunks(layout: NodeLayout, n: int, cut: int = BLOCK) -> list[slice]:
@@ -62,47 +59,20 @@ def local_chunk(chunks: list[slice], local_rank: int) -> slice:
     return chunks[local_rank] if local_rank < len(chunks) else EMPTY
 
 
-@contextmanager
-def repeated_reduction(is_repeated: bool) -> Iterator[None]:
-    """Tell reducers within this context whether the reduction repeats an earlier one.
-
-    It does if all ranks have reduced with these states on this communicator before. Then their
-    lengths are equal, and their residuals are zero outside of their chunks, so `prepare` has
-    nothing to do.
-    """
-    token = _is_repeated.set(is_repeated)
-    try:
-        yield
-    finally:
-        _is_repeated.reset(token)
-
-
 def prepare(x: Array, comm: Collectives, residuals: Sequence[tuple[Array, slice, int]]) -> None:
     """Check that all ranks reduce the same length, and adapt residuals to this layout. Collective.
+
+    It is the one call in which all ranks take part. Without it, only one node or rail would notice
+    a different call or a late rank, and the others would wait for that group.
 
     A residual from another layout may hold values outside of its chunk; these are moved to x.
     `residuals` lists (residual, the chunk that stays in it, the factor of values moved to x).
     """
-    if _is_repeated.get():
+    if bucket_repeats.get():
         return
     require_equal_length(x.size, comm)
     for residual, chunk, weight in residuals:
         move_outside(residual, chunk, x, weight)
-
-
-def require_equal_length(n: int, comm: Collectives) -> None:
-    """Raise RankMismatch on all ranks unless all reduce n elements. Collective, between the hosts.
-
-    It is the one call in which all ranks take part. Without it, only one node or rail would notice
-    a different call or a late rank, and the others would wait for that group.
-    """
-    # One all-reduce finds both extremes, since max(-n) = -min(n).
-    longest, negated_shortest = comm.allreduce(np.array([n, -n], np.int64), "max").tolist()
-    if longest != -negated_shortest:
-        raise RankMismatch(
-            f"a reducer expected arrays of one length on all ranks, got {-negated_shortest} to "
-            f"{longest} elements"
-        )
 
 
 def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> None:

@@ -21,12 +21,12 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
 from hpcai.reduce import by_node
+from hpcai.reduce.lengths import with_length_check
 from hpcai.reduce.reducer import (
     Reduced,
     Reducer,
     State,
     chunks_of,
-    in_default_float_mode,
     with_chunks,
     with_foreign_arrays,
 )
@@ -94,7 +94,7 @@ def by_sum(codec: Codec) -> Reducer:
         x[:] = 0  # `add_decoded` accumulates
         return Reduced(add_decoded(codec, x, payload, 1.0), residual, state)
 
-    return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
+    return with_length_check(Reducer(codec.name, codec.init, reduce, keep))
 
 
 def _average_integers(codec: Codec, x: Array, payload: Payload, comm: Collectives) -> Array:
@@ -194,7 +194,7 @@ def by_gather(codec: Codec) -> Reducer:
         rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
         return _finish(codec, x, residual, comm, state, rail_exchange)
 
-    reducer = in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
+    reducer = with_length_check(Reducer(codec.name, codec.init, reduce, keep))
     return with_chunks(reducer, chunks)
 
 
@@ -295,7 +295,7 @@ def by_scatter(codec: Codec) -> Reducer:
         rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
         return _finish(codec, x, residual, comm, state, rail_exchange)
 
-    reducer = in_default_float_mode(Reducer(codec.name, init, reduce, keep))
+    reducer = with_length_check(Reducer(codec.name, init, reduce, keep))
     return with_chunks(reducer, by_node.rail_chunks)
 
 

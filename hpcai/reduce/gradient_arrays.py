@@ -24,23 +24,17 @@ FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
 
 
 class GradientSpec(NamedTuple):
-    """What one leaf must be in every call and on all ranks.
-
-    `same_as` is the name of an earlier leaf that is the same object, if there is one.
-    """
+    """What one leaf must be in every call and on all ranks."""
 
     name: str
     shape: tuple[int, ...]
     dtype: np.dtype
     on_gpu: bool
-    same_as: str = ""
 
     def __str__(self) -> str:
         text = f"{FLOAT_NAMES[self.dtype]}{list(self.shape)}"
         if self.on_gpu:
             text += " on a GPU"
-        if self.same_as:
-            text += f", the same array as {self.same_as}"
         return text
 
 
@@ -55,7 +49,6 @@ class GradientArrays:
         self.arrays = _torch_views(leaves) or leaves.copy()
         self._names = names
         self._leaves = leaves
-        self._same_as = _find_repeated_leaves(names, leaves)
         self._borrowed: list[foreign.Borrowed] = []
         self._jax_indices: list[int] = []  # immutable leaves, whose arrays are copies
 
@@ -63,23 +56,20 @@ class GradientArrays:
         """Return the spec of each leaf. Raises: UsageError."""
         return [self._convert(index) for index in range(len(self.arrays))]
 
-    def pack(self, slots: list[Any], specs: Sequence[GradientSpec], repeated: list[int]) -> None:
+    def pack(self, slots: list[Any], specs: Sequence[GradientSpec]) -> None:
         """Copy each leaf to its slot, unless that is None.
 
         Args:
             slots: for each leaf, its place in a flat buffer, or None.
             specs: the specs of the first call.
-            repeated: the indices of the specs that have `same_as`.
         Raises: UsageError for a leaf that differs from its spec.
         """
         not_copied = _copy_plain_arrays(slots, self.arrays)
-        # Leaves that are repeated, now or in the first call, must be checked even if copied.
-        for index in sorted({*not_copied, *repeated, *self._same_as}):
+        for index in not_copied:
             x = self.arrays[index]
-            if slots[index] is None and type(x) is np.ndarray and x.flags.carray:
-                same_as = self._same_as.get(index, "")
-                if (x.shape, x.dtype, False, same_as) == specs[index][1:]:
-                    continue  # the usual long array, in a third of the time
+            stays = slots[index] is None and type(x) is np.ndarray and x.flags.carray
+            if stays and (x.shape, x.dtype, False) == specs[index][1:]:
+                continue  # the usual long array, in a third of the time
             spec = self._convert(index)
             if spec != specs[index]:
                 raise UsageError(
@@ -129,7 +119,7 @@ class GradientArrays:
             )
         self.arrays[index] = array
         on_gpu = namespace(array) is not np
-        return GradientSpec(name, array.shape, array.dtype, on_gpu, self._same_as.get(index, ""))
+        return GradientSpec(name, array.shape, array.dtype, on_gpu)
 
     def _array_of(self, index: int) -> Array:
         """Return a leaf as a writable array. Raises: one of EXPORT_ERRORS, with advice."""
@@ -207,19 +197,6 @@ def _copy_plain_arrays(targets: list[Any], sources: list[Any]) -> Any:
     """
     copy_arrays = getattr(native.kernels(), "copy_arrays", None)
     return range(len(targets)) if copy_arrays is None else copy_arrays(targets, sources)
-
-
-def _find_repeated_leaves(names: list[str], leaves: list[Any]) -> dict[int, str]:
-    """Return, for each mutable leaf that has occurred before, the name of its first occurrence."""
-    if len(set(map(id, leaves))) == len(leaves):
-        return {}
-    first_names: dict[int, str] = {}
-    repeated = {}
-    for index, (name, leaf) in enumerate(zip(names, leaves, strict=True)):
-        first_name = first_names.setdefault(id(leaf), name)
-        if first_name != name and not foreign.is_jax(leaf):
-            repeated[index] = first_name
-    return repeated
 
 
 def _jax_copy(leaf: Any) -> Array:

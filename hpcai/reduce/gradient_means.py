@@ -26,6 +26,7 @@ from hpcai.reduce import residuals
 from hpcai.reduce.bucket import can_compress
 from hpcai.reduce.compression import BucketCompression, bucket_reducers
 from hpcai.reduce.gradient_arrays import GradientArrays, GradientSpec, assign
+from hpcai.reduce.overlaps import OverlapFinder
 from hpcai.reduce.residuals import ResidualSpan
 
 F32 = np.dtype(np.float32)
@@ -42,31 +43,28 @@ MAX_PACKED_FOR_WIRE = 1 << 13
 MAX_PACKED_ON_GPU = 1 << 22
 """The same on a GPU, where one kernel packs all arrays, and each call costs launches and waits."""
 
+OVERLAP_ADVICE = "arrays must share memory alike on all ranks; first assign x = x.copy()"
+
 
 class MeanVotes(NamedTuple):
     """What the ranks tell each other in each call, as numbers that an all-reduce averages.
 
     Attributes:
-        refused: whether this rank's arguments are invalid.
+        unusual: whether this rank's arguments are invalid, or its arrays overlap in a new way.
         weighted: whether this rank gave a weight.
         unweighted: whether it gave none.
         weight: that weight.
         nonfinite: whether a gradient of this rank has a NaN or an infinity.
     """
 
-    refused: float
+    unusual: float
     weighted: float
     unweighted: float
     weight: float
     nonfinite: float
 
-    def require_agreement(self, comm: Communicator, problem: str) -> None:
-        """Raise UsageError on all ranks if these averaged votes show a mistake on any rank.
-
-        `problem` is this rank's own error message, or empty. Collective if any rank has one.
-        """
-        if self.refused:
-            raise_first_problem(comm, problem)
+    def require_valid_weights(self) -> None:
+        """Raise UsageError if these averaged votes show a mistake in the ranks' weights."""
         if self.weighted and self.unweighted:
             raise UsageError(
                 "weight: expected one on all ranks or on none, got one on some; a rank without "
@@ -119,7 +117,9 @@ class GradientGroup:
         self._comm = comm
         self._xp = xp
         self._sizes = [prod(spec.shape) for spec in specs]
-        self._repeated = [index for index, spec in enumerate(specs) if spec.same_as]
+        on_gpu = any(spec.on_gpu for spec in specs)
+        self._finder = OverlapFinder([spec.name for spec in specs], on_gpu)
+        self._overlaps: dict[str, str] = {}  # as all ranks have last agreed
         self._slots: list[Any] = [None] * len(specs)
         self._buffers: list[Array] = []
         self._unplaced: list[ResidualSpan] | None = None
@@ -225,7 +225,7 @@ class GradientGroup:
         arrays = []
         try:
             if gradients is not None:
-                gradients.pack(self._slots, self.specs, self._repeated)
+                gradients.pack(self._slots, self.specs)
                 arrays = gradients.arrays
         except UsageError as error:  # this rank still votes, which tells the others
             problem = str(error)
@@ -262,8 +262,10 @@ class GradientGroup:
             unpacked = [arrays[index] for index in self._long + self._joined + self._apart[::-1]]
             runs = (to_library(_plain(x, F32), self._xp) for x in unpacked + self._buffers)
             nonfinite = not can_compress(runs, self._xp, self._is_wire)
+        overlaps = {} if problem else self._finder.find(arrays)
+        unusual = bool(problem) or overlaps != self._overlaps
         # The fields of MeanVotes; numpy reads a plain tuple much faster.
-        own = (bool(problem), weight is not None, weight is None, weight or 0, nonfinite)
+        own = (unusual, weight is not None, weight is None, weight or 0, nonfinite)
         for buffer in self._with_votes or [np.empty(VOTE_COUNT)]:  # f64 comes last
             if weight is not None:
                 _scale(buffer[:-VOTE_COUNT], weight)
@@ -271,7 +273,11 @@ class GradientGroup:
             tail[:] = own if type(tail) is np.ndarray else self._xp.asarray(own, tail.dtype)
             self._comm.allreduce(buffer, "mean")
             mean = MeanVotes(*tail.tolist())
-            mean.require_agreement(self._comm, problem)
+            if mean.unusual:
+                raise_first_problem(self._comm, problem)
+                self._comm.require_same(OVERLAP_ADVICE, **overlaps)
+                self._overlaps = overlaps
+            mean.require_valid_weights()
             if weight is not None:
                 buffer[:-VOTE_COUNT] /= mean.weight
         return 1.0 if weight is None else weight / mean.weight, not mean.nonfinite
@@ -300,9 +306,13 @@ class GradientGroup:
     def _deliver(self, spans: Sequence[ResidualSpan], means: list[Array]) -> None:
         total = self._comm.allreduce(residuals.flat(spans, self.layout.size))
         by_name = arena.views(total, self.layout)
-        for spec, mean in zip(self.specs, means, strict=True):
-            if not spec.same_as:
-                mean[...] = mean + to_library(by_name[spec.name], namespace(mean))
+        # All are read before any is written, so that shared memory gets its residual once.
+        sums = [
+            mean + to_library(by_name[spec.name], namespace(mean))
+            for spec, mean in zip(self.specs, means, strict=True)
+        ]
+        for mean, values in zip(means, sums, strict=True):
+            mean[...] = values
 
 
 def _takes_schedules(comm: Communicator) -> bool:

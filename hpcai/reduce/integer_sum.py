@@ -19,7 +19,8 @@ from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
-from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
+from hpcai.reduce.lengths import with_length_check
+from hpcai.reduce.reducer import Reduced, Reducer, State
 
 SMALLEST_SCALE = 2.0**-126
 """The smallest normal f32. Smaller scales are set to 0."""
@@ -64,7 +65,7 @@ def integer_sum() -> Reducer:
         mean = integers.decode_lanes_into(x, lanes, scales, limit, comm.size)
         return Reduced(mean, residual, state)
 
-    return in_default_float_mode(Reducer("int8sum", lambda x: None, reduce, keep))
+    return with_length_check(Reducer("int8sum", lambda x: None, reduce, keep))
 
 
 def lanes_for(ranks: int) -> tuple[int, np.dtype]:

@@ -28,7 +28,8 @@ from hpcai.ops.gpu.device import address
 from hpcai.ops.gpu.low_rank_launches import LowRank
 from hpcai.ops.shapes import describe_argument
 from hpcai.ops.signature import takes
-from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
+from hpcai.reduce.lengths import with_length_check
+from hpcai.reduce.reducer import Reduced, Reducer, State
 
 ArraySpec = tuple[int, tuple[int, ...]]
 """The start of an array in the flat array, and the array's shape."""
@@ -209,7 +210,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         return keep(x, np.zeros_like(x), comm, state)
 
-    return in_default_float_mode(Reducer(f"powersgd:{r}", init, reduce, keep))
+    return with_length_check(Reducer(f"powersgd:{r}", init, reduce, keep))
 
 
 def _make_adjacent(

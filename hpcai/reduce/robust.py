@@ -20,6 +20,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
+from hpcai.reduce.lengths import with_length_check
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 SEGMENT = 1 << 18
@@ -170,7 +171,7 @@ def _by_sorting(name: str, f: int) -> Reducer:
                 segment[:] = padded[: segment.size]
         return Reduced(x, None, state)
 
-    return in_default_float_mode(Reducer(name, lambda x: None, reduce))
+    return with_length_check(Reducer(name, lambda x: None, reduce))
 
 
 def _sorted_rows(rows: Array) -> list[Array]:

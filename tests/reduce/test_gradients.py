@@ -12,7 +12,7 @@ from hpcai.comm import threads
 from hpcai.compress import cast
 from hpcai.compress.codec import Codec
 from hpcai.core import nests
-from hpcai.core.xp import bfloat16
+from hpcai.core.xp import bfloat16, to_host
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import native
 from hpcai.reduce import gradient_means
@@ -143,6 +143,48 @@ def test_a_rank_without_samples_may_have_nan_and_an_array_may_occur_twice(compre
     np.testing.assert_allclose(threads.run(2, program), 2.0, rtol=1e-6)
 
 
+@pytest.mark.parametrize("library", ["numpy", pytest.param("cupy", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("n", [4, 70_000])
+def test_views_must_overlap_alike_on_all_ranks_in_each_step(library, n):
+    xp = device.library(library)
+    apart, evens, odds = slice(n, 2 * n), slice(0, 2 * n, 2), slice(1, 2 * n, 2)
+    first, shifted, backward = slice(n), slice(1, n + 1), slice(n, 0, -1)
+    steps = [  # the views of rank 0, those of rank 1, and whether the means fit into them
+        ((first, apart), (evens, odds), True),
+        ((first, apart), (first, shifted), False),
+        ((first, apart), (first, apart), True),
+        ((first, backward), (first, apart), False),
+        ((first, shifted), (first, shifted), True),
+        ((first, shifted), (shifted, first), False),
+        ((first, shifted), (first, apart), False),
+        ((first, apart), (first, apart), True),
+    ]
+    values = np.arange(2.0 * n)
+
+    def program(comm):
+        reducer, x = GradientReducer(comm), xp.empty(2 * n)
+        for *views, fits in steps:
+            x[:] = xp.asarray(values + comm.rank)
+            grads = [x[where] for where in views[comm.rank]]
+            if not fits:
+                with pytest.raises(UsageError, match=r"grads\[0\] and grads\[1\]: .*share memory"):
+                    reducer.mean(grads)
+                continue
+            for mean, a, b in zip(reducer.mean(grads), *views, strict=True):
+                assert np.array_equal(to_host(mean), (values[a] + values[b] + 1) / 2)
+
+    threads.run(2, program)
+
+
+def test_a_codec_may_return_a_view_of_its_argument():
+    codec = Codec("view", lambda x, state: ((x[:],), state), lambda payload, n: payload[0])
+
+    def program(comm):
+        return GradientReducer(comm, codec).mean(np.full(5000, comm.rank + 1.0))
+
+    np.testing.assert_allclose(threads.run(3, program), 2, rtol=1e-6)
+
+
 def test_400_arrays_take_one_collective_and_no_python_for_each(monkeypatch):
     def program(comm):
         grads = {
@@ -183,6 +225,7 @@ MISTAKES = {
     "missing": (lambda g: g | {"a": None}, "zeros"),
     "new": (lambda g: g | {"c": np.ones(1)}, "grads['c']"),
     "twice": (lambda g: g | {"b": [g["b"][0]] * 2}, "same array"),
+    "view": (lambda g: g | {"b": [g["b"][0], g["a"][1]]}, "views 12 bytes apart"),
     "integers": (lambda g: g | {"a": np.ones((2, 3), int)}, "int64"),
     "number": (lambda g: g | {"a": np.float32(1)}, "np.array(x)"),
     "read-only": (lambda g: g | {"a": read_only(g["a"])}, "read-only"),
@@ -551,7 +594,6 @@ def test_weights_from_1e_minus_15_to_1e15_are_valid():
     "change, text",
     [
         (lambda x, y: [x, x, y[1:]], r"expected f32\[70000\], as in .* got f32\[69999\];"),
-        (lambda x, y: [x, x.copy(), y], r"the same array as grads\[0\], as in"),
         (lambda x, y: [x], r"grads\[1\]: expected an array, .* got nothing"),
         (lambda x, y: [x, x, y, y], r"grads\[3\]: expected nothing, .* got a value"),
         (lambda x, y: [x, x, read_only(y)], "read-only"),
@@ -576,7 +618,7 @@ def test_an_array_that_occurs_twice_gets_an_old_residual_once():
         reducer.owed()
     with pytest.raises(UsageError, match="the shape in the reducer's restored state"):
         reducer.owed(like=[x])
-    assert reducer.mean([x, x]) == [1025, 1025]
+    assert reducer.mean([x, x[:]]) == [1025, 1025]
 
 
 def test_an_empty_state_fits_any_rank():
