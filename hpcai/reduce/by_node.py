@@ -92,16 +92,15 @@ def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> 
 
 
 def reduce_by_node(
-    x: Array, levels: Levels, chunks: list[slice], along_rail: Callable[[Array, slice, float], T]
+    x: Array, residual: Array, levels: Levels, chunks: list[slice], along_rail: Callable[[slice], T]
 ) -> T | None:
     """Replace x by its mean over all ranks. Collective.
 
     Args:
-        x: (n,) f32.
+        x, residual: (n,) f32.
         levels: this rank's communicators.
         chunks: the chunks of the rails.
-        along_rail: takes the node's sum of this rank's chunk, that chunk's slice, and a scale. It
-            replaces the sum by the mean over the rail of the scaled sums.
+        along_rail: takes this rank's chunk, and replaces x there by its mean over the rail.
     Returns: the result of `along_rail`; None on a rank without a chunk.
     """
     # The mean over nodes of `scale` times their sums is the mean over ranks, also for uneven nodes.
@@ -118,7 +117,8 @@ def reduce_by_node(
     # 2. Average each chunk between nodes.
     with levels.phase():
         if node.rank < len(chunks):
-            result = along_rail(x[chunk], chunk, scale)
+            with _scaled(x[chunk], residual[chunk], scale):
+                result = along_rail(chunk)
 
     # 3. Distribute the means within the node.
     with levels.phase():
@@ -127,7 +127,7 @@ def reduce_by_node(
 
 
 @contextmanager
-def scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
+def _scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
     """Multiply x by `scale`, and the residual only within this context."""
     if scale != 1:
         x *= np.float32(scale)

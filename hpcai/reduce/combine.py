@@ -182,16 +182,15 @@ def by_gather(codec: Codec) -> Reducer:
             exchanged = _gather(codec, x, residual, comm, state, feedback)
             return _finish(codec, x, residual, comm, state, exchanged)
 
-        def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+        def along_rail(chunk: slice) -> _Exchanged:
             """Average one chunk of the node's sum with the same local rank of the other nodes."""
-            with by_node.scaled(node_sum, residual[chunk], scale):
-                return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback)
+            return _gather(codec, x[chunk], residual[chunk], levels.rail, state, feedback)
 
         rail_chunks = chunks(layout_of(comm), x.size)
         local_chunk = by_node.local_chunk(rail_chunks, levels.node.rank)
         residuals = [(residual, local_chunk, 1)] if feedback else []  # (array, chunk, weight)
         by_node.prepare(x, comm, residuals)
-        rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        rail_exchange = by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail)
         return _finish(codec, x, residual, comm, state, rail_exchange)
 
     reducer = with_length_check(Reducer(codec.name, codec.init, reduce, keep))
@@ -267,22 +266,14 @@ def by_scatter(codec: Codec) -> Reducer:
             exchanged = _scatter(codec, x, residual, comm, state)
             return _finish(codec, x, residual, comm, state, exchanged)
 
-        def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+        def along_rail(chunk: slice) -> _Exchanged:
             """Average one chunk of the node's sum with the same local rank of the other nodes."""
-            chunk_residual = residual[chunk]
-            rail = levels.rail
+            operands = codec, x[chunk], residual[chunk], levels.rail
             if levels.nodes <= MAX_GATHER_RANKS:
                 # Gathering encodes only once, so only the sender's codec state advances.
-                with by_node.scaled(node_sum, chunk_residual, scale):
-                    sender_state, surplus_bytes = _gather(
-                        codec, node_sum, chunk_residual, rail, state.first, feedback=True
-                    )
+                sender_state, surplus_bytes = _gather(*operands, state.first, feedback=True)
                 return _Exchanged(state._replace(first=sender_state), surplus_bytes)
-            chunk_state = state._replace(owed=state.owed[chunk])
-            with by_node.scaled(node_sum, chunk_residual, scale):
-                chunk_state, surplus_bytes = _scatter(
-                    codec, node_sum, chunk_residual, rail, chunk_state
-                )
+            chunk_state, surplus_bytes = _scatter(*operands, state._replace(owed=state.owed[chunk]))
             return _Exchanged(chunk_state._replace(owed=state.owed), surplus_bytes)
 
         layout = layout_of(comm)
@@ -292,7 +283,7 @@ def by_scatter(codec: Codec) -> Reducer:
             (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
         ]
         by_node.prepare(x, comm, residuals if feedback else [])
-        rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        rail_exchange = by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail)
         return _finish(codec, x, residual, comm, state, rail_exchange)
 
     reducer = with_length_check(Reducer(codec.name, init, reduce, keep))

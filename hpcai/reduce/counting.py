@@ -173,8 +173,8 @@ class Counting:
         if levels is None:
             return None
         return levels._replace(
-            node=_CountingLevel(levels.node, "node", self),
-            rail=_CountingLevel(levels.rail, "rail", self),
+            node=self._on_level(levels.node, "node"),
+            rail=self._on_level(levels.rail, "rail"),
         )
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
@@ -216,24 +216,22 @@ class Counting:
         self.comm.alltoall(x)
         return self._record("alltoall", x, begin)
 
-    def _record(self, kind: str, x: Array, begin: float) -> Array:
-        self.calls.append(Sent(kind, x.nbytes, perf_counter() - begin, level=self.level))
-        return x
-
-
-class _CountingLevel(Counting):
-    """A node or a rail that records its calls in the `Counting` of all ranks."""
-
-    def __init__(self, comm: Collectives, level: Level, parent: Counting):
-        super().__init__(comm)
-        self.level = level
-        self.calls = parent.calls
-
     def broadcast(self, x: Array, root: int = 0) -> Array:
         """Call Communicator.broadcast and record it."""
         begin = perf_counter()
         self.comm.broadcast(x, root)
         return self._record("broadcast", x, begin)
+
+    def _on_level(self, comm: Collectives, level: Level) -> Counting:
+        """Return a wrapper of a node or a rail that records its calls here."""
+        counting = Counting(comm)
+        counting.level = level
+        counting.calls = self.calls
+        return counting
+
+    def _record(self, kind: str, x: Array, begin: float) -> Array:
+        self.calls.append(Sent(kind, x.nbytes, perf_counter() - begin, level=self.level))
+        return x
 
 
 @dataclass

@@ -15,6 +15,7 @@ from hpcai.comm.base.protocols import Transport
 from hpcai.comm.gpu import memory as gpu_memory
 from hpcai.comm.watchdog import streams
 from hpcai.core.xp import Array
+from hpcai.ops.gpu.memory import address
 
 HALF_BYTES = 8 << 20
 """The bytes of a piece. The buffer has two halves: for the piece in flight, and for the next."""
@@ -52,7 +53,7 @@ class Staging:
     def download(self, source: int, nbytes: int, activity: str) -> Array:
         """Return a copy of GPU memory that no queued work writes."""
         copy = empty(self._xp, nbytes)
-        gpu_memory.copy(self._xp, _address(copy), source, nbytes, self._download_stream)
+        gpu_memory.copy(self._xp, address(copy), source, nbytes, self._download_stream)
         self._downloaded.record(self._download_stream)
         streams.synchronize(self._downloaded, self._transport, activity)
         return copy
@@ -68,7 +69,7 @@ class Staging:
         received = self._receive_buffers.pop(slot)
         self._events.rotate()
         self._uploads.append((self._events[0], received))
-        gpu_memory.copy(self._xp, to, _address(received), received.nbytes)
+        gpu_memory.copy(self._xp, to, address(received), received.nbytes)
         self._events[0].record()
 
     def release(self, activity: str, keep: int = 0) -> None:
@@ -88,7 +89,7 @@ class Pinned:
     def __init__(self, cuda: Any, memory: Array):
         """cuda: cupy's runtime."""
         with contextlib.suppress(cuda.CUDARuntimeError):
-            cuda.hostRegister(_address(memory), memory.nbytes, 0)
+            cuda.hostRegister(address(memory), memory.nbytes, 0)
             unpin = partial(_unpin, cuda, memory)
             weakref.finalize(self, streams.defer_cleanup, unpin).atexit = False
 
@@ -99,14 +100,13 @@ class BounceBuffer:
     def __init__(self, transport: Transport, xp: Any, halves: Sequence[Array]):
         """halves: arrays of HALF_BYTES bytes, which are pinned here."""
         self._transport = transport
-        self._cuda = xp.cuda.runtime
         self._xp = xp
         self._halves = halves
         self._download_stream = xp.cuda.Stream(non_blocking=True)
         self._upload_stream = xp.cuda.Stream(non_blocking=True)
         self._downloaded = [xp.cuda.Event(disable_timing=True) for _ in halves]
         self._uploaded = [xp.cuda.Event(disable_timing=True) for _ in halves]
-        self._pinned = [Pinned(self._cuda, half) for half in halves]
+        self._pinned = [Pinned(xp.cuda.runtime, half) for half in halves]
 
     def process(
         self,
@@ -149,23 +149,17 @@ class BounceBuffer:
         self, flat: Array, piece: Sequence[slice], half: int, stream: Any, to_host: bool
     ) -> None:
         """Queue copies between a piece's slices of `flat` and a half, where they are adjacent."""
-        host_address = _address(self._halves[half])
-        array_address = flat.data.ptr  # type: ignore[attr-defined]
+        host_address = address(self._halves[half])
+        array_address = address(flat)
         for part in piece:
             gpu_address = array_address + part.start * flat.itemsize
             nbytes = (part.stop - part.start) * flat.itemsize
             to, source = (host_address, gpu_address) if to_host else (gpu_address, host_address)
-            if nbytes:
-                self._cuda.memcpyAsync(to, source, nbytes, self._cuda.memcpyDefault, stream.ptr)
+            gpu_memory.copy(self._xp, to, source, nbytes, stream)
             host_address += nbytes
-
-
-def _address(memory: Array) -> int:
-    address: int = memory.__array_interface__["data"][0]
-    return address
 
 
 def _unpin(cuda: Any, memory: Array) -> bool:
     """Unpin the memory, and return True, which tells `run_cleanups` that this is done."""
-    cuda.hostUnregister(_address(memory))
+    cuda.hostUnregister(address(memory))
     return True
