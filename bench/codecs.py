@@ -27,7 +27,7 @@ from bench.harness.output import print_header, print_row
 from bench.harness.timing import seconds_per_call
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec, add_decoded, encode_with_feedback, payload_bytes
-from hpcai.reduce import combine
+from hpcai.reduce.reducers import combine
 
 CODECS = {
     "bf16": cast.bf16(),

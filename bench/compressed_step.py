@@ -33,8 +33,8 @@ from bench.harness.timing import interleaved
 from hpcai.bench.compression import MATRIX_SIDE, RepeatedMean, matrices, random_gradient
 from hpcai.comm.communicator import Communicator
 from hpcai.reduce import advice
-from hpcai.reduce.named import by_name
-from hpcai.reduce.reducer import Reducer
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.reducer import Reducer
 
 CHOICES = "none,bf16,fp16,fp8,int8,int8sum,int4,sign,topk:0.01,randomk:0.01,powersgd:4"
 LIBRARY = "MPI_Allreduce, f32"

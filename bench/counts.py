@@ -16,7 +16,7 @@ from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call, Schedule
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
-from hpcai.reduce.wire import flat_call
+from hpcai.reduce.reducers.wire import flat_call
 
 BUCKET_BYTES = 25 << 20
 SIZES = ((2, 6), (12, 8), (16, 128), (100, 128), (1000, 128))

@@ -14,7 +14,7 @@ from hpcai.compress import random_k, top_k
 from hpcai.core.xp import bfloat16
 from hpcai.ops.gpu.collective_launches import fold_pair
 from hpcai.ops.gpu.copy_launches import copy_arrays
-from hpcai.reduce.power_sgd import power_sgd
+from hpcai.reduce.reducers.power_sgd import power_sgd
 
 BUFFERS = 3
 """Sets of arrays that the calls use in turn, to defeat the caches."""

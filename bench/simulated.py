@@ -33,7 +33,7 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.data.dataset import Dataset
 from hpcai.doctor.tuning import format_size
-from hpcai.reduce.wire import flat_call
+from hpcai.reduce.reducers.wire import flat_call
 from hpcai.train.options.parser import parse
 from hpcai.train.planning.from_options import plan_of
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from hpcai.core.choices import Requirements, allowed
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
-from hpcai.reduce.codec_table import CODECS
+from hpcai.reduce.reducers.codec_table import CODECS
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import compatibility
 

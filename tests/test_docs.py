@@ -18,8 +18,8 @@ from hpcai import errors
 from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core import environment
-from hpcai.reduce.counting import Counting, sent_bytes
-from hpcai.reduce.named import CHOICES, by_name
+from hpcai.reduce.buckets.counting import Counting, sent_bytes
+from hpcai.reduce.reducers.codec_table import CHOICES, by_name
 from hpcai.shrink.methods import METHODS
 from hpcai.shrink.methods import OPTIONS as METHOD_OPTIONS
 from hpcai.train.options.options import GROUPS, RENAMED, Options
@@ -46,7 +46,7 @@ MAKES = {
 INNER = {
     "comm.algorithms.compressed.build",
     "comm.algorithms.table.build_joined",
-    "reduce.wire.by_wire",
+    "reduce.reducers.wire.by_wire",
     "comm.algorithms.table.build",
     "comm.algorithms.node_messages.replace_steps",
     *(
@@ -62,7 +62,7 @@ INNER = {
     "nn.models.default_loss",
     "nn.teacher.distillation_loss",
     "compress.codec.check_payload",
-    "reduce.codec_table.reducer_of",
+    "reduce.reducers.codec_table.reducer_of",
     "nn.external.of_object",
     "nn.fusion.fused",
     "nn.layers.lazy",
@@ -71,15 +71,15 @@ INNER = {
     "nn.sequence.sample_dropout",
     "nn.sequence.seeded",
     "nn.rounding.with_rounding",
-    "reduce.reducer.with_foreign_arrays",
+    "reduce.reducers.reducer.with_foreign_arrays",
     "nn.half.in_16_bits",
     "nn.layers.supports_16_bits",
     "nn.tf32.with_tf32",
     "nn.table.build",
     "compress.blockwise.blockwise",
     "optim.movement.with_movement",
-    "reduce.reducer.in_default_float_mode",
-    "reduce.reducer.with_chunks",
+    "reduce.reducers.reducer.in_default_float_mode",
+    "reduce.reducers.reducer.with_chunks",
 }
 """Functions that only hpcai calls. train/ and strategies/ are internal as a whole."""
 

@@ -132,19 +132,31 @@ assert not {"hpcai.data", "hpcai.nn"} & sys.modules.keys()
     subprocess.run([sys.executable, "-c", check, tmp_path / "run"], check=True)
 
 
-def test_the_folders_of_comm_import_only_those_below_them_in_its_map(modules):
-    lines = ast.get_docstring(modules["hpcai.comm.__init__"]).splitlines()[2:]
-    rooms = [Path(line.split()[0]).stem for line in lines] + ["__init__"]
-    depth = {name: rooms.index(name.split(".")[2]) for name in modules if ".comm." in name}
+@pytest.mark.parametrize("package", ["hpcai.comm.", "hpcai.reduce."])
+def test_folders_import_only_those_below_them_in_the_packages_map(modules, package):
+    lines = ast.get_docstring(modules[f"{package}__init__"]).split("\n\n")[1].splitlines()
+    rooms = ["__init__"] + [Path(line.split()[0]).stem for line in lines]
+    depth = {name: rooms.index(name.split(".")[2]) for name in modules if name.startswith(package)}
     for name in depth:
         for target in structure.imports(modules, list(ast.walk(modules[name]))):
             assert depth.get(target, len(rooms)) >= depth[name], f"{name} imports {target}"
+
+
+def test_other_packages_use_only_the_front_of_reduce(modules):
+    offered = " ".join(hpcai.reduce._EXPORTS.values()).split()
+    assert all(hasattr(hpcai.reduce, name) for name in offered)
+    for path in FILES:
+        if PACKAGE / "reduce" not in path.parents and "hpcai.reduce" in path.read_text():
+            for name in imports(path):
+                if name.startswith("hpcai.reduce."):
+                    assert name.removeprefix("hpcai.reduce.") in offered, f"{path} imports {name}"
 
 
 def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
     assert structure.string_importers(modules) == [
         "hpcai.__init__",
         "hpcai.ops.__init__",
+        "hpcai.reduce.__init__",
         "hpcai.released",
     ]
 

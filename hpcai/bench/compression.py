@@ -18,11 +18,14 @@ from hpcai.bench.timing import Budget
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, to_host, to_library
 from hpcai.ops import wire
-from hpcai.reduce.combine import ErrorFeedbackState, total_residual
-from hpcai.reduce.counting import bytes_between_nodes
-from hpcai.reduce.named import by_name
-from hpcai.reduce.power_sgd import ArraySpec
-from hpcai.reduce.reducer import Reducer
+from hpcai.reduce import (
+    ArraySpec,
+    ErrorFeedbackState,
+    Reducer,
+    by_name,
+    bytes_between_nodes,
+    total_residual,
+)
 
 F32 = np.dtype(np.float32)
 

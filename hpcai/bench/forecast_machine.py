@@ -21,7 +21,7 @@ from hpcai.core import arguments
 from hpcai.core.text import counted
 from hpcai.doctor.links import long_array
 from hpcai.errors import UsageError
-from hpcai.reduce.advice import measure_seconds
+from hpcai.reduce import measure_seconds
 
 SHORT_CALLS = 100
 """So many short calls are timed together."""

@@ -21,7 +21,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.xp import Array, accumulation_dtype
-from hpcai.reduce.counting import SilentRank
+from hpcai.reduce import SilentRank
 
 T = TypeVar("T")
 

@@ -24,7 +24,7 @@ from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.parallel import mesh
-from hpcai.reduce.reducer import Reduced, chunks_of
+from hpcai.reduce import Reduced, chunks_of
 from hpcai.strategies.strategy import State, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train import buckets

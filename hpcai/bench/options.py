@@ -15,7 +15,7 @@ from hpcai.core.arguments import Parser, integer, local_path, nonempty, number, 
 from hpcai.core.options import option
 from hpcai.core.text import did_you_mean, format_size, short_repr
 from hpcai.errors import UsageError
-from hpcai.reduce.named import by_name
+from hpcai.reduce import by_name
 
 DESCRIPTION = """\
 Compare hpcai with this site's MPI on the ranks of this job, in about a minute.

@@ -12,7 +12,7 @@ from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, Duel
 from hpcai.bench.sweep import MIN_ROUNDS
 from hpcai.core.text import counted, format_size
-from hpcai.reduce.codec_table import UNCOMPRESSED
+from hpcai.reduce import UNCOMPRESSED
 
 TIE = 1.1
 """A side counts as faster from this ratio on."""

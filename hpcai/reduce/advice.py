@@ -27,10 +27,10 @@ from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import wire
 from hpcai.ops.blocks import BLOCK
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.counting import Counting, Sent, SilentRank, node_bytes, sent_bytes
-from hpcai.reduce.reducer import Reducer
-from hpcai.reduce.wire import flat_call
+from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
+from hpcai.reduce.buckets.counting import Counting, Sent, SilentRank, node_bytes, sent_bytes
+from hpcai.reduce.reducers.reducer import Reducer
+from hpcai.reduce.reducers.wire import flat_call
 
 KINDS = ("gradient", "allreduce", "allgather", "alltoall")
 NODE_KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast")

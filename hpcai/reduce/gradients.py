@@ -17,13 +17,14 @@ from hpcai.core import arena, eager
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.reduce import residuals, saved
-from hpcai.reduce.compression import BUCKET_BYTES, MIN_ELEMENTS
-from hpcai.reduce.engine import EngineState, GradientEngine, checked_codec
-from hpcai.reduce.gradient_arrays import GradientArrays, GradientSpec
-from hpcai.reduce.gradient_means import flat_layout, raise_first_problem
-from hpcai.reduce.gradient_nest import ROOT, GradientNest
-from hpcai.reduce.saved import SavedReducer
+from hpcai.reduce.buckets import residuals
+from hpcai.reduce.buckets.compression import BUCKET_BYTES, MIN_ELEMENTS
+from hpcai.reduce.engine import saved
+from hpcai.reduce.engine.engine import EngineState, GradientEngine, checked_codec
+from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec
+from hpcai.reduce.engine.gradient_means import flat_layout, raise_first_problem
+from hpcai.reduce.engine.gradient_nest import ROOT, GradientNest
+from hpcai.reduce.engine.saved import SavedReducer
 
 MIN_WEIGHT = 1e-15
 MAX_WEIGHT = 1e15

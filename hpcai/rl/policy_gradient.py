@@ -21,7 +21,7 @@ from hpcai.errors import NonFiniteError
 from hpcai.ops import integers, random
 from hpcai.optim import clip as clipping
 from hpcai.optim.optimizers import adam
-from hpcai.reduce.reproducible import largest_magnitude
+from hpcai.reduce import largest_magnitude
 from hpcai.rl import loop, rollout
 from hpcai.rl.agent import Agent, update_statistics
 from hpcai.rl.checkpoints import LearnerState

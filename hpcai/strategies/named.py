@@ -28,8 +28,7 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS
-from hpcai.reduce.bucket import BucketReducer
-from hpcai.reduce.named import codec_by_name
+from hpcai.reduce import BucketReducer, codec_by_name
 from hpcai.strategies.decentralized.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.strategy import Strategy
 from hpcai.strategies.wrappers.redundant import redundant

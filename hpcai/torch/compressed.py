@@ -25,15 +25,25 @@ from hpcai.core import arena
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError
-from hpcai.reduce import by_node, named, residuals
-from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, owner_chunk
-from hpcai.reduce.compression import BUCKET_BYTES
-from hpcai.reduce.engine import EngineState, GradientEngine, checked_codec
-from hpcai.reduce.gradient_arrays import GradientArrays
-from hpcai.reduce.power_sgd import Factors
-from hpcai.reduce.reducer import Reducer
-from hpcai.reduce.residuals import ResidualSpan
-from hpcai.reduce.saved import dealt, pack_spans, unpack_spans
+from hpcai.reduce import (
+    BUCKET_BYTES,
+    EngineState,
+    ErrorFeedbackState,
+    Factors,
+    GradientArrays,
+    GradientEngine,
+    Reducer,
+    ResidualSpan,
+    ScatterState,
+    checked_codec,
+    codec_table,
+    dealt,
+    move_outside,
+    owner_chunk,
+    pack_spans,
+    residuals,
+    unpack_spans,
+)
 
 ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
 """Returns the reducer of a parameter, from the parameter's name and shape."""
@@ -55,7 +65,9 @@ class NamedReducers:
 
     def __call__(self, name: str, shape: tuple[int, ...]) -> Reducer:
         """Return the reducer of one parameter."""
-        return named.by_name(self.compress, self.ranks, [(0, shape)], self.seed, self.feedback)
+        return codec_table.by_name(
+            self.compress, self.ranks, [(0, shape)], self.seed, self.feedback
+        )
 
 
 def by_name(
@@ -291,7 +303,7 @@ def _release_former_chunks(state: Any, comm: Communicator) -> None:
     """
     if isinstance(state, ErrorFeedbackState) and isinstance(state.inner, ScatterState):
         owned = owner_chunk(comm.layout, state.memory.size, comm.rank)
-        by_node.move_outside(state.inner.owed, owned, state.memory, comm.size)
+        move_outside(state.inner.owed, owned, state.memory, comm.size)
     elif isinstance(state, tuple):
         for child in state:
             _release_former_chunks(child, comm)

@@ -12,9 +12,7 @@ import torch.distributed as dist
 from hpcai.core import arena
 from hpcai.core.text import short_repr
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.reduce import advice
-from hpcai.reduce.bucket import BucketReducer
-from hpcai.reduce.compression import FOR_SHARDS, BucketCompression, bucket_reducers
+from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, advice, bucket_reducers
 from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.tensors import array
 

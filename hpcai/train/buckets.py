@@ -9,14 +9,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from hpcai import reduce
 from hpcai.comm.base import votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.launch import host
-from hpcai.reduce import compression
 
-BUCKET_BYTES = compression.BUCKET_BYTES
+BUCKET_BYTES = reduce.BUCKET_BYTES
 """The size of buckets that are all reduced after backward, and the largest size that is chosen."""
 
 OVERLAPPED_BUCKET_BYTES = 1 << 20

@@ -2,7 +2,7 @@
 
 A fixed micro-batch is a few neighboring samples of the global batch, the same for any number of
 ranks. Forward and backward run on one at a time, so that no floating-point sum depends on the
-division among ranks. Their gradients are summed in fixed point (see reduce/reproducible.py). Its
+division among ranks. Their gradients are summed in fixed point (see `reduce.reproducible`). Its
 unit follows from the largest magnitude in the previous step. If that unit does not fit, all ranks
 compute the step again.
 """

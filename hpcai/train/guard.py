@@ -27,8 +27,7 @@ from hpcai.data import sharding
 from hpcai.errors import NonFiniteError, RankFailed, SilentCorruption, UsageError
 from hpcai.nn import untrained
 from hpcai.ops import blas, native
-from hpcai.reduce import verify
-from hpcai.reduce.verify import Fault
+from hpcai.reduce import Fault, verify
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import Batch, State, Totals, get_state
 from hpcai.strategies.wrappers.mixed import skips_overflow

@@ -29,7 +29,7 @@ from hpcai.parallel.pipeline import Pipeline
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
 from hpcai.parallel.zero import FullGradients, ShardedGradients
-from hpcai.reduce.robust import by_name as robust_rule
+from hpcai.reduce import robust as robust_rules
 from hpcai.run.signals import no_votes
 from hpcai.strategies.sharded import sharded
 from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, State, Strategy, Totals
@@ -463,7 +463,7 @@ def _strategy(
     is_sync = plan.strategy.is_sync
     strategy = sharded(stage, _duplicated_slices(model, mesh, tied_parameter))
     if plan.robust is not None:
-        strategy = robust(strategy, robust_rule(plan.robust.rule), plan.robust.momentum)
+        strategy = robust(strategy, robust_rules.by_name(plan.robust.rule), plan.robust.momentum)
     if plan.optimizer.name == "muon":
         strategy = parts.with_muon(plan.optimizer, model, full_model, strategy)
     if is_sync and plan.compression.codec == "reproducible":

@@ -1,4 +1,4 @@
-// Compression by node (hpcai/reduce/by_node.py).
+// Compression by node (hpcai/reduce/reducers/by_node.py).
 //
 //   move_outside(float* source, float* target, long n, long begin, long end, float weight)
 //       outside of elements begin to end: target += weight source, and source = 0. Where source is

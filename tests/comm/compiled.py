@@ -6,7 +6,7 @@ import warnings
 import numpy as np
 
 import hpcai
-from hpcai.reduce.named import by_name
+from hpcai.reduce.reducers.codec_table import by_name
 from tests.comm.test_tensors import CALLS, WITH_OUT
 
 OTHERS = {

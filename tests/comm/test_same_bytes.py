@@ -12,7 +12,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.core.xp import DTYPES
 from hpcai.ops import native
-from hpcai.reduce.named import by_name
+from hpcai.reduce.reducers.codec_table import by_name
 
 MODES = {"x86_64": (7, 0x8040, 0x4000), "aarch64": (0, 1 << 24, 1 << 22)}
 """The word of fenv_t with the mode, its bits that flush subnormal numbers, and its bits that round

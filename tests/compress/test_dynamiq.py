@@ -10,7 +10,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress import dynamiq, quantize
 from hpcai.errors import UsageError
-from hpcai.reduce.named import by_name, codec_by_name
+from hpcai.reduce.reducers.codec_table import by_name, codec_by_name
 
 
 def uneven(seed, blocks=200):

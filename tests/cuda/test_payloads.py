@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.compress import dynamiq
-from hpcai.reduce import by_node
+from hpcai.reduce.reducers import by_node
 from tests.ops.test_blocks import values
 from tests.support import device
 

@@ -11,8 +11,8 @@ from hpcai.comm import threads
 from hpcai.core.xp import bfloat16, namespace, to_host
 from hpcai.errors import RankMismatch
 from hpcai.ops import foreign
-from hpcai.reduce.named import by_name
-from hpcai.reduce.policy import by_parts, policy
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.policy import by_parts, policy
 from tests.support import device
 
 

@@ -6,7 +6,7 @@ from hpcai.data import sharding
 from hpcai.nn import losses, models, sequence
 from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import random
-from hpcai.reduce import power_sgd
+from hpcai.reduce.reducers import power_sgd
 
 SEEDS = [
     0,

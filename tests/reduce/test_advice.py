@@ -10,10 +10,10 @@ from hpcai.comm import threads
 from hpcai.compress import quantize
 from hpcai.reduce import advice
 from hpcai.reduce.advice import LinkModel, Prediction, TimeCurve
-from hpcai.reduce.combine import by_gather, error_feedback, exact
-from hpcai.reduce.counting import Sent, SilentRank
-from hpcai.reduce.named import by_name
-from hpcai.reduce.reducer import Reduced, Reducer
+from hpcai.reduce.buckets.counting import Sent, SilentRank
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.combine import by_gather, error_feedback, exact
+from hpcai.reduce.reducers.reducer import Reduced, Reducer
 from tests.reduce.test_counting import Clock
 from tests.support.nodes import on_nodes
 
@@ -22,7 +22,7 @@ from tests.support.nodes import on_nodes
 def clock(monkeypatch):
     clock = Clock()
     monkeypatch.setattr(advice, "perf_counter", clock)
-    monkeypatch.setattr("hpcai.reduce.counting.perf_counter", clock)
+    monkeypatch.setattr("hpcai.reduce.buckets.counting.perf_counter", clock)
     monkeypatch.setattr("hpcai.comm.base.timing.perf_counter", clock)
     return clock
 

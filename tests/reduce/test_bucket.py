@@ -10,12 +10,12 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.compress import cast
-from hpcai.reduce import bucket
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.combine import ScatterState, by_gather, exact
-from hpcai.reduce.counting import SilentRank
-from hpcai.reduce.named import by_name
-from hpcai.reduce.policy import by_parts, policy
+from hpcai.reduce.buckets import bucket
+from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
+from hpcai.reduce.buckets.counting import SilentRank
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.combine import ScatterState, by_gather, exact
+from hpcai.reduce.reducers.policy import by_parts, policy
 from tests.support import device
 from tests.support.nodes import on_nodes
 
@@ -150,7 +150,7 @@ def test_only_a_wire_format_refuses_huge_values(library, is_wire, valid, invalid
     ],
 )
 def test_the_residuals_of_a_part_at_1010_of_the_gradient(monkeypatch, name, hosts, rank, expected):
-    monkeypatch.setattr("hpcai.reduce.by_node.MIN_ELEMENTS_PER_NODE", 1)
+    monkeypatch.setattr("hpcai.reduce.reducers.by_node.MIN_ELEMENTS_PER_NODE", 1)
     reducer = new_reducer([(slice(0, 10), name), (slice(10, 522), name)], len(hosts))
     comm = SilentRank(rank, len(hosts), NodeLayout(hosts))
     spans = reducer.residuals(1000, comm.layout, rank)

@@ -14,9 +14,12 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.compress import quantize, top_k
 from hpcai.compress.codec import Codec
 from hpcai.errors import RankMismatch, SilentCorruption
-from hpcai.reduce import advice, by_node, combine, verify
+from hpcai.reduce import advice, verify
 from hpcai.reduce.advice import LinkModel, TimeCurve
-from hpcai.reduce.combine import (
+from hpcai.reduce.buckets.counting import Counting, SilentRank, bytes_between_nodes
+from hpcai.reduce.reducers import by_node, combine
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.combine import (
     ScatterState,
     by_gather,
     by_scatter,
@@ -24,9 +27,7 @@ from hpcai.reduce.combine import (
     owner_chunk,
     total_residual,
 )
-from hpcai.reduce.counting import Counting, SilentRank, bytes_between_nodes
-from hpcai.reduce.named import by_name
-from hpcai.reduce.policy import by_parts, policy
+from hpcai.reduce.reducers.policy import by_parts, policy
 from tests.support import device
 from tests.support.nodes import LAYOUTS, on_nodes
 

@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.core import arena
-from hpcai.reduce.compression import BucketCompression, bucket_reducers
+from hpcai.reduce.buckets.compression import BucketCompression, bucket_reducers
 
 
 def new_reducer(codecs, sizes, **settings):

@@ -2,10 +2,10 @@ import numpy as np
 import pytest
 
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.reduce import counting
-from hpcai.reduce.counting import CostRecord, Sent, SilentRank
-from hpcai.reduce.named import by_name
-from hpcai.reduce.wire import flat_call
+from hpcai.reduce.buckets import counting
+from hpcai.reduce.buckets.counting import CostRecord, Sent, SilentRank
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.wire import flat_call
 from tests.support.nodes import on_nodes
 
 

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.reduce.combine import exact
-from hpcai.reduce.named import by_name
-from hpcai.reduce.policy import by_parts, policy
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.combine import exact
+from hpcai.reduce.reducers.policy import by_parts, policy
 
 N = 4096
 

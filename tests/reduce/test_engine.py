@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.reduce.engine import EngineState, GradientEngine
-from hpcai.reduce.gradient_arrays import GradientArrays
+from hpcai.reduce.engine.engine import EngineState, GradientEngine
+from hpcai.reduce.engine.gradient_arrays import GradientArrays
 
 
 def new_engine(compress, *shortest, **counts):

@@ -22,13 +22,12 @@ from hpcai.core.version import PACKAGE_DIR
 from hpcai.core.xp import namespace
 from hpcai.errors import RankMismatch
 from hpcai.ops import wire
-from hpcai.reduce import by_node, combine
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.codec_table import CODECS, WITHOUT_RESIDUAL
-from hpcai.reduce.combine import by_gather, by_scatter, error_feedback
-from hpcai.reduce.counting import Counting, SilentRank
-from hpcai.reduce.named import by_name
-from hpcai.reduce.wire import flat_call
+from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
+from hpcai.reduce.buckets.counting import Counting, SilentRank
+from hpcai.reduce.reducers import by_node, combine
+from hpcai.reduce.reducers.codec_table import CODECS, WITHOUT_RESIDUAL, by_name
+from hpcai.reduce.reducers.combine import by_gather, by_scatter, error_feedback
+from hpcai.reduce.reducers.wire import flat_call
 from tests.ops.test_blocks import KINDS, values
 from tests.support import device
 from tests.support.nodes import on_nodes

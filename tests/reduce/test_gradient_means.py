@@ -5,7 +5,7 @@ import pytest
 
 from hpcai import GradientReducer
 from hpcai.comm.communicator import Communicator
-from hpcai.reduce import gradient_means
+from hpcai.reduce.engine import gradient_means
 from tests.support import device
 from tests.support.nodes import on_nodes
 

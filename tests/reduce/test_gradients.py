@@ -15,7 +15,7 @@ from hpcai.core import nests
 from hpcai.core.xp import bfloat16, to_host
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import native
-from hpcai.reduce import gradient_means
+from hpcai.reduce.engine import gradient_means
 from hpcai.reduce.gradients import GradientReducer
 from tests.ops.test_foreign import WithDlpack, writable_dlpack
 from tests.support import device
@@ -32,7 +32,7 @@ def either_path(request, monkeypatch):
     if request.param == "python":
         for module in ("gradient_nest", "gradient_arrays"):
             monkeypatch.setattr(
-                f"hpcai.reduce.{module}.native",
+                f"hpcai.reduce.engine.{module}.native",
                 collections.namedtuple("Absent", "kernels")(lambda: None),
             )
 
@@ -195,8 +195,8 @@ def test_400_arrays_take_one_collective_and_no_python_for_each(monkeypatch):
         reducer.mean(grads)
         comm.barrier()
         if native.is_native():
-            monkeypatch.setattr("hpcai.reduce.gradient_nest.named_leaves", None)
-            monkeypatch.setattr("hpcai.reduce.gradient_arrays.assign", None)
+            monkeypatch.setattr("hpcai.reduce.engine.gradient_nest.named_leaves", None)
+            monkeypatch.setattr("hpcai.reduce.engine.gradient_arrays.assign", None)
         before = comm.calls
         reducer.mean(dict(reversed(grads.items())), weight=comm.rank + 1)
         return comm.calls - before

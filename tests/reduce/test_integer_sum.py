@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.reduce.integer_sum import integer_sum, lanes_for
+from hpcai.reduce.reducers.integer_sum import integer_sum, lanes_for
 
 
 @pytest.mark.parametrize("ranks, bits", [(1, 8), (31, 8), (32, 16), (32767, 16)])

@@ -6,10 +6,11 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress import quantize
 from hpcai.errors import RankMismatch
-from hpcai.reduce import robust, verify
-from hpcai.reduce.combine import by_gather, by_scatter
-from hpcai.reduce.counting import Counting
-from hpcai.reduce.named import by_name
+from hpcai.reduce import verify
+from hpcai.reduce.buckets.counting import Counting
+from hpcai.reduce.reducers import robust
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.combine import by_gather, by_scatter
 
 NAMES = ["int8", "int8sum", "dynamiq", "topk:0.1", "randomk:0.1", "powersgd:1", "reproducible"]
 REDUCERS = [by_gather(quantize.int8()), by_scatter(quantize.int4()), robust.median()]

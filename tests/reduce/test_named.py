@@ -2,11 +2,10 @@ import pytest
 
 from hpcai.compress import dynamiq, random_k, top_k
 from hpcai.errors import UsageError
-from hpcai.reduce.codec_table import is_builtin
-from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
-from hpcai.reduce.integer_sum import integer_sum
-from hpcai.reduce.named import by_name, codec_by_name
-from hpcai.reduce.reproducible import reproducible
+from hpcai.reduce.reducers.codec_table import by_name, codec_by_name, is_builtin
+from hpcai.reduce.reducers.combine import by_gather, by_scatter, by_sum, error_feedback, exact
+from hpcai.reduce.reducers.integer_sum import integer_sum
+from hpcai.reduce.reducers.reproducible import reproducible
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,9 @@ from hpcai.comm import threads
 from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
 from hpcai.ops import blocks
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.combine import (
+from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
+from hpcai.reduce.buckets.counting import Counting, SilentRank, sent_bytes
+from hpcai.reduce.reducers.combine import (
     by_gather,
     by_scatter,
     by_sum,
@@ -20,12 +21,11 @@ from hpcai.reduce.combine import (
     scatter_rounds,
     total_residual,
 )
-from hpcai.reduce.counting import Counting, SilentRank, sent_bytes
-from hpcai.reduce.integer_sum import integer_sum
-from hpcai.reduce.policy import by_parts, policy
-from hpcai.reduce.power_sgd import power_sgd
-from hpcai.reduce.reducer import Reduced, Reducer
-from hpcai.reduce.reproducible import reproducible
+from hpcai.reduce.reducers.integer_sum import integer_sum
+from hpcai.reduce.reducers.policy import by_parts, policy
+from hpcai.reduce.reducers.power_sgd import power_sgd
+from hpcai.reduce.reducers.reducer import Reduced, Reducer
+from hpcai.reduce.reducers.reproducible import reproducible
 from tests.ops.test_foreign import WithDlpack, writable_dlpack
 from tests.support import device
 
@@ -230,7 +230,7 @@ def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     """Over messages and in shared memory: the same bytes as in one exchange, for arrays of several
     pieces.
     """
-    monkeypatch.setattr("hpcai.reduce.combine.PIECE", 1024)
+    monkeypatch.setattr("hpcai.reduce.reducers.combine.PIECE", 1024)
     n = size * max(2048, codec.cut) + 5 * blocks.BLOCK + 7
 
     def program(comm, codec):
@@ -259,7 +259,7 @@ def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     ],
 )
 def test_a_round_has_a_piece_of_each_owners_chunk(monkeypatch, n, cut, rounds):
-    monkeypatch.setattr("hpcai.reduce.combine.PIECE", 300)
+    monkeypatch.setattr("hpcai.reduce.reducers.combine.PIECE", 300)
     assert scatter_rounds(n, 2, cut) == [[slice(*piece) for piece in pieces] for pieces in rounds]
 
 
@@ -454,7 +454,7 @@ def test_power_sgd_with_feedback_delivers_all_in_the_end_and_knows_zero_and_nan(
     ],
 )
 def test_a_gradient_is_gathered_in_parts_that_are_cut_where_codecs_cut(monkeypatch, n, cut, stops):
-    monkeypatch.setattr("hpcai.reduce.combine.PART", 10)
+    monkeypatch.setattr("hpcai.reduce.reducers.combine.PART", 10)
     assert gather_parts(n, cut) == list(map(slice, [0, *stops], stops))
 
 
@@ -480,7 +480,7 @@ def test_power_sgd_factors_only_matrices_that_are_larger_than_their_factors(shap
 
 @pytest.mark.parametrize("block", [1, 90])
 def test_power_sgd_is_a_step_of_subspace_iteration_in_blocks_of_any_size(monkeypatch, block):
-    monkeypatch.setattr("hpcai.reduce.power_sgd.BLOCK_ELEMENTS", block)
+    monkeypatch.setattr("hpcai.reduce.reducers.power_sgd.BLOCK_ELEMENTS", block)
     matrix = data(0, 600).reshape(20, 30)
     q = data(1, 60).reshape(30, 2)
     p, _ = np.linalg.qr(matrix @ q)

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.reduce.reproducible import exponent_of, largest_magnitude
+from hpcai.reduce.reducers.reproducible import exponent_of, largest_magnitude
 from tests.support import device
 
 

@@ -4,7 +4,7 @@ import numpy as np
 
 from hpcai.comm import threads
 from hpcai.core import arena
-from hpcai.reduce import residuals
+from hpcai.reduce.buckets import residuals
 
 
 def span(start, values, divisor):

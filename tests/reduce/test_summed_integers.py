@@ -6,8 +6,8 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress.codec import Codec
 from hpcai.core.xp import namespace
-from hpcai.reduce.combine import by_sum, error_feedback
-from hpcai.reduce.counting import Counting
+from hpcai.reduce.buckets.counting import Counting
+from hpcai.reduce.reducers.combine import by_sum, error_feedback
 from hpcai.reduce.verify import Verified
 from tests.support import device
 

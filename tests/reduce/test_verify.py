@@ -15,9 +15,9 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch, SilentCorruption
 from hpcai.reduce import verify
-from hpcai.reduce.named import by_name
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.wire import flat_call
 from hpcai.reduce.verify import Fault
-from hpcai.reduce.wire import flat_call
 from tests.support import device
 from tests.support.nodes import on_nodes
 

@@ -9,8 +9,8 @@ import pytest
 from hpcai import GradientReducer
 from hpcai.comm import threads
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.reduce import wire
-from hpcai.reduce.named import by_name
+from hpcai.reduce.reducers import wire
+from hpcai.reduce.reducers.codec_table import by_name
 from tests.support import device
 from tests.support.nodes import on_nodes
 
@@ -140,7 +140,7 @@ def test_a_reducer_holds_little_beside_its_residual():
 
 @pytest.mark.slow
 def test_long_arrays_on_a_gpu_get_the_bits_of_the_cpu(monkeypatch):
-    monkeypatch.setattr("hpcai.reduce.gradient_means.MAX_PACKED_ON_GPU", 1 << 13)
+    monkeypatch.setattr("hpcai.reduce.engine.gradient_means.MAX_PACKED_ON_GPU", 1 << 13)
     cupy = device.library("cupy")
 
     def program(comm):

@@ -12,7 +12,10 @@ dist = torch.distributed
 import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
-from hpcai.reduce import advice, named  # noqa: E402
+from hpcai.reduce import (  # noqa: E402
+    advice,
+    named,
+)
 from hpcai.torch import compressed, symmetric  # noqa: E402
 from tests.support.nodes import on_nodes  # noqa: E402
 from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402

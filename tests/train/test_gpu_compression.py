@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.reduce import by_node
-from hpcai.reduce.named import by_name
+from hpcai.reduce.reducers import by_node
+from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.train import loop
 from tests.reduce.test_gpu import NAMES, arrays_in
 from tests.support import device

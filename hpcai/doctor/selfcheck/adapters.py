@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai import ops
+from hpcai import ops, reduce
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import generation, lossless
@@ -18,7 +18,6 @@ from hpcai.ops.gpu.memory import address
 from hpcai.ops.reference import generation as generation_reference
 from hpcai.ops.reference import layers, packed
 from hpcai.ops.signature import takes
-from hpcai.reduce import by_node
 
 
 @takes(p="f32 n", g="f16|bf16 n", m="f32 n", v="f32 n", rounded="f16|bf16 4 n")
@@ -100,7 +99,7 @@ def span_copies(wide: Array, half: Array, reference: bool) -> None:
 @takes(source="f32 n", target="f32 n")
 def move_outside(source: Array, target: Array) -> None:
     """Move a residual from outside of a rail's chunk. Its version for CPUs is numpy."""
-    by_node.move_outside(source, slice(3, source.size // 2), target, 3)
+    reduce.move_outside(source, slice(3, source.size // 2), target, 3)
 
 
 @takes(x="f32 m k", weight="f32 k n", bias="f32 n")

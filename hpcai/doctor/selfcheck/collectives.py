@@ -11,9 +11,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import DTYPES
 from hpcai.doctor.selfcheck.comparison import ROUNDING, Case, differences
-from hpcai.reduce.codec_table import CODECS
-from hpcai.reduce.combine import ErrorFeedbackState, reduce_with_residual, total_residual
-from hpcai.reduce.named import by_name
+from hpcai.reduce import CODECS, ErrorFeedbackState, by_name, reduce_with_residual, total_residual
 
 PLACES = (0, (3,)), (3, (131, 9)), (1182, (23, 37)), (2033, (18,))
 """The start and shape of each array in a codec's gradient."""

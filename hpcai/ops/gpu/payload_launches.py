@@ -107,7 +107,7 @@ def mean_of_fixed(out: Array, sums: Array, largest: Array, bits: int, ranks: int
 
 
 def move_outside(source: Array, kept: slice, target: Array, weight: int) -> None:
-    """As `move_outside` of reduce/by_node.py."""
+    """As `move_outside` of reduce/reducers/by_node.py."""
     if kept.stop - kept.start < source.size:
         arguments = source, target, source.size, kept.start, kept.stop, np.float32(weight)
         launch(source, "rails.cu", "move_outside", _thread_per_four(source), *arguments)

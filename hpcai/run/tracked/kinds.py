@@ -17,7 +17,7 @@ from hpcai.comm.work_group import WorkGroup
 from hpcai.core.nests import MAX_DEPTH, KeyPath, format_path
 from hpcai.core.text import one_line
 from hpcai.errors import UsageError
-from hpcai.reduce.gradients import GradientReducer
+from hpcai.reduce import GradientReducer
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.declarations import Declared
 from hpcai.run.tracked.generators import GENERATORS, GeneratorType, NewSeed

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.reduce.gradients import GradientReducer
+from hpcai.reduce import GradientReducer
 from hpcai.run.tracked import kinds
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.tree import StateNode

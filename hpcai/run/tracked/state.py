@@ -17,7 +17,7 @@ from hpcai.core import log
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
-from hpcai.reduce.gradients import GradientReducer
+from hpcai.reduce import GradientReducer
 from hpcai.run.state import Capture
 from hpcai.run.tracked import arrays, implicit, kinds, merging, reducers, structure
 from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded

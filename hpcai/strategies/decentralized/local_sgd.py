@@ -25,7 +25,7 @@ from hpcai.core.arena import Layout, Slot
 from hpcai.core.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
-from hpcai.reduce.bucket import BucketReducer
+from hpcai.reduce import BucketReducer
 from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.strategy import (
     PersistentArray,

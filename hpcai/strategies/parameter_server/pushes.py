@@ -23,7 +23,7 @@ from hpcai.core.arena import ALIGN
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import Piece
-from hpcai.reduce.combine import decode_into
+from hpcai.reduce import decode_into
 from hpcai.strategies.strategy import PersistentArray
 
 # The lanes of messages between workers and servers.

@@ -20,9 +20,7 @@ from hpcai.comm.base.protocols import Collectives
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import GatheredParameters, ShardedGradients
-from hpcai.reduce.bucket import BucketReducer
-from hpcai.reduce.reproducible import largest_magnitude
-from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce import BucketReducer, ResidualSpan, largest_magnitude
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import (
     PersistentArray,

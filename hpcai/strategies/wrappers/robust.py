@@ -1,4 +1,4 @@
-"""--robust: combine the ranks' gradients by a Byzantine-robust reducer (reduce/robust.py)."""
+"""--robust: combine the ranks' gradients by a Byzantine-robust reducer of hpcai.reduce."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
-from hpcai.reduce.counting import Counting
-from hpcai.reduce.reducer import Reducer
+from hpcai.reduce import Counting, Reducer
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, Setup, Strategy, Wrapped, wrap_strategy
 

@@ -29,8 +29,7 @@ from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, divide
-from hpcai.reduce.bucket import BucketReducer
-from hpcai.reduce.compression import FOR_SHARDS, BucketCompression, bucket_reducers
+from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, bucket_reducers
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Setup, Strategy
 from hpcai.strategies.wrappers.orthogonalized import with_orthogonalized_updates

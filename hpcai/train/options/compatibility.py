@@ -3,7 +3,7 @@
 Every refusal of a combination of options is raised here, and has one of three sources:
 
 1. `requires` in the row of the chosen optimizer (optim/optimizers.py), model (nn/table.py), codec
-   (reduce/codec_table.py) or strategy (strategies/named.py);
+   (reduce/reducers/codec_table.py) or strategy (strategies/named.py);
 2. RULES below, for plain options and for requirements that hold only if several options meet;
 3. `_check_numbers` and `_check_numbers_on_mesh`, which compare numbers.
 
@@ -45,10 +45,7 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
-from hpcai.reduce import codec_table, robust
-from hpcai.reduce.compression import FOR_SHARDS
-from hpcai.reduce.named import by_name
-from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS
+from hpcai.reduce import FOR_SHARDS, MAX_CONTRIBUTIONS, by_name, codec_table, robust
 from hpcai.strategies import named as strategies
 from hpcai.train.options import privacy
 from hpcai.train.options.options import FINE_TUNING, SMALL_TABLE, Options

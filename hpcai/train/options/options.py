@@ -19,8 +19,7 @@ from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
-from hpcai.reduce.named import CHOICES
-from hpcai.reduce.robust import RULES
+from hpcai.reduce import CHOICES, RULES
 from hpcai.strategies import named as strategies
 from hpcai.train.options.readers import (
     MAX_F32,

@@ -11,7 +11,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
-from hpcai.reduce.advice import Prediction, best, measure_seconds
+from hpcai.reduce import Prediction, best, measure_seconds
 from hpcai.run import signals
 from hpcai.strategies.decentralized.gossip import mix_into, peers
 from hpcai.strategies.decentralized.topology import TOPOLOGIES

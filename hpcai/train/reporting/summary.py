@@ -11,7 +11,7 @@ from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression
 from hpcai.parallel import matrices
-from hpcai.reduce.counting import Sent, node_bytes, sent_bytes
+from hpcai.reduce import Sent, node_bytes, sent_bytes
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.strategies.wrappers.redundant import Redundant

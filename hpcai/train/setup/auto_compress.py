@@ -17,10 +17,7 @@ from hpcai.core.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.reduce import advice
-from hpcai.reduce.advice import Prediction
-from hpcai.reduce.combine import exact
-from hpcai.reduce.compression import FOR_SHARDS
+from hpcai.reduce import FOR_SHARDS, Prediction, advice, exact
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state
 from hpcai.train.builders import device

@@ -25,7 +25,7 @@ from hpcai.nn import lora
 from hpcai.ops.gpu import device
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel import mesh as meshes
-from hpcai.reduce.codec_table import WITHOUT_RESIDUAL
+from hpcai.reduce import WITHOUT_RESIDUAL
 from hpcai.strategies import named as strategies
 from hpcai.train.builders import device as placement
 from hpcai.train.builders import parts

@@ -21,8 +21,7 @@ from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace, to_library
-from hpcai.reduce import residuals
-from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce import ResidualSpan, residuals
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.strategies.wrappers.compressed import residual_spans
 from hpcai.train.replica import Replica

@@ -34,7 +34,7 @@ from hpcai.nn.untrained import (
     fits,
     reconfigured_names,
 )
-from hpcai.reduce.verify import digest
+from hpcai.reduce import digest
 
 
 class UntrainedRules(NamedTuple):

@@ -16,9 +16,9 @@ from hpcai.comm.gpu.executor import DEVICE_PACING
 from hpcai.compress import quantize
 from hpcai.errors import RankMismatch
 from hpcai.ops import wire
-from hpcai.reduce.combine import by_gather
+from hpcai.reduce.reducers.combine import by_gather
+from hpcai.reduce.reducers.wire import flat_call, residual_slices
 from hpcai.reduce.verify import Verified
-from hpcai.reduce.wire import flat_call, residual_slices
 from tests.comm.algorithms.steps import initials, lengths_of
 from tests.support import device
 from tests.support.nodes import on_nodes

@@ -25,7 +25,7 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankFailed, RankMismatch, UsageError
 from hpcai.ops import native, wire
-from hpcai.reduce.wire import flat_call
+from hpcai.reduce.reducers.wire import flat_call
 from tests.comm.algorithms import test_compressed
 from tests.comm.pacing import cut_finely
 

@@ -16,7 +16,7 @@ from hpcai.compress.blockwise import blockwise
 from hpcai.compress.top_k import top_k
 from hpcai.core.xp import gpu_of, namespace
 from hpcai.optim import clip
-from hpcai.reduce.named import by_name
+from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.run import exchange
 from hpcai.run.tracked import arrays
 from hpcai.train.builders.device import library

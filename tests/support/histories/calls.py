@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.comm.watchdog.background import Background
 from hpcai.core.xp import to_host
-from hpcai.reduce.named import by_name
+from hpcai.reduce.reducers.codec_table import by_name
 
 ACTIONS = 12
 MODULUS = 251

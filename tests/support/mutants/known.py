@@ -38,7 +38,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         'request = struct.pack("256s", interface.encode()[:16])',
     ): ("an interface's name has 15 characters at most"),
     (
-        "hpcai/reduce/reproducible.py",
+        "hpcai/reduce/reducers/reproducible.py",
         "BITS = 46",
         "BITS = 47",
     ): "one bit more than is promised; sums stay below 2**63",
@@ -68,7 +68,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "for part, (dtype, shape) in zip(payload, form, strict=False):",
     ): "their numbers were compared before",
     (
-        "hpcai/reduce/combine.py",
+        "hpcai/reduce/reducers/combine.py",
         "for row, payload in zip(rows, payloads, strict=True):",
         "for row, payload in zip(rows, payloads, strict=False):",
     ): "one is made of the other",
@@ -78,7 +78,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "while part := content.read(2 << 20):",
     ): "how much is done at a time",
     (
-        "hpcai/reduce/named.py",
+        "hpcai/reduce/reducers/codec_table.py",
         "name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, "
         "feedback: bool = True",
         "name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 1, "

@@ -8,7 +8,7 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
-from hpcai.reduce.codec_table import CODECS
+from hpcai.reduce.reducers.codec_table import CODECS
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import compatibility, remarks
 from hpcai.train.options.options import Options

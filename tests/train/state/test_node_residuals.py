@@ -12,7 +12,7 @@ import pytest
 from hpcai.checkpoint import finding, format, naming, rank_shards, storage
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.parallel import stages
-from hpcai.reduce import by_node
+from hpcai.reduce.reducers import by_node
 from hpcai.run.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit

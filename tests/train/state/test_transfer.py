@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.reduce.combine import ErrorFeedbackState, total_residual
+from hpcai.reduce.reducers.combine import ErrorFeedbackState, total_residual
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.state import transfer

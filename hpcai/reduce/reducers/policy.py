@@ -16,8 +16,8 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
-from hpcai.reduce.combine import exact
-from hpcai.reduce.reducer import Reduced, Reducer, State, with_foreign_arrays
+from hpcai.reduce.reducers.combine import exact
+from hpcai.reduce.reducers.reducer import Reduced, Reducer, State, with_foreign_arrays
 
 
 def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:

@@ -24,8 +24,8 @@ from hpcai.comm.base.protocols import Collectives
 from hpcai.comm.executors.python import PythonExecutor, Routine
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import wire
-from hpcai.reduce.named import by_name
-from hpcai.reduce.reducer import Reducer, chunks_of
+from hpcai.reduce.reducers.codec_table import by_name
+from hpcai.reduce.reducers.reducer import Reducer, chunks_of
 
 Level = Literal["all", "node", "rail"]
 

@@ -21,8 +21,10 @@ from hpcai.comm.base.protocols import Collectives
 from hpcai.core import log
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
-from hpcai.reduce import by_node, lengths, wire
-from hpcai.reduce.combine import (
+from hpcai.reduce.buckets.counting import CostRecord, bytes_between_nodes
+from hpcai.reduce.buckets.residuals import ResidualSpan
+from hpcai.reduce.reducers import by_node, lengths, wire
+from hpcai.reduce.reducers.combine import (
     ErrorFeedbackState,
     ScatterState,
     exact,
@@ -31,11 +33,9 @@ from hpcai.reduce.combine import (
     total_residual,
     zero_residual,
 )
-from hpcai.reduce.counting import CostRecord, bytes_between_nodes
-from hpcai.reduce.power_sgd import Factors
-from hpcai.reduce.reducer import Reducer, State, chunks_of
-from hpcai.reduce.reproducible import largest_magnitude, largest_on_gpu
-from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce.reducers.power_sgd import Factors
+from hpcai.reduce.reducers.reducer import Reducer, State, chunks_of
+from hpcai.reduce.reducers.reproducible import largest_magnitude, largest_on_gpu
 
 MAX_CODED = 1e30
 """Sums of smaller magnitudes cannot overflow in a wire format."""

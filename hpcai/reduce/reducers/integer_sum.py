@@ -19,8 +19,8 @@ from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
-from hpcai.reduce.lengths import with_length_check
-from hpcai.reduce.reducer import Reduced, Reducer, State
+from hpcai.reduce.reducers.lengths import with_length_check
+from hpcai.reduce.reducers.reducer import Reduced, Reducer, State
 
 SMALLEST_SCALE = 2.0**-126
 """The smallest normal f32. Smaller scales are set to 0."""

@@ -18,7 +18,7 @@ from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
 from hpcai.ops.gpu import copy_launches
-from hpcai.reduce.gradient_nest import MISSING_ADVICE, UNCHANGED_ADVICE
+from hpcai.reduce.engine.gradient_nest import MISSING_ADVICE, UNCHANGED_ADVICE
 
 FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
 

@@ -20,7 +20,7 @@ from hpcai.comm.base.protocols import Collectives
 from hpcai.core.xp import Array
 from hpcai.errors import RankMismatch
 from hpcai.ops.signature import is_array
-from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
+from hpcai.reduce.reducers.reducer import Reduced, Reducer, State, in_default_float_mode
 
 bucket_repeats = ContextVar[bool | None]("bucket_repeats", default=None)
 """What `in_bucket` was given; None outside of it."""

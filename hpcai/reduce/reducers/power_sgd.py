@@ -28,8 +28,8 @@ from hpcai.ops.gpu.device import address
 from hpcai.ops.gpu.low_rank_launches import LowRank
 from hpcai.ops.shapes import describe_argument
 from hpcai.ops.signature import takes
-from hpcai.reduce.lengths import with_length_check
-from hpcai.reduce.reducer import Reduced, Reducer, State
+from hpcai.reduce.reducers.lengths import with_length_check
+from hpcai.reduce.reducers.reducer import Reduced, Reducer, State
 
 ArraySpec = tuple[int, tuple[int, ...]]
 """The start of an array in the flat array, and the array's shape."""

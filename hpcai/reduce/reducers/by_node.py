@@ -20,7 +20,7 @@ from hpcai.comm.base.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.blocks import BLOCK
 from hpcai.ops.gpu import payload_launches
-from hpcai.reduce.lengths import bucket_repeats, require_equal_length
+from hpcai.reduce.reducers.lengths import bucket_repeats, require_equal_length
 
 T = TypeVar("T")
 
@@ -117,7 +117,7 @@ def reduce_by_node(
     # 2. Average each chunk between nodes.
     with levels.phase():
         if node.rank < len(chunks):
-            with _scaled(x[chunk], residual[chunk], scale):
+            with scaled(x[chunk], residual[chunk], scale):
                 result = along_rail(chunk)
 
     # 3. Distribute the means within the node.
@@ -127,7 +127,7 @@ def reduce_by_node(
 
 
 @contextmanager
-def _scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
+def scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
     """Multiply x by `scale`, and the residual only within this context."""
     if scale != 1:
         x *= np.float32(scale)

@@ -22,7 +22,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers, native
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
-from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
+from hpcai.reduce.reducers.reducer import Reduced, Reducer, State, in_default_float_mode
 
 BITS = 46
 """Bits of the largest magnitude; the sum of 2**16 contributions of this size stays below 2**62."""

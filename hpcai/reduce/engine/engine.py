@@ -21,14 +21,15 @@ from hpcai.compress.codec import Codec
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array, to_host
 from hpcai.errors import UsageError
-from hpcai.reduce import advice, residuals
-from hpcai.reduce.bucket import BucketReducer
-from hpcai.reduce.compression import BucketCompression
-from hpcai.reduce.gradient_arrays import GradientSpec, assign
-from hpcai.reduce.gradient_means import GradientGroup
-from hpcai.reduce.gradient_nest import MISSING_ADVICE
-from hpcai.reduce.named import by_name
-from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce import advice
+from hpcai.reduce.buckets import residuals
+from hpcai.reduce.buckets.bucket import BucketReducer
+from hpcai.reduce.buckets.compression import BucketCompression
+from hpcai.reduce.buckets.residuals import ResidualSpan
+from hpcai.reduce.engine.gradient_arrays import GradientSpec, assign
+from hpcai.reduce.engine.gradient_means import GradientGroup
+from hpcai.reduce.engine.gradient_nest import MISSING_ADVICE
+from hpcai.reduce.reducers.codec_table import by_name
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""CODECS, the table of the choices of --compress.
+"""CODECS, the table of the choices of --compress, and reducers and codecs by these names.
 
 The option's checks, --help and the documentation come from its rows.
 
@@ -17,12 +17,19 @@ from hpcai.core.choices import NO_MODEL_PARALLELISM, OFF, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.ops.wire import STOCHASTIC
-from hpcai.reduce.combine import MAX_GATHER_RANKS, by_gather, by_scatter, by_sum, exact
-from hpcai.reduce.integer_sum import integer_sum
-from hpcai.reduce.power_sgd import ArraySpec, power_sgd
-from hpcai.reduce.reducer import Reducer
-from hpcai.reduce.reproducible import reproducible
-from hpcai.reduce.wire import by_wire
+from hpcai.reduce.reducers.combine import (
+    MAX_GATHER_RANKS,
+    by_gather,
+    by_scatter,
+    by_sum,
+    error_feedback,
+    exact,
+)
+from hpcai.reduce.reducers.integer_sum import integer_sum
+from hpcai.reduce.reducers.power_sgd import ArraySpec, power_sgd
+from hpcai.reduce.reducers.reducer import Reducer
+from hpcai.reduce.reducers.reproducible import reproducible
+from hpcai.reduce.reducers.wire import by_wire
 
 MakeReducer = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
 """A row's `make(argument, ranks, places, seed)`.
@@ -180,6 +187,8 @@ CODECS = {
 }
 """Name, with its argument in capitals -> row."""
 
+CHOICES = tuple(CODECS)
+
 UNCOMPRESSED = ("none", "reproducible")
 
 WITHOUT_RESIDUAL = (*UNCOMPRESSED, *STOCHASTIC)
@@ -213,3 +222,40 @@ def row(name: str) -> Choice:
             f"--compress: expected one of {', '.join(CODECS)}; got {name[:60]!r}{suggestion}"
         )
     return CODECS[row_name]
+
+
+def by_name(
+    name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True
+) -> Reducer:
+    """Return the reducer of that name, with the cheapest collective for this number of ranks.
+
+    The reducer learns from the communicator of each call which ranks share a node, and then
+    compresses only between nodes.
+
+    Args:
+        name: a value of --compress.
+        ranks: the number of ranks that will reduce.
+        places: the start and shape of each array in the flat array. Blocks begin anew at each, and
+            powersgd finds its matrices.
+        seed: the seed of random choices.
+        feedback: use error feedback, except for "none", "reproducible" and stochastic rounding.
+    Raises: UsageError, which names the choices.
+    """
+    _, _, argument = name.partition(":")
+    reducer: Reducer = row(name).make(argument, ranks, places, seed)
+    if feedback and name not in WITHOUT_RESIDUAL:
+        return error_feedback(reducer)
+    return reducer
+
+
+def codec_by_name(name: str, *, seed: int = 0) -> Codec | None:
+    """Return the codec of that name without a collective, for messages between two ranks.
+
+    Returns None for choices that only reduce, such as none, int8sr and powersgd.
+    """
+    base, _, argument = name.partition(":")
+    if base == "dynamiq":
+        return dynamiq.dynamiq(int(argument or dynamiq.DEFAULT_BITS))
+    if base in WITH_RATIO:
+        return WITH_RATIO[base](float(argument), seed)
+    return PLAIN[base]() if base in PLAIN else None

@@ -13,10 +13,10 @@ from hpcai.core import arena
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
-from hpcai.reduce import residuals
 from hpcai.reduce.advice import SAFE_CODECS
-from hpcai.reduce.engine import EngineState
-from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce.buckets import residuals
+from hpcai.reduce.buckets.residuals import ResidualSpan
+from hpcai.reduce.engine.engine import EngineState
 
 FORMAT = 1
 

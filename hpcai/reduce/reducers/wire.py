@@ -20,15 +20,15 @@ from hpcai.core.xp import Array
 from hpcai.ops.blocks import BLOCK, block_count
 from hpcai.ops.signature import takes
 from hpcai.ops.wire import STOCHASTIC, record_bytes
-from hpcai.reduce import by_node
-from hpcai.reduce.combine import (
+from hpcai.reduce.reducers import by_node
+from hpcai.reduce.reducers.combine import (
     NEGLIGIBLE_BYTES,
     ScatterState,
     by_gather,
     reduce_with_residual,
     zero_residual,
 )
-from hpcai.reduce.reducer import Reduced, Reducer, State, with_foreign_arrays
+from hpcai.reduce.reducers.reducer import Reduced, Reducer, State, with_foreign_arrays
 
 
 def flat_call(form: str, starts: Iterable[int], n: int) -> CompressedCall:

@@ -10,9 +10,8 @@ from typing import NamedTuple
 from hpcai.compress.codec import Codec
 from hpcai.core.arena import Layout, Slot
 from hpcai.ops.wire import BITS
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.codec_table import WITHOUT_RESIDUAL, reducer_of
-from hpcai.reduce.named import by_name
+from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
+from hpcai.reduce.reducers.codec_table import WITHOUT_RESIDUAL, by_name, reducer_of
 
 BUCKET_BYTES = 25 << 20
 """The size of buckets that are all reduced after backward."""

@@ -20,8 +20,8 @@ from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
-from hpcai.reduce.lengths import with_length_check
-from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
+from hpcai.reduce.reducers.lengths import with_length_check
+from hpcai.reduce.reducers.reducer import Reduced, Reducer, State, in_default_float_mode
 
 SEGMENT = 1 << 18
 """Elements that are exchanged and sorted at a time, so that they stay in the cache."""

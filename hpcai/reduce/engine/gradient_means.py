@@ -22,12 +22,12 @@ from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import native
 from hpcai.ops.gpu.memory import address
-from hpcai.reduce import residuals
-from hpcai.reduce.bucket import can_compress
-from hpcai.reduce.compression import BucketCompression, bucket_reducers
-from hpcai.reduce.gradient_arrays import GradientArrays, GradientSpec, assign
-from hpcai.reduce.overlaps import OverlapFinder
-from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce.buckets import residuals
+from hpcai.reduce.buckets.bucket import can_compress
+from hpcai.reduce.buckets.compression import BucketCompression, bucket_reducers
+from hpcai.reduce.buckets.residuals import ResidualSpan
+from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec, assign
+from hpcai.reduce.engine.overlaps import OverlapFinder
 
 F32 = np.dtype(np.float32)
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcai.core.arena import Layout
 from hpcai.core.xp import Array, namespace, to_host, to_library
-from hpcai.reduce.counting import SilentRank
+from hpcai.reduce.buckets.counting import SilentRank
 
 WINDOW = 1 << 20
 """Residuals are summed in windows of this many elements, so that no rank holds all of them."""

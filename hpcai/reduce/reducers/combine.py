@@ -20,9 +20,9 @@ from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
-from hpcai.reduce import by_node
-from hpcai.reduce.lengths import with_length_check
-from hpcai.reduce.reducer import (
+from hpcai.reduce.reducers import by_node
+from hpcai.reduce.reducers.lengths import with_length_check
+from hpcai.reduce.reducers.reducer import (
     Reduced,
     Reducer,
     State,

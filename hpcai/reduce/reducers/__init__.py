@@ -1,0 +1,1 @@
+"""Reducers: functions that average one flat array, with a state that the caller keeps."""
