@@ -80,6 +80,7 @@ INNER = {
     "optim.movement.with_movement",
     "reduce.reducers.reducer.in_default_float_mode",
     "reduce.reducers.reducer.with_chunks",
+    "reduce.reducers.lengths.with_length_check",
 }
 """Functions that only hpcai calls. train/ and strategies/ are internal as a whole."""
 

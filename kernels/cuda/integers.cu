@@ -100,7 +100,7 @@ HPCAI_TILE double power_of_two(int exponent) {
     return value;
 }
 
-// The least e with largest < 2^e, as `exponent_of` of reduce/reducers/reproducible.py; above 128 if it is
+// The least e with largest < 2^e, as `exponent_of` of reducers/reproducible.py; above 128 if it is
 // not finite.
 HPCAI_TILE int exponent_above(double largest) {
     return largest == 0.0 ? -149 : int(bits_of_double(largest) >> 52 & 0x7ff) - 1022;

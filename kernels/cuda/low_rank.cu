@@ -1,4 +1,4 @@
-// PowerSGD (hpcai/reduce/reducers/power_sgd.py) for all matrices of a bucket in one launch. M is a matrix in
+// PowerSGD (reducers/power_sgd.py) for all matrices of a bucket in one launch. M is a matrix in
 // `residual`, X the same place in x. P and Q have `rank` columns and are stacked vertically in p
 // and q. A product with so few columns is bound by memory, not arithmetic.
 //

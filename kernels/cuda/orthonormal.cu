@@ -1,5 +1,5 @@
 // Orthonormal columns for PowerSGD's thin matrices, all layers in one launch, by Cholesky QR in
-// f64, twice for accuracy. See hpcai/reduce/reducers/power_sgd.py. A block of 256 threads takes a matrix; a
+// f64, twice for accuracy. See reducers/power_sgd.py. A block of 256 threads takes a matrix; a
 // thread holds whole rows.
 //
 //   orthonormalise_RANK(float* p, const long* begin, long count, int columns)

@@ -1,6 +1,7 @@
 """GradientReducer: the means of nests, the errors on all ranks, and the state on other ranks."""
 
 import collections
+import gc
 import json
 import pickle
 
@@ -491,6 +492,7 @@ def test_the_work_of_a_gpu_does_not_grow_with_the_arrays(compress):
     cupy = device.library("cupy")
 
     def count_calls(comm, arrays):
+        gc.collect()  # the release of earlier arrays and events would count too
         grads = [cupy.ones(150 * 256 // arrays, np.float32) for _ in range(arrays)]
         reducer = GradientReducer(comm, compress)
         reducer.mean(grads)

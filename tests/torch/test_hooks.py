@@ -12,10 +12,7 @@ dist = torch.distributed
 import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
-from hpcai.reduce import (  # noqa: E402
-    advice,
-    named,
-)
+from hpcai.reduce import advice, codec_table  # noqa: E402
 from hpcai.torch import compressed, symmetric  # noqa: E402
 from tests.support.nodes import on_nodes  # noqa: E402
 from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402
@@ -130,7 +127,7 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
     n = 5000
 
     def program(comm):
-        reducer = named.by_name(how, comm.size, places=[(0, (50, 100))])
+        reducer = codec_table.by_name(how, comm.size, places=[(0, (50, 100))])
         rng = np.random.default_rng(comm.rank)
         state = reducer.init(np.zeros(n, np.float32))
         delivered = np.zeros(n)
@@ -145,7 +142,9 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
 
     results = threads.run(before, program)
     residual = np.mean([submitted for _, _, submitted in results], 0) - results[0][1]
-    template = named.by_name(how, after, places=[(0, (50, 100))]).init(np.zeros(n, np.float32))
+    template = codec_table.by_name(how, after, places=[(0, (50, 100))]).init(
+        np.zeros(n, np.float32)
+    )
     state = compressed.from_state_dicts(template, [state for state, _, _ in results], 0, after)
     np.testing.assert_allclose(state.memory, residual, atol=1e-4)
     with pytest.raises(CheckpointError, match="another compression"):

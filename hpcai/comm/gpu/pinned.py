@@ -150,7 +150,7 @@ class BounceBuffer:
     ) -> None:
         """Queue copies between a piece's slices of `flat` and a half, where they are adjacent."""
         host_address = address(self._halves[half])
-        array_address = address(flat)
+        array_address = flat.data.ptr  # type: ignore[attr-defined]
         for part in piece:
             gpu_address = array_address + part.start * flat.itemsize
             nbytes = (part.stop - part.start) * flat.itemsize
