@@ -18,7 +18,7 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.environment import host_algorithm
 from hpcai.errors import UsageError
-from hpcai.reduce.overlap import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
+from hpcai.reduce import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
 
 
 class CallCount(NamedTuple):

@@ -16,7 +16,7 @@ from hpcai.comm.executors.cost_model import Constants
 from hpcai.core import arguments
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
-from hpcai.reduce.advice import measure_seconds
+from hpcai.reduce import measure_seconds
 
 SHORT_CALLS = 100
 """So many short calls are timed together."""

@@ -15,7 +15,7 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.launch import host
 from hpcai.core.text import format_size
 from hpcai.doctor.verdicts import Finding
-from hpcai.reduce.advice import measure_seconds
+from hpcai.reduce import measure_seconds
 
 FULL = 0.7
 """From this share on, the link counts as the limit."""

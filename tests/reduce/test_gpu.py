@@ -22,13 +22,12 @@ from hpcai.core.version import PACKAGE_DIR
 from hpcai.core.xp import namespace
 from hpcai.errors import RankMismatch
 from hpcai.ops import wire
-from hpcai.reduce import by_node, combine
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.codec_table import CODECS, WITHOUT_RESIDUAL
-from hpcai.reduce.combine import by_gather, by_scatter, error_feedback
-from hpcai.reduce.counting import Counting, SilentRank
-from hpcai.reduce.named import by_name
-from hpcai.reduce.wire import flat_call
+from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
+from hpcai.reduce.buckets.counting import Counting, SilentRank
+from hpcai.reduce.reducers import by_node, combine
+from hpcai.reduce.reducers.codec_table import CODECS, WITHOUT_RESIDUAL, by_name
+from hpcai.reduce.reducers.combine import by_gather, by_scatter, error_feedback
+from hpcai.reduce.reducers.wire import flat_call
 from tests.ops.test_blocks import KINDS, values
 from tests.support import device
 from tests.support.nodes import on_nodes
@@ -353,6 +352,12 @@ def test_the_coding_kernels_of_an_int8_bucket_grow_with_log_n(nodes, per_node, k
     layout = NodeLayout.of_sizes([per_node] * nodes)
     schedule = compressed.build(layout, 0, flat_call("int8", (), BUCKET + 3), gpu.DEVICE_PACING)
     assert sum(isinstance(step, Code) for step in schedule.steps) <= kernels
+
+
+@pytest.mark.parametrize("pacing", [gpu.DEVICE_PACING, gpu.STAGED_PACING])
+def test_two_gpus_encode_and_decode_once_for_any_number_of_messages(pacing):
+    schedule = compressed.build(NodeLayout.of_sizes([2]), 0, flat_call("bf16", (), BUCKET), pacing)
+    assert sum(isinstance(step, Code) for step in schedule.steps) == 2
 
 
 def python_calls(name, sizes, x):

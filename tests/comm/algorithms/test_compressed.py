@@ -16,9 +16,9 @@ from hpcai.comm.gpu.executor import DEVICE_PACING
 from hpcai.compress import quantize
 from hpcai.errors import RankMismatch
 from hpcai.ops import wire
-from hpcai.reduce.combine import by_gather
+from hpcai.reduce.reducers.combine import by_gather
+from hpcai.reduce.reducers.wire import flat_call, residual_slices
 from hpcai.reduce.verify import Verified
-from hpcai.reduce.wire import flat_call, residual_slices
 from tests.comm.algorithms.steps import initials, lengths_of
 from tests.support import device
 from tests.support.nodes import on_nodes
@@ -306,8 +306,8 @@ def test_the_longest_bucket_of_so_many_stages(hosts, longest, stages):
         ("ab", 720, {}, "RCS C"),
         ("ab", 721, {}, "RCS RCS C C"),
         ("ab", 2100, {}, "RCS RCS RCS C RCS C C C"),
-        ("ab", 7 << 12, {"pacing": DEVICE_PACING}, "RCS C"),
-        ("ab", (7 << 12) + 1, {"pacing": DEVICE_PACING}, "RCS RCS C C"),
+        ("ab", 7 << 12, {"pacing": DEVICE_PACING}, "CRS C"),
+        ("ab", (7 << 12) + 1, {"pacing": DEVICE_PACING}, "CRS CRS C C"),
         ("ab", 2, {"pacing": Pacing(259, 1)}, "RCS RCS C C"),
         ("abc", 900, {}, "RCS RCS C RS RS C C"),
         ("abc", 900, {"pacing": DEVICE_PACING}, "C RS RS C RS RS C"),

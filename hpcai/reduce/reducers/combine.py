@@ -20,13 +20,13 @@ from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
-from hpcai.reduce import by_node
-from hpcai.reduce.reducer import (
+from hpcai.reduce.reducers import by_node
+from hpcai.reduce.reducers.lengths import with_length_check
+from hpcai.reduce.reducers.reducer import (
     Reduced,
     Reducer,
     State,
     chunks_of,
-    in_default_float_mode,
     with_chunks,
     with_foreign_arrays,
 )
@@ -94,7 +94,7 @@ def by_sum(codec: Codec) -> Reducer:
         x[:] = 0  # `add_decoded` accumulates
         return Reduced(add_decoded(codec, x, payload, 1.0), residual, state)
 
-    return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
+    return with_length_check(Reducer(codec.name, codec.init, reduce, keep))
 
 
 def _average_integers(codec: Codec, x: Array, payload: Payload, comm: Collectives) -> Array:
@@ -182,19 +182,18 @@ def by_gather(codec: Codec) -> Reducer:
             exchanged = _gather(codec, x, residual, comm, state, feedback)
             return _finish(codec, x, residual, comm, state, exchanged)
 
-        def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+        def along_rail(chunk: slice) -> _Exchanged:
             """Average one chunk of the node's sum with the same local rank of the other nodes."""
-            with by_node.scaled(node_sum, residual[chunk], scale):
-                return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback)
+            return _gather(codec, x[chunk], residual[chunk], levels.rail, state, feedback)
 
         rail_chunks = chunks(layout_of(comm), x.size)
         local_chunk = by_node.local_chunk(rail_chunks, levels.node.rank)
         residuals = [(residual, local_chunk, 1)] if feedback else []  # (array, chunk, weight)
         by_node.prepare(x, comm, residuals)
-        rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        rail_exchange = by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail)
         return _finish(codec, x, residual, comm, state, rail_exchange)
 
-    reducer = in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
+    reducer = with_length_check(Reducer(codec.name, codec.init, reduce, keep))
     return with_chunks(reducer, chunks)
 
 
@@ -267,22 +266,14 @@ def by_scatter(codec: Codec) -> Reducer:
             exchanged = _scatter(codec, x, residual, comm, state)
             return _finish(codec, x, residual, comm, state, exchanged)
 
-        def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+        def along_rail(chunk: slice) -> _Exchanged:
             """Average one chunk of the node's sum with the same local rank of the other nodes."""
-            chunk_residual = residual[chunk]
-            rail = levels.rail
+            operands = codec, x[chunk], residual[chunk], levels.rail
             if levels.nodes <= MAX_GATHER_RANKS:
                 # Gathering encodes only once, so only the sender's codec state advances.
-                with by_node.scaled(node_sum, chunk_residual, scale):
-                    sender_state, surplus_bytes = _gather(
-                        codec, node_sum, chunk_residual, rail, state.first, feedback=True
-                    )
+                sender_state, surplus_bytes = _gather(*operands, state.first, feedback=True)
                 return _Exchanged(state._replace(first=sender_state), surplus_bytes)
-            chunk_state = state._replace(owed=state.owed[chunk])
-            with by_node.scaled(node_sum, chunk_residual, scale):
-                chunk_state, surplus_bytes = _scatter(
-                    codec, node_sum, chunk_residual, rail, chunk_state
-                )
+            chunk_state, surplus_bytes = _scatter(*operands, state._replace(owed=state.owed[chunk]))
             return _Exchanged(chunk_state._replace(owed=state.owed), surplus_bytes)
 
         layout = layout_of(comm)
@@ -292,10 +283,10 @@ def by_scatter(codec: Codec) -> Reducer:
             (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
         ]
         by_node.prepare(x, comm, residuals if feedback else [])
-        rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        rail_exchange = by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail)
         return _finish(codec, x, residual, comm, state, rail_exchange)
 
-    reducer = in_default_float_mode(Reducer(codec.name, init, reduce, keep))
+    reducer = with_length_check(Reducer(codec.name, init, reduce, keep))
     return with_chunks(reducer, by_node.rail_chunks)
 
 

@@ -21,8 +21,10 @@ from hpcai.comm.base.protocols import Collectives
 from hpcai.core import log
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
-from hpcai.reduce import by_node, wire
-from hpcai.reduce.combine import (
+from hpcai.reduce.buckets.counting import CostRecord, bytes_between_nodes
+from hpcai.reduce.buckets.residuals import ResidualSpan
+from hpcai.reduce.reducers import by_node, lengths, wire
+from hpcai.reduce.reducers.combine import (
     ErrorFeedbackState,
     ScatterState,
     exact,
@@ -31,11 +33,9 @@ from hpcai.reduce.combine import (
     total_residual,
     zero_residual,
 )
-from hpcai.reduce.counting import CostRecord, bytes_between_nodes
-from hpcai.reduce.power_sgd import Factors
-from hpcai.reduce.reducer import Reducer, State, chunks_of
-from hpcai.reduce.reproducible import largest_magnitude, largest_on_gpu
-from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce.reducers.power_sgd import Factors
+from hpcai.reduce.reducers.reducer import Reducer, State, chunks_of
+from hpcai.reduce.reducers.reproducible import largest_magnitude, largest_on_gpu
 
 MAX_CODED = 1e30
 """Sums of smaller magnitudes cannot overflow in a wire format."""
@@ -179,7 +179,7 @@ class BucketReducer:
             return
         layout = layout_of(comm)
         # On a GPU, a repetition with the same layout skips the checks of `by_node.prepare`.
-        with by_node.repeated_reduction(layout is self._last_layout):
+        with lengths.in_bucket(repeats=layout is self._last_layout):
             if self._exempt:
                 self._reduce_with_exempt(x, comm)
             else:
