@@ -13,6 +13,7 @@ import numpy as np
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import job
+from hpcai.core import log
 from hpcai.core.arguments import integer, require
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, one_line, short_repr
@@ -28,10 +29,11 @@ MAX_COUNT = 1 << 16
 class Environments(gymnasium.vector.VectorEnv):
     """A gymnasium vector environment that is spread over the ranks of a communicator.
 
-    `reset` and `step` are collective: all ranks give the same actions, for all environments, and
-    get all results. Results equal those of gymnasium's SyncVectorEnv on any number of ranks. The
-    step after an episode's end ignores its action and resets the environment. If a solver group
-    fails, its episode is truncated, and `infos["dropped"]` has the reason.
+    `reset` and `step` are collective: all ranks give the actions of all environments, and get all
+    results. An environment takes the action of the rank that has it in `local`; actions that differ
+    between ranks get one warning. Results equal those of gymnasium's SyncVectorEnv on any number of
+    ranks. The step after an episode's end ignores its action and resets the environment. If a
+    solver group fails, its episode is truncated, and `infos["dropped"]` has the reason.
 
     Args:
         source: the name of a registered environment, a function that returns a gymnasium.Env, or a
@@ -69,6 +71,7 @@ class Environments(gymnasium.vector.VectorEnv):
         self._make = comm.on_all(lambda: _env_factory(source, self.num_envs, comm.size, options))
         self.envs: list[Any] = []
         self._reserved = False
+        self._warned_of = set[str]()
         self.spread_over(comm)
 
         specs = [(self.num_envs, env.observation_space, env.action_space) for env in self.envs]
@@ -131,14 +134,15 @@ class Environments(gymnasium.vector.VectorEnv):
         if options is not None:
             options = dict(options)
             mask = np.asarray(options.pop("reset_mask", mask))
-        self._require_same("reset_mask", mask)
+        problem = ""
         if len(seeds) != self.num_envs or mask.shape != (self.num_envs,):
-            raise UsageError(
+            problem = (
                 f"expected seeds and a reset_mask of length {self.num_envs}, got {len(seeds)} and "
                 f"{mask.shape}"
             )
-        if self._observations is None and not mask.all():
-            raise UsageError("expected a reset of all environments before a reset with reset_mask")
+        elif self._observations is None and not mask.all():
+            problem = "expected a reset of all environments before a reset with reset_mask"
+        self._check_batch("reset_mask", mask, problem)
         self.drain()
         for index, env_id in enumerate(self.local):
             if mask[env_id]:
@@ -150,7 +154,7 @@ class Environments(gymnasium.vector.VectorEnv):
         """Step all environments. Collective.
 
         Returns: observations, rewards, terminations, truncations and infos.
-        Raises: UsageError, on all ranks, if their actions differ.
+        Raises: UsageError, on all ranks, if any gives another number of actions.
         """
         self.require_free()
         if self._observations is None:
@@ -159,11 +163,12 @@ class Environments(gymnasium.vector.VectorEnv):
             env_actions = list(gymnasium.vector.utils.iterate(self.action_space, actions))
         except (TypeError, KeyError, IndexError):
             env_actions = []
-        self._require_same("actions", env_actions)
+        problem = ""
         if len(env_actions) != self.num_envs:
-            raise UsageError(
+            problem = (
                 f"expected a batch of {counted(self.num_envs, 'action')}, got {short_repr(actions)}"
             )
+        self._check_batch("actions", env_actions, problem)
         for index, env_id in enumerate(self.local):
             self.start_step(index, env_actions[env_id])
         return self._gather_results()
@@ -180,21 +185,33 @@ class Environments(gymnasium.vector.VectorEnv):
         if self.channel is not None:
             self.channel.close()
 
-    def _require_same(self, name: str, batch: Any) -> None:
-        """Raise UsageError unless all ranks give this batch, up to rounding. Collective."""
-        if self.comm.size == 1:
+    def _check_batch(self, name: str, batch: Any, problem: str) -> None:
+        """Raise any rank's problem as UsageError, and warn once if the batches differ. Collective.
+
+        A difference is no error, since a rank may fill in only its own environments.
+        """
+        differs = (
+            self.comm.size > 1 and name not in self._warned_of and not self._equals_root(batch)
+        )
+        if not votes.any_true(self.comm, problem or differs):
             return
+        if first_problem := votes.first(self.comm, problem):
+            raise UsageError(first_problem)
+        self._warned_of.add(name)
+        if self.comm.rank == 0:
+            log.warn(
+                f"the ranks give different {name}, and each rank's entries count only for its own "
+                "environments, envs.local; if a rank uses its other entries too, seed all ranks "
+                f"alike, or pass envs.comm.broadcast_object({name})"
+            )
+
+    def _equals_root(self, batch: Any) -> bool:
+        """Return whether rank 0 gives the same batch, up to rounding. Collective."""
         values = np.array(_flatten(batch))
         expected = self.comm.broadcast_object(values)
         if values.shape == expected.shape and values.dtype.kind == expected.dtype.kind == "f":
-            is_same = np.allclose(values, expected, rtol=1e-4, atol=1e-5, equal_nan=True)
-        else:
-            is_same = np.array_equal(values, expected)
-        if rank := votes.first(self.comm, None if is_same else self.comm.rank):
-            raise UsageError(
-                f"expected the same {name} on all ranks, got a difference between ranks 0 and "
-                f"{rank}; seed all ranks alike, or pass envs.comm.broadcast_object({name})"
-            )
+            return np.allclose(values, expected, rtol=1e-4, atol=1e-5, equal_nan=True)
+        return np.array_equal(values, expected)
 
     def _gather_results(self) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
         """Wait for this rank's steps, and return the results of all ranks, as `step` does."""

@@ -124,20 +124,25 @@ def test_each_environment_is_closed_once_when_it_is_replaced_or_all_are_closed()
 
 
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1"])
-def test_ranks_sample_the_same_actions_and_other_ones_are_refused(name):
+def test_ranks_sample_the_same_actions_or_fill_in_only_their_own(name, capsys):
     def program(comm):
         envs = rl.Environments(name, 8, comm)
         alone = gymnasium.make_vec(name, 8, "sync")
         envs.reset(seed=0)
         alone.reset(seed=0)
         actions = envs.action_space.sample()
-        own = np.full_like(actions, comm.rank)
-        for wrong in (own, actions[comm.rank :]):
-            with pytest.raises(UsageError, match="the same actions on all ranks"):
-                envs.step(wrong)
-        with pytest.raises(UsageError, match="the same reset_mask on all ranks"):
-            envs.reset(options={"reset_mask": np.arange(8) == comm.rank})
-        for right in (actions, envs.comm.broadcast_object(own)):
-            assert data_equivalence(envs.step(right), alone.step(right), exact=True)
+        with pytest.raises(UsageError, match="a batch of 8 actions"):
+            envs.step(actions[comm.rank :])
+        is_own = np.isin(range(8), envs.local)
+        with_none = [action if own else None for action, own in zip(actions, is_own, strict=True)]
+        with_zeros = np.zeros_like(actions)
+        with_zeros[is_own] = actions[is_own]
+        for given in (actions, with_none, with_zeros):
+            assert data_equivalence(envs.step(given), alone.step(actions), exact=True)
+        observations, _ = envs.reset(options={"reset_mask": is_own})
+        np.testing.assert_array_equal(observations, alone.reset()[0])
 
     threads.run(2, program)
+    of_actions, of_mask = capsys.readouterr().err.splitlines()
+    assert "different actions" in of_actions
+    assert "different reset_mask" in of_mask
