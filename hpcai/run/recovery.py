@@ -1,9 +1,14 @@
-"""Recovery from failed ranks, under ULFM (see comm/jobs/rank_failure.py)."""
+"""Recovery from failed ranks, under ULFM (see comm/jobs/rank_failure.py).
+
+`survive` retries, and `regroup` shrinks. `Run.repeat`, the trainer and Horovod's elastic functions
+differ only in the state that they rebuild.
+"""
 
 from __future__ import annotations
 
 import operator
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import NamedTuple, TypeVar
 
 from hpcai.comm.communicator import Communicator
@@ -11,7 +16,7 @@ from hpcai.comm.jobs import job
 from hpcai.comm.jobs.rank_failure import Membership, all_or_none, run_and_agree
 from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
-from hpcai.errors import RankFailed, RanksLost, StallError
+from hpcai.errors import NonFiniteError, RankFailed, RanksLost, StallError
 from hpcai.run.exchange import StepOutcome
 from hpcai.run.state import RecoverableState
 
@@ -32,13 +37,81 @@ def survive(membership: Membership, work: Callable[[], T], recover: Callable[[],
             recover()
 
 
+def regroup(
+    membership: Membership,
+    rebuild: Callable[[Communicator], T],
+    finish: Callable[[T], bool] = lambda rebuilt: True,
+) -> T:
+    """Find the surviving ranks that train, and return `rebuild` of their communicator. Collective.
+
+    Args:
+        rebuild: is called again, with fewer ranks, if another rank fails in it.
+        finish: takes its result once all ranks have theirs. It returns False on all ranks if
+            another rank has failed since; then all begins again.
+    Raises: the RanksLost or NonFiniteError of `rebuild`, after which the survivors are the job.
+    """
+
+    def among_survivors() -> T:
+        transport = membership.training()
+        assert transport is not None
+        comm = Communicator(transport)
+        try:
+            return rebuild(comm)
+        except (RanksLost, NonFiniteError):
+            job.adopt(comm)
+            # spare ranks receive no message, and end when no training rank is left
+            membership.spares = 0
+            raise
+
+    with deadline():
+        while True:
+            rebuilt = shrink_until_done(membership, among_survivors)
+            if finish(rebuilt):
+                return rebuilt
+
+
+def shrink_until_done(membership: Membership, work: Callable[[], T]) -> T:
+    """Leave out the failed ranks and call `work`, until no rank fails in it. Collective."""
+    while True:
+        membership.shrink()
+        if outcome := run_and_agree(membership.world, work, membership.given_up):
+            return outcome[0]
+
+
+def deadline() -> AbstractContextManager[None]:
+    """Return the context that ends a recovery which hangs."""
+    return deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code)
+
+
+def continue_on(comm: Communicator) -> None:
+    """Make these ranks the job, and watch them for stalls."""
+    job.adopt(comm)
+    timeouts.start_watchdog(comm)
+
+
+def require_first_stall(comm: Communicator, step: int, last_stalled: int, setting: str) -> None:
+    """Raise StallError, which names the timeout's setting, if this step has stalled before."""
+    if step == last_stalled:
+        job.adopt(comm)
+        raise StallError(
+            f"ranks stalled twice after step {step:,} although none has failed; see {setting}"
+        )
+
+
+def why_unsupported(comm: Communicator, grows: bool = False) -> str:
+    """Return why MPI or the system cannot survive failures, or start ranks; empty if they can."""
+    reason = comm.transport.why_not_elastic(grows)
+    if not reason and not comm.notices_ends:
+        return (
+            "ranks cannot see here that another ends (needs Linux 5.3 and one PID namespace); "
+            "HPCAI_NODE=0 leaves it to MPI"
+        )
+    return reason
+
+
 def why_impossible(comm: Communicator) -> str:
-    """Return why these ranks cannot continue without failed ones; empty if they can."""
-    if reason := comm.transport.why_not_elastic(False):
-        return reason
-    if not job.has_all(comm) or not comm.notices_ends:
-        return "expected all ranks of the job, in one PID namespace on each node"
-    return ""
+    """Return why these ranks cannot continue as the job without failed ones; empty if they can."""
+    return why_unsupported(comm) or ("" if job.has_all(comm) else "expected all ranks of the job")
 
 
 class Regrouped(NamedTuple):
@@ -100,44 +173,24 @@ class StepRecovery:
         Raises, on all survivors: RanksLost if state was lost; StallError if a step stalls twice
         although no rank has failed.
         """
-        membership = self.membership
 
-        def among_survivors() -> Regrouped:
+        def restore(comm: Communicator) -> Regrouped:
             """Agree on the latest step that any survivor has ended, and restore its state."""
             nonlocal step, outcome
-            comm = Communicator(membership.world)
             survivors = comm.allreduce_object([former.rank], operator.add)
             step, outcome = comm.allreduce_object((step, outcome), _later_step)
             self.before_step(step)  # a rank that has not begun the next step has no copy yet
-            try:
-                self._state.recover(comm, survivors)
-            except RanksLost:
-                job.adopt(comm)
-                raise
+            self._state.recover(comm, survivors)
             lost = sorted(set(range(former.size)) - set(survivors))
             return Regrouped(comm, lost, step, outcome)
 
-        boxed_result = None  # a tuple of one element, once no rank has failed during an attempt
-        with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-            while boxed_result is None:
-                membership.shrink()
-                boxed_result = run_and_agree(membership.world, among_survivors, membership.given_up)
-        (regrouped,) = boxed_result
+        regrouped = regroup(self.membership, restore)
         self._remembered_step = -1
-        job.adopt(regrouped.comm)
-        timeouts.start_watchdog(regrouped.comm)
+        continue_on(regrouped.comm)
         if not regrouped.lost:
-            self._require_first_stall(regrouped.step)
+            require_first_stall(regrouped.comm, step, self._stalled_after, "HPCAI_TIMEOUT_S")
+            self._stalled_after = step
         return regrouped
-
-    def _require_first_stall(self, step: int) -> None:
-        """Note a stall after this step. Raises: StallError if it is the second one there."""
-        if self._stalled_after == step:
-            raise StallError(
-                f"ranks stalled twice after step {step:,} although none has failed; see "
-                "HPCAI_TIMEOUT_S"
-            )
-        self._stalled_after = step
 
 
 def _later_step(a: tuple[int, T], b: tuple[int, T]) -> tuple[int, T]:

@@ -17,7 +17,7 @@ ALLOWED = {
     ("reduce/verify.py", "_require_intact"): "only after a payload was damaged",
     ("train/guard.py", "_share_of"): "--guard has a limit of ranks",
     ("train/state/untrained.py", "_medians"): "--robust has a limit of ranks",
-    ("train/elastic/recover.py", "_shrink"): "--elastic has a limit of ranks",
+    ("train/elastic/recover.py", "_rebuild"): "--elastic has a limit of ranks",
     ("train/builders/device.py", "gpu_after_failure"): "among the ranks of a node",
     ("strategies/parameter_server/asynchronous.py", "_hand_over"): "--elastic has a limit of ranks",
 }

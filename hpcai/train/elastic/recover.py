@@ -25,10 +25,11 @@ from typing import NamedTuple
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import job
-from hpcai.comm.jobs.rank_failure import Membership, run_and_agree, training_ranks
+from hpcai.comm.jobs.rank_failure import Membership, training_ranks
 from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
-from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
+from hpcai.errors import NonFiniteError, RanksLost, UsageError
+from hpcai.run import recovery
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.mixed import skips_overflow
@@ -53,6 +54,14 @@ class SurvivorReport(NamedTuple):
     shards: list[int]
 
 
+class _Rebuilt(NamedTuple):
+    """A rank's state among the survivors, their former ranks, and the steps handed over to it."""
+
+    state: RankState
+    alive: set[int]
+    steps: list[StepReport]
+
+
 def recover(training: Training) -> None:
     """Continue `training` on the surviving ranks, at the same step on all.
 
@@ -71,23 +80,13 @@ def recover(training: Training) -> None:
     training.lost = []
     _regroup(training, old_ranks)
     if not training.lost:
-        _require_recoverable(training)
+        done = training.progress.step
+        recovery.require_first_stall(training.comm, done, training.stalled_step, "--stall-timeout")
+        training.stalled_step = done
     finish_recovery(training, old_ranks)
     training.run.note_recovery(training.lost, size_before, perf_counter() - started)
     spares = f"; {training.membership.spares} spare left" if training.failures.spare_ranks else ""
     training.run.announce_recovery(spares)
-
-
-def _require_recoverable(training: Training) -> None:
-    """Raise StallError if the same step stalls a second time without a failed rank."""
-    step_number = training.progress.step
-    if training.stalled_step == step_number:
-        job.adopt(training.comm)
-        raise StallError(
-            f"ranks stalled twice after step {step_number:,} although none has failed; see "
-            "--stall-timeout"
-        )
-    training.stalled_step = step_number
 
 
 def finish_recovery(training: Training, old_ranks: list[int]) -> None:
@@ -99,8 +98,7 @@ def finish_recovery(training: Training, old_ranks: list[int]) -> None:
     """
     while not _replace_missing(training):
         _regroup(training, old_ranks)
-    job.adopt(training.comm)
-    timeouts.start_watchdog(training.comm)
+    recovery.continue_on(training.comm)
     # The survivors have switched already, but ranks that have joined have not.
     training.switch_to(RankState(training.comm, training.replica, training.progress))
     training.reset_for_new_ranks()
@@ -121,62 +119,26 @@ def _regroup(training: Training, old_ranks: list[int]) -> None:
 
     The failed ranks' old numbers are moved from `old_ranks` to `training.lost`.
     """
-    with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-        while True:
-            failed = _shrink(training)
-            training.lost += [old for rank, old in enumerate(old_ranks) if rank in failed]
-            old_ranks[:] = [old for rank, old in enumerate(old_ranks) if rank not in failed]
-            if newcomers.use_spares(training):
-                return
+
+    def switch(rebuilt: _Rebuilt) -> bool:
+        training.switch_to(rebuilt.state)
+        for report in rebuilt.steps:
+            training.complete_step(report)
+        training.lost += [old for rank, old in enumerate(old_ranks) if rank not in rebuilt.alive]
+        old_ranks[:] = [old for rank, old in enumerate(old_ranks) if rank in rebuilt.alive]
+        return newcomers.use_spares(training)
+
+    recovery.regroup(training.membership, lambda comm: _rebuild(training, comm), switch)
 
 
-def _shrink(training: Training) -> list[int]:
-    """Continue on the surviving ranks; return the failed ones."""
-    membership = training.membership
-    outcome = None
-
-    def among_survivors() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
-        """Rebuild this rank's state among the survivors. Collective.
-
-        Return that state, each survivor's report, and the reports of the steps that the strategy
-        has handed over.
-        """
-        transport = membership.training()
-        assert transport is not None
-        comm = Communicator(transport)
-        try:
-            old = training.replica
-            local_report = SurvivorReport(training.comm.rank, old.decided, _shards(old))
-            reports = comm.allgather_object(local_report)
-            state = _rebuild(training, comm, reports)
-            new = state.replica
-            step_reports = old.strategy.hand_over(old.state, new.state, RunTrainer(training, new))
-            return state, reports, step_reports
-        except (RanksLost, NonFiniteError):
-            job.adopt(comm)
-            # spare ranks receive no message, and end when no training rank is left
-            membership.spares = 0
-            raise
-
-    while outcome is None:
-        membership.shrink()
-        # None: another rank failed meanwhile
-        outcome = run_and_agree(membership.world, among_survivors, membership.given_up)
-    ((state, reports, step_reports),) = outcome  # run_and_agree wraps the result in a tuple
-    failed = sorted(set(range(training.comm.size)) - {report.rank for report in reports})
-    training.switch_to(state)
-    for report in step_reports:
-        training.complete_step(report)
-    return failed
-
-
-def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
+def _rebuild(training: Training, comm: Communicator) -> _Rebuilt:
     """Return this rank's state among fewer ranks, at the same step.
 
     Collective. `training` stays usable for another attempt.
     """
-    alive = {report.rank for report in reports}
     old = training.replica
+    reports = comm.allgather_object(SurvivorReport(training.comm.rank, old.decided, _shards(old)))
+    alive = {report.rank for report in reports}
     _require_shards(training, {rank for report in reports for rank in report.shards})
     _align_step(training, reports)
     # The longest history counts, and of equally long ones the lowest rank's.
@@ -193,7 +155,8 @@ def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorRepor
     fresh = transfer.rebuild_replica(
         training.plan, training.dataset, comm, old, alive, old.decided, joined=False
     )
-    return RankState(comm, fresh, progress)
+    steps = old.strategy.hand_over(old.state, fresh.state, RunTrainer(training, fresh))
+    return _Rebuilt(RankState(comm, fresh, progress), alive, steps)
 
 
 def _shards(replica: Replica) -> list[int]:
@@ -278,11 +241,5 @@ def check(failures: Failures, comm: Communicator) -> None:
     """Raise UsageError if --elastic is given and the run could not survive the failure of ranks."""
     if failures.elastic == "never":
         return
-    reason = comm.transport.why_not_elastic(failures.elastic == "grow")
-    if not reason and not comm.notices_ends:
-        reason = (
-            "ranks cannot see here that another ends (needs Linux 5.3 and one PID namespace); "
-            "HPCAI_NODE=0 leaves it to MPI"
-        )
-    if reason:
+    if reason := recovery.why_unsupported(comm, grows=failures.elastic == "grow"):
         raise UsageError(f"--elastic {failures.elastic}: {reason}")

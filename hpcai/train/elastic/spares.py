@@ -28,6 +28,7 @@ from hpcai.core import handlers
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost
 from hpcai.nn.losses import append_sample_weights
+from hpcai.run import recovery
 from hpcai.train.elastic import newcomers
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Replica, new_replica
@@ -88,7 +89,7 @@ def stand_by(signals: Sequence[str], dataset: Dataset, membership: Membership) -
     handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*signals, "INT"))
     timeouts.survive_timeouts()
     while not membership.run_ended():
-        with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
+        with recovery.deadline():
             takeover = _join_recovery(membership, dataset)
         if takeover is not None:
             return takeover
@@ -100,10 +101,14 @@ def _join_recovery(membership: Membership, dataset: Dataset) -> Takeover | None:
 
     Return this rank's state as a training rank; None if it stays spare.
     """
+
+    def attend() -> None:
+        membership.training(spare=True)  # a collective that counts the spare ranks
+        if membership.spares == membership.world.size:
+            _end(membership)
+
     while True:
-        membership.shrink()
-        if not _attend_shrink(membership):
-            continue
+        recovery.shrink_until_done(membership, attend)
         if not membership.spares_needed:
             return None
         outcome = run_and_agree(
@@ -113,20 +118,6 @@ def _join_recovery(membership: Membership, dataset: Dataset) -> Takeover | None:
             membership.spares -= membership.spares_needed
             (takeover,) = outcome  # run_and_agree wraps the result in a tuple
             return takeover
-
-
-def _attend_shrink(membership: Membership) -> bool:
-    """Take part while the training ranks leave out failed ranks.
-
-    Return whether no further rank failed meanwhile.
-    """
-
-    def attend() -> None:
-        membership.training(spare=True)  # a collective that counts the spare ranks
-        if membership.spares == membership.world.size:
-            _end(membership)
-
-    return run_and_agree(membership.world, attend, membership.given_up) is not None
 
 
 def _take_over(membership: Membership, dataset: Dataset) -> Takeover | None:

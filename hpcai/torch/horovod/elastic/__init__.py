@@ -12,12 +12,11 @@ from typing import Any
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import guest, job
-from hpcai.comm.jobs.rank_failure import Membership, all_or_none, run_and_agree
-from hpcai.comm.transport.mpi import deadlines
+from hpcai.comm.jobs.rank_failure import Membership, all_or_none
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.text import counted
-from hpcai.errors import RankFailed, RanksLost
+from hpcai.run import recovery
 from hpcai.torch.horovod import process_sets
 from hpcai.torch.horovod.elastic.sampler import ElasticSampler as ElasticSampler
 from hpcai.torch.horovod.elastic.state import TorchState as TorchState
@@ -73,9 +72,7 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
 
 def _failure_ends_job(world: Communicator) -> bool:
     """Return whether the job ends when a rank fails. If so, rank 0 prints a warning."""
-    ends = (
-        guest.has(world) or bool(world.transport.why_not_elastic(False)) or not world.notices_ends
-    )
+    ends = bool(recovery.why_impossible(world))
     if ends and world.rank == 0 and world.size > 1:
         log.notice(
             "hvd.elastic.run: the job ends if a rank fails, and is to be started again from a "
@@ -89,40 +86,31 @@ def _run_with_recovery(state: TorchState, train: Callable[[], Any]) -> Any:
 
     After a failure the survivors form a new world, and restore the last commit.
     """
-    # The errors are kept: their frames keep arrays alive into which messages may still arrive.
-    failures: list[RankFailed] = []
-    job.init().transport.connect_all()
-    while True:
-        try:
-            if failures:
-                state.restore()
-                state.on_reset()
-            state.sync()
-            output = train()
-            with all_or_none(job.init().transport):
-                return output
-        except RankFailed as error:
-            failures.append(error)
-        _continue_on_survivors(failures)
+    membership = Membership(job.init().transport, 0)
+    membership.world.connect_all()
+
+    def attempt() -> Any:
+        if membership.given_up:
+            state.restore()
+            state.on_reset()
+        state.sync()
+        output = train()
+        with all_or_none(membership.world):
+            return output
+
+    def recover() -> None:
+        ranks_before = membership.world.size
+        recovery.regroup(membership, _restart)
+        if process_sets.rank() == 0:
+            log.notice(
+                f"{ranks_before - process_sets.size()} of {counted(ranks_before, 'rank')} failed; "
+                "the others go on"
+            )
+
+    return recovery.survive(membership, attempt, recover)
 
 
-def _continue_on_survivors(failures: list[RankFailed]) -> None:
-    """Make the surviving ranks the new world. Collective over them."""
-    ranks_before = job.init().size
-    membership = Membership(job.init().transport, 0, given_up=failures)
-
-    def restart() -> None:
-        job.adopt(Communicator(membership.world))
-        timeouts.start_watchdog(job.init())
-        process_sets.shutdown()
-        process_sets.init()
-
-    with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-        membership.shrink()
-        while run_and_agree(membership.world, restart, failures) is None:
-            membership.shrink()
-    if process_sets.rank() == 0:
-        log.notice(
-            f"{ranks_before - process_sets.size()} of {counted(ranks_before, 'rank')} failed; "
-            "the others go on"
-        )
+def _restart(survivors: Communicator) -> None:
+    recovery.continue_on(survivors)
+    process_sets.shutdown()
+    process_sets.init()
