@@ -1,6 +1,7 @@
 """Checkpoints of formats 2 to 5, which have a shard per rank and list every run in the manifest.
 
-Their manifests are checked here and converted, so that the reader knows one format.
+Their manifests are checked here and converted, so that the reader knows one format. The checks that
+all formats share follow in consistency.py.
 """
 
 from __future__ import annotations
@@ -45,8 +46,7 @@ def check(fields: dict[str, Any]) -> None:
             )
         ranks.add(shard["rank"])
     _check_arrays(runs, meta["mesh"])
-    _check_per_rank_arrays(runs, consistency.learners(meta))
-    _check_per_node_arrays(runs, consistency.learners(meta))
+    _check_copies(runs)
 
 
 def kind_of(fields: dict[str, Any]) -> Kind:
@@ -131,8 +131,7 @@ def _check_shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: 
 
 
 def _check_arrays(runs: Runs, mesh: dict[str, int]) -> None:
-    """Check that an array's runs do not overlap, have one dtype, and come from the right ranks."""
-    dtypes: dict[str, str] = {}
+    """Check that an array's runs do not overlap, and come from the right ranks."""
     for (layout, array), array_runs in runs.items():
         end = 0
         for run in sorted((run for _, run in array_runs), key=lambda run: run.start):
@@ -143,59 +142,23 @@ def _check_arrays(runs: Runs, mesh: dict[str, int]) -> None:
                     f"before ends at {end}",
                     "shards",
                 )
-            if dtypes.setdefault(array, run.dtype) != run.dtype:
-                raise SchemaError(f"have {array} as {run.dtype} and as {dtypes[array]}", "shards")
             end = run.stop
         for rank in {rank for rank, _ in array_runs}:
             dp_rank = rank // mesh["tp"] % mesh["dp"]
             _check_writer(array, dp_rank, rank)
 
 
-def _check_per_rank_arrays(runs: Runs, ranks: int) -> None:
-    """Check per-rank arrays, such as residuals.
-
-    Either no rank of a layout has such an array, or all ranks that compute gradients have it, with
-    the same elements.
-    """
-    spans: dict[tuple[int, str], list[list[slice]]] = {}
-    for (layout, array), array_runs in runs.items():
-        if array.startswith(("memory.", "replica.")):
-            name = "memories" if array.startswith("memory.") else array.rpartition(".")[0]
-            covered = merge_slices(slice(run.start, run.stop) for _, run in array_runs)
-            spans.setdefault((layout, name), []).append(covered)
-    for (layout, name), rank_spans in spans.items():
-        if len(rank_spans) != ranks:
+def _check_copies(runs: Runs) -> None:
+    """Check that the copies of ranks or nodes are numbered from 0, and have the same elements."""
+    covered = {
+        key: merge_slices(slice(run.start, run.stop) for _, run in array_runs)
+        for key, array_runs in runs.items()
+    }
+    for (layout, array), elements in covered.items():
+        name, copy = shards.name_and_copy(array)
+        if copy and covered.get((layout, f"{name}.{copy - 1}")) != elements:
             raise SchemaError(
-                f"have {name} of {counted(len(rank_spans), 'rank')} of layout {layout}, where "
-                f"{ranks} compute gradients",
-                "shards",
-            )
-        if any(span != rank_spans[0] for span in rank_spans):
-            raise SchemaError(
-                f"have {name} of layout {layout} that cover different elements on different ranks",
-                "shards",
-            )
-
-
-def _check_per_node_arrays(runs: Runs, ranks: int) -> None:
-    """Check that nodes with residuals are numbered from 0, and all have the same elements."""
-    spans: dict[int, dict[int, list[slice]]] = {}
-    for (layout, array), array_runs in runs.items():
-        kind, _, node = array.partition(".")
-        if kind == "residual":
-            covered = merge_slices(slice(run.start, run.stop) for _, run in array_runs)
-            spans.setdefault(layout, {})[int(node)] = covered
-    for layout, by_node in spans.items():
-        last = max(by_node)
-        if last >= min(len(by_node), ranks):
-            found = f"{counted(len(by_node), 'node')} and {counted(ranks, 'rank')}"
-            raise SchemaError(
-                f"have residual.{last} of layout {layout}, which has residuals of {found}", "shards"
-            )
-        if any(span != by_node[0] for span in by_node.values()):
-            raise SchemaError(
-                f"have residuals of layout {layout} that cover different elements on different "
-                "nodes",
+                f"have {array} of layout {layout}, but no {name}.{copy - 1} of the same elements",
                 "shards",
             )
 

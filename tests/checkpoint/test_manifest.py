@@ -371,7 +371,7 @@ FALSE = {
     ),
     "memories of other elements": (
         memories_of_others,
-        "shards have memories of layout 0 that cover different elements",
+        "shards have memory.1 of layout 0, but no memory.0 of the same elements",
     ),
     "a larger file": (
         put("shards", 0, "bytes", 1 << 40),
@@ -415,7 +415,7 @@ FALSE = {
     ),
     "servers with memories": (
         put("meta", "servers", 1),
-        "shards have memories of 2 ranks of layout 0, where 1 compute gradients",
+        "shards have 2 copies of memory of layout 0, numbered up to 1, where 1 compute gradients",
     ),
     "ranks that have no memory": (
         put("shards", 4, "runs", 3, 0, "memory.7"),

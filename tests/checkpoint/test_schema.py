@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from hpcai.checkpoint import schema
+from hpcai.checkpoint import manifest, schema
 
 VALUES = [
     None,
@@ -136,7 +136,21 @@ def test_a_schema_with_a_keyword_that_is_not_known_is_no_schema():
         {"additionalProperties": {}},
     ):
         with pytest.raises(KeyError, match="no rule for"):
-            schema.check(rules)
+            schema.check(rules)({"a": []})
+
+
+def test_the_schema_of_manifests_has_only_known_keywords():
+    definitions = manifest.schema_file()["$defs"]
+    pending = [manifest.schema_file(), *definitions.values()]
+    for rules in pending:
+        for keyword, rule in rules.items():
+            refused({"$defs": definitions, keyword: rule}, None)
+            if keyword == "properties":
+                pending += rule.values()
+            elif keyword in ("allOf", "prefixItems"):
+                pending += rule
+            elif keyword in ("items", "if", "then", "else"):
+                pending.append(rule)
 
 
 @pytest.mark.parametrize("value, deep", [(1, 0), ([], 1), ({"a": [[], 1]}, 3), ([[[[[[[]]]]]]], 4)])

@@ -113,13 +113,11 @@ FLAGS_OF_RANKS = "--model softmax --optimizer sgd --compress int4 --compress-sma
 def test_a_manifest_of_format_4_that_lacks_a_node_s_residual_or_a_part_of_it_is_refused():
     fields = json.loads((OF_RANKS / "manifest.json").read_text())
     renumbered = json.loads(json.dumps(fields).replace("residual.2", "residual.3"))
-    with pytest.raises(
-        SchemaError, match=r"residual\.3 of layout 0, which has residuals of 3 nodes"
-    ):
+    with pytest.raises(SchemaError, match=r"residual\.3 of layout 0, but no residual\.2"):
         rank_shards.check(renumbered)
     run = next(run for run in fields["shards"][-1]["runs"] if run[0] == "residual.2")
     run[1:3] = [run[1] + 8, run[2] + 8]
-    with pytest.raises(SchemaError, match="different elements on different nodes"):
+    with pytest.raises(SchemaError, match="of the same elements"):
         rank_shards.check(fields)
 
 
