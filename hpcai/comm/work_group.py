@@ -18,7 +18,6 @@ import numpy as np
 
 from hpcai.comm.base import votes
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.calls.message import MESSAGE_BYTES
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.watchdog import patience, timeouts
@@ -56,7 +55,7 @@ class WorkGroup:
         self.rank = comm.rank if comm else 0
         self.size = comm.size if comm else 1
         self.layout = comm.layout if comm else NodeLayout([0])
-        self._messages: Communicator | None = None
+        self._duplicate: Any = None
 
     @property
     def node_ranks(self) -> Sequence[int]:
@@ -94,39 +93,23 @@ class WorkGroup:
                 receivers.broadcast(content[start : start + BROADCAST_BYTES])
             self.comm.barrier()
 
-    @property
-    def messages(self) -> Communicator:
-        """A duplicate communicator, whose messages cannot mix with the program's.
+    def alltoallv(self, content: Array, counts: list[int]) -> tuple[Array, Array]:
+        """As Communicator.alltoallv of bytes, with `return_counts`.
 
-        The first use is collective.
+        It runs on a duplicate communicator, whose scratch memory ends with this group.
         """
-        self._messages = self._messages or self.comm.split(0)
-        assert self._messages is not None
-        return self._messages
+        self._duplicate = self._duplicate or self.comm.split(0)
+        return self._duplicate.alltoallv(content, counts, return_counts=True)
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        """Send each part to the rank that is its key, and return the received buffers by sender.
-
-        No part may be addressed to this rank. Unlike `alltoallv`, it needs no joined copy of them.
-        """
+        """Send each part to the rank that is its key; return the received bytes by sender."""
         if self.size == 1:
-            return {}
-        comm = self.messages
-        sizes = np.zeros((self.size, 1), np.int64)
-        sizes[list(parts), 0] = [len(part) for part in parts.values()]
-        comm.alltoall(sizes)  # in place: now the sizes of the parts that this rank receives
-        received = {
-            rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()
-        }
-        sent = {rank: np.frombuffer(part, np.uint8) for rank, part in parts.items()}
-        pending = []
-        for post, buffers in ((comm.irecv, received), (comm.isend, sent)):
-            for rank, buffer in buffers.items():
-                for start in range(0, len(buffer), MESSAGE_BYTES):
-                    pending.append(post(buffer[start : start + MESSAGE_BYTES], rank))
-        for message in pending:
-            message.wait()
-        return received
+            return dict(parts)
+        content = np.frombuffer(bytearray().join(parts[rank] for rank in sorted(parts)), np.uint8)
+        lengths = [len(parts.get(rank, b"")) for rank in range(self.size)]
+        received, counts = self.alltoallv(content, lengths)
+        senders = np.flatnonzero(counts).tolist()
+        return dict(zip(senders, np.split(received, counts[senders].cumsum()), strict=False))
 
     def on_all(self, work: Callable[[], T], activity: str = LOADING) -> T:
         """Return this rank's result of `work`.

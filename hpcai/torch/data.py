@@ -87,21 +87,14 @@ class _GroupRanks(WorkGroup):
             dist.broadcast(torch.from_numpy(target), self._root, self._group)
         votes.all_true(self, True)  # a barrier, after which the node's copy is complete
 
-    def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        """Send each rank its bytes; return the non-empty u8 arrays received, by sender."""
-        send_sizes = [len(parts.get(rank, b"")) for rank in range(self.size)]
-        receive_sizes = torch.empty(self.size, dtype=torch.int64)
-        dist.all_to_all_single(receive_sizes, torch.tensor(send_sizes), group=self._group)
-        sent = np.frombuffer(bytearray().join(parts[rank] for rank in sorted(parts)), np.uint8)
-        received = torch.empty(int(receive_sizes.sum()), dtype=torch.uint8)
+    def alltoallv(self, content: Array, counts: list[int]) -> tuple[Array, Array]:
+        received_counts = torch.empty(self.size, dtype=torch.int64)
+        dist.all_to_all_single(received_counts, torch.tensor(counts), group=self._group)
+        received = torch.empty(int(received_counts.sum()), dtype=torch.uint8)
         dist.all_to_all_single(
-            received, torch.from_numpy(sent), receive_sizes.tolist(), send_sizes, group=self._group
+            received, torch.from_numpy(content), received_counts.tolist(), counts, group=self._group
         )
-        return {
-            rank: part.numpy()
-            for rank, part in enumerate(received.split(receive_sizes.tolist()))
-            if len(part)
-        }
+        return received.numpy(), received_counts.numpy()
 
 
 def ranks(group: Any = None) -> Any:

@@ -2,28 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.work_group import WorkGroup
 from hpcai.core.text import counted
 from hpcai.run.tracked.tree import digest_of_all
 
-T = TypeVar("T")
 
+class StateRanks:
+    """The ranks of a communicator. All methods are collective."""
 
-class StateRanks(WorkGroup):
-    """All methods are collective. `on_all` raises the same error on all ranks."""
-
-    comm: Communicator
-
-    def on_all(self, work: Callable[[], T], activity: str = "") -> T:
-        """Run `work` without a heartbeat, since a user's `state_dict` may call collectives."""
-        return work() if self.size == 1 else votes.on_all(self.comm, work, same_error=True)
+    def __init__(self, comm: Communicator):
+        self.comm = comm
+        self.rank = comm.rank
+        self.size = comm.size
+        self._messages: Any = None  # a duplicate, whose messages cannot mix with the program's
 
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return for each of these lengths its sum over the lower ranks, and over all ranks.
@@ -35,7 +32,7 @@ class StateRanks(WorkGroup):
         received = np.empty_like(local)
         distance = 1
         while distance < self.size and local.size:
-            messages = self.messages
+            messages = self._messages = self._messages or self.comm.split(0)
             pending = []
             if self.rank >= distance:
                 pending.append(messages.irecv(received, self.rank - distance))

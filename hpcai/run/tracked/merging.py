@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm.base import votes
 from hpcai.core.text import short_repr
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import arrays
@@ -129,7 +130,8 @@ def allreduce_trees(
     def merge_pair(a: StateNode | None, b: StateNode | None) -> StateNode | None:
         return _merge_all([tree for tree in (a, b) if tree is not None], rule, name)
 
-    total = ranks.comm.allreduce_object(ranks.on_all(merge_local), merge_pair)
+    local = votes.on_all(ranks.comm, merge_local, same_error=True)
+    total = ranks.comm.allreduce_object(local, merge_pair)
     assert total is not None
     return _finish_merge(total, like)
 
@@ -138,7 +140,7 @@ def broadcast_first(ranks: StateRanks, tree: StateNode) -> StateNode:
     """Return rank 0's tree, but with this rank's generators. Collective."""
     root_tree = ranks.comm.broadcast_object(_without_sources(tree) if ranks.rank == 0 else None)
     assert root_tree is not None
-    return ranks.on_all(lambda: _finish_merge(root_tree, tree))
+    return votes.on_all(ranks.comm, lambda: _finish_merge(root_tree, tree), same_error=True)
 
 
 def _without_sources(node: StateNode) -> StateNode:

@@ -17,6 +17,8 @@ import numpy as np
 
 from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
+from hpcai.comm.base import votes
+from hpcai.comm.work_group import WorkGroup
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import format_bytes, one_line
 from hpcai.core.xp import Array
@@ -35,8 +37,11 @@ from hpcai.run.tracked.tree import StateNode
 
 ByteRange = tuple[int, int]
 
+Wanted = dict[int, list[tuple[ByteRange, Array]]]
+"""For each holder: ranges of its bytes, each with the array to fill."""
+
 PIECE_BYTES = 1 << 26
-"""No broadcast is longer, so that no rank waits long enough to count as stalled."""
+"""Bytes travel in such pieces, so that copies stay small and no wait counts as a stall."""
 
 
 class DistributedBytes:
@@ -48,7 +53,7 @@ class DistributedBytes:
     def __init__(self, reader: CheckpointReader, array: str, ranks: StateRanks):
         spans = reader.spans(array, 0)
         self.nbytes = max((span.stop for _, span in spans), default=0)
-        self._ranks = ranks
+        self._ranks = WorkGroup(ranks.comm)  # its scratch memory ends with the resume
         portions = max(1, len(spans), self.nbytes // MIN_PORTION_BYTES)
         self._holders = min(ranks.size, portions)
         self._portion_bytes = max(1, ceil_div(self.nbytes, self._holders))
@@ -81,33 +86,34 @@ class DistributedBytes:
 
     def fetch(self, ranges: Sequence[ByteRange]) -> list[Array]:
         """Return the bytes of these ranges, which differ between the ranks. Collective."""
-        rank = self._ranks.rank
         contents = [np.empty(stop - start, np.int8) for start, stop in ranges]
-        wanted: dict[int, list[ByteRange]] = defaultdict(list)
-        targets: dict[int, list[Array]] = defaultdict(list)
+        rounds: dict[int, Wanted] = defaultdict(dict)
+        wanted_bytes = 0
         for (start, stop), content in zip(ranges, contents, strict=True):
             for holder, begin, end in self._pieces(start, stop):
-                if holder == rank:
-                    content[begin - start : end - start] = self._local_bytes(begin, end)
+                target = content[begin - start : end - start]
+                if holder == self._ranks.rank:
+                    target[:] = self._local_bytes(begin, end)
                 else:
-                    wanted[holder].append((begin, end))
-                    targets[holder].append(content[begin - start : end - start])
-        if self._ranks.size == 1:
-            return contents
-
-        # Send each holder the ranges that this rank needs, and answer the requests of others.
-        requests = self._ranks.alltoall(
-            {holder: np.array(pieces, np.int64).tobytes() for holder, pieces in wanted.items()}
-        )
-        answers = self._ranks.alltoall(
-            {asker: self._answer(request) for asker, request in requests.items()}
-        )
-        for holder, answer in answers.items():
-            offset = 0
-            for target in targets[holder]:
-                target[:] = answer[offset : offset + target.size].view(np.int8)
-                offset += target.size
+                    wanted = rounds[wanted_bytes // PIECE_BYTES]
+                    wanted.setdefault(holder, []).append(((begin, end), target))
+                    wanted_bytes += target.size
+        for number in range(self._ranks.allreduce_object(len(rounds), max)):
+            self._exchange(rounds[number])
         return contents
+
+    def _exchange(self, wanted: Wanted) -> None:
+        """Get these bytes from their holders, and answer the requests of others. Collective."""
+        requests = {
+            holder: np.array([byte_range for byte_range, _ in pieces], np.int64).tobytes()
+            for holder, pieces in wanted.items()
+        }
+        received = self._ranks.alltoall(requests)
+        answers = {asker: self._answer(request) for asker, request in received.items()}
+        for holder, answer in self._ranks.alltoall(answers).items():
+            rest = answer.view(np.int8)
+            for _, target in wanted[holder]:
+                target[:], rest = np.split(rest, [target.size])
 
     def _answer(self, request: Array) -> bytes:
         """Return the held bytes of a request's (start, stop) pairs of int64, joined."""
@@ -224,19 +230,19 @@ class SavedState:
                 for location in locations:
                     _require_within(self._parts, location.start, location.stop)
 
-        group.on_all(check_locations)
+        votes.on_all(group.comm, check_locations, same_error=True)
         contents = self._parts.fetch([(location.start, location.stop) for location in locations])
 
         def decode_records() -> list[SavedTree]:
             pairs = zip(locations, contents, strict=True)
             return [self._decode_record(location, content, shared) for location, content in pairs]
 
-        local_records = group.on_all(decode_records)
+        local_records = votes.on_all(group.comm, decode_records, same_error=True)
         if self.ranks == group.size:
             return local_records[0], local_records
 
         # Rank 0's first record is that of the saved rank 0.
-        root_location = group.broadcast_object(locations[0] if locations else None)
+        root_location = group.comm.broadcast_object(locations[0] if locations else None)
         assert root_location is not None
         root_content = self._parts.broadcast(root_location.start, root_location.stop)
         return self._decode_record(root_location, root_content, shared), local_records

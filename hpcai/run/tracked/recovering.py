@@ -61,7 +61,7 @@ class StateCopy:
             )
         try:
             trees = {name: self._for_survivors(name, ranks) for name in sorted(self._trees)}
-            ranks.on_all(lambda: self._rebind_loaders(ranks))
+            votes.on_all(ranks.comm, lambda: self._rebind_loaders(ranks), same_error=True)
         except (CheckpointError, DataError) as error:
             raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
         for reducer in self._reducers.values():

@@ -118,7 +118,7 @@ class TrackedState:
                 for name, declared in new_state.items()
             }
 
-        trees = ranks.on_all(describe_all)
+        trees = votes.on_all(ranks.comm, describe_all, same_error=True)
 
         # A fresh run must start with equal replicas; a resumed one must fit its checkpoint.
         resumption = self.resumption()
@@ -205,7 +205,11 @@ class TrackedState:
         for name, digest in self._digests_of(unseen, variables).items():
             self._restored[name].digests.append(digest)
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
-        trees = self._ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
+        trees = votes.on_all(
+            self._ranks.comm,
+            lambda: {name: self._tree(name) for name in sorted(names)},
+            same_error=True,
+        )
         self._implicit.watch(trees)
         if is_finished and self._resumption is not None:
             self._implicit.pass_loop(self._resumption.saved)
@@ -362,7 +366,9 @@ class TrackedState:
         """
         names = sorted(self.values)
         declarations = self._declarations
-        trees = self._ranks.on_all(lambda: {name: self._on_host(name) for name in names})
+        trees = votes.on_all(
+            self._ranks.comm, lambda: {name: self._on_host(name) for name in names}, same_error=True
+        )
         path_digests = {name: digests(trees[name], name, declarations[name].axis) for name in names}
         compared = {
             name: path_digests[name] | dict.fromkeys(structure.buffer_paths(trees[name], name), "")
@@ -457,7 +463,11 @@ class TrackedState:
                         return digest
             return _digest(self._tree(name))
 
-        return self._ranks.on_all(lambda: {name: digest_of(name) for name in sorted(names)})
+        return votes.on_all(
+            self._ranks.comm,
+            lambda: {name: digest_of(name) for name in sorted(names)},
+            same_error=True,
+        )
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""

@@ -9,6 +9,7 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch.distributed import ReduceOp, ReduceScatterOptions
 
@@ -92,16 +93,12 @@ def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Ten
 def allgather(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     """Return for each tensor the concatenated rows of all ranks."""
     comm = group.enter()
-    lengths = torch.zeros(comm.size, len(tensors), dtype=torch.int64)
-    lengths[comm.rank] = torch.tensor([len(x) for x in tensors])
-    comm.allgather(array(lengths))
+    lengths = comm.allreduce(np.array([len(x) for x in tensors]))
     outputs = []
-    for x, rows in zip(tensors, lengths.T.tolist(), strict=True):
-        outputs.append(x.new_empty((sum(rows), *x.shape[1:])))
-        parts = outputs[-1].split(rows)
-        parts[comm.rank].copy_(x.detach())
-        for rank, part in enumerate(parts):
-            comm.broadcast(array(part), rank)
+    for x, rows in zip(tensors, lengths.tolist(), strict=True):
+        source = contiguous(x)  # keeps a copy alive, which `array` does not
+        outputs.append(x.new_empty((rows, *x.shape[1:])))
+        comm.allgatherv(array(source), out=array(outputs[-1]))
     return outputs
 
 

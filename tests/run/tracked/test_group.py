@@ -3,7 +3,7 @@
 import pytest
 
 from hpcai.comm import threads
-from hpcai.run.tracked.group import StateRanks
+from hpcai.comm.base import votes
 
 
 def test_ranks_that_fail_differently_reach_the_same_handler():
@@ -13,7 +13,7 @@ def test_ranks_that_fail_differently_reach_the_same_handler():
                 raise KeyError("first") if comm.rank == 1 else OSError("second")
 
         with pytest.raises(KeyError, match="first"):
-            StateRanks(comm).on_all(work)
+            votes.on_all(comm, work, same_error=True)
         with pytest.raises(OSError if comm.rank == 2 else KeyError):
             comm.on_all(work)
 
