@@ -21,7 +21,6 @@ RECOVERY_IS_FOR = {"train/loop.py", "train/elastic/join.py"}
 
 LAZY_UPWARD_IMPORTS = [
     "hpcai.train.builders.user_objects>hpcai.torch.modules",
-    "hpcai.train.replay_random>hpcai.torch.modules",
 ]
 """The exceptions to the tiers: train loads the bridge when a user's model is one of PyTorch."""
 

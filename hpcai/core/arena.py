@@ -110,6 +110,20 @@ def named_slot(where: Layout, index: int) -> str:
     return next(slot.name for slot in reversed(where.slots) if slot.start <= index)
 
 
+def subtract_slices(span: slice, holes: Iterable[slice]) -> list[slice]:
+    """Return the parts of a slice that are in no hole. Holes may overlap.
+
+    >>> subtract_slices(slice(0, 10), [slice(7, 12), slice(2, 4), slice(3, 5)])
+    [slice(0, 2, None), slice(5, 7, None)]
+    """
+    parts = []
+    start = span.start
+    for hole in sorted(holes, key=lambda hole: hole.start):
+        parts.append(slice(start, min(hole.start, span.stop)))
+        start = max(start, hole.stop)
+    return [part for part in [*parts, slice(start, span.stop)] if part.start < part.stop]
+
+
 def merge_slices(runs: Iterable[slice]) -> list[slice]:
     """Return the elements of `runs` as sorted runs that do not touch.
 

@@ -6,9 +6,9 @@ import itertools
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from time import perf_counter
 
+from hpcai.comm.launch import processes
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.integers import ceil_div
 from hpcai.core.output import ignoring_write_errors
@@ -179,17 +179,10 @@ def _launcher_pid() -> int:
 
     The launcher's helper processes on this node may be between the launcher and the ranks.
     """
-    launcher = 0
-    pid = os.getppid()
-    while pid > 1:
-        name = Path(f"/proc/{pid}/comm").read_text().strip()
-        if name.startswith(LAUNCHER_NAMES):
-            launcher = pid
-        # The file has "pid (name) state ppid ...", and the name may contain anything.
-        after_name = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1]
-        _state, parent_pid, *_ = after_name.split()
-        pid = int(parent_pid)
-    return launcher
+    for pid in reversed(processes.ancestors(os.getppid())):
+        if pid > 1 and processes.name(pid).startswith(LAUNCHER_NAMES):
+            return pid
+    return 0
 
 
 def _format_value(value: float) -> str:

@@ -61,22 +61,29 @@ class StepLog:
         if had_nothing_to_do and isinstance(earlier.get("metrics"), dict):
             return earlier | {"metrics": earlier["metrics"] | self.latest}
         return {
-            "ranks": comm.size,
-            "versions": {
-                "hpcai": __version__,
-                "python": platform.python_version(),
-                "numpy": np.__version__,
-            },
-            "mpi": comm.transport.describe(),
-            "steps": step,
+            **common_fields(comm, step),
             "metrics": self.latest,
             "step_ms": 1e3 * self._steps_s / max(self._steps, 1),
             "wall_s": perf_counter() - self._start_time,
-            "format": journal.FORMAT,
         }
 
     def _steps_per_s(self) -> float:
         return self._steps / max(self._steps_s, 1e-9)
+
+
+def common_fields(comm: Communicator, step: int) -> dict[str, Any]:
+    """Return the fields that the summaries of all runs have."""
+    return {
+        "ranks": comm.size,
+        "versions": {
+            "hpcai": __version__,
+            "python": platform.python_version(),
+            "numpy": np.__version__,
+        },
+        "mpi": comm.transport.describe(),
+        "steps": step,
+        "format": journal.FORMAT,
+    }
 
 
 def read_summary(path: Path) -> dict[str, Any]:

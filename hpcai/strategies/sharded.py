@@ -14,7 +14,7 @@ from hpcai import ops
 from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import Collectives
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arena import named_slot
+from hpcai.core.arena import named_slot, subtract_slices
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models
@@ -207,14 +207,10 @@ def _counted_slices(
     """
     spans = []
     for flat, span in segments:
-        start = flat.start
         shift = span.start - flat.start
-        for hole in sorted(duplicated, key=lambda hole: hole.start):
-            if hole.start < flat.stop and hole.stop > start:
-                spans.append(slice(start + shift, max(start, hole.start) + shift))
-                start = min(hole.stop, flat.stop)
-        spans.append(slice(start + shift, flat.stop + shift))
-    return [span for span in spans if span.start < span.stop]
+        for part in subtract_slices(flat, duplicated):
+            spans.append(slice(part.start + shift, part.stop + shift))
+    return spans
 
 
 def _allreduce_bucket(state: Sharded, i: int) -> None:

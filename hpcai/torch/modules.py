@@ -157,17 +157,6 @@ def on_flat_arrays(
 
 
 @contextlib.contextmanager
-def seeded(seed: int) -> Iterator[None]:
-    """Within this context PyTorch draws random numbers on the CPU from this seed.
-
-    Afterwards it continues its own sequence.
-    """
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed % 2**63)
-        yield
-
-
-@contextlib.contextmanager
 def _one_thread() -> Iterator[None]:
     before = torch.get_num_threads()
     torch.set_num_threads(1)

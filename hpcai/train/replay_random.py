@@ -13,6 +13,8 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.run.tracked.generators import global_ones, keep
+
 
 @contextlib.contextmanager
 def seeded(seed: int) -> Iterator[None]:
@@ -20,16 +22,15 @@ def seeded(seed: int) -> Iterator[None]:
 
     After the context they continue their own sequences.
     """
-    with contextlib.ExitStack() as stack:
-        stack.callback(random.setstate, random.getstate())
+    put_back = keep(global_ones().values())
+    try:
         random.seed(seed)
-        stack.callback(np.random.set_state, np.random.get_state(legacy=False))  # noqa: NPY002
         np.random.seed(seed % 2**32)  # noqa: NPY002
-        if "torch" in sys.modules:
-            from hpcai.torch import modules
-
-            stack.enter_context(modules.seeded(seed))
+        if torch := sys.modules.get("torch"):
+            torch.default_generator.manual_seed(seed % 2**63)
         yield
+    finally:
+        put_back()
 
 
 def draws_unseeded(compute: Callable[[], object]) -> bool:
@@ -70,13 +71,11 @@ def _generators() -> list[Any]:
 
     They are found among the contents of all containers that the garbage collector tracks.
     """
-    python_global = random.random.__self__  # type: ignore[attr-defined]
     numpy_global = np.random.get_bit_generator()  # type: ignore[attr-defined]
-    global_generators = [python_global, numpy_global]
+    global_generators = [*global_ones().values(), numpy_global]
     base_types: tuple[type, ...] = (random.Random, np.random.BitGenerator)
     if "torch" in sys.modules:
         base_types += (sys.modules["torch"].Generator,)
-        global_generators.append(sys.modules["torch"].default_generator)
     was_frozen = gc.get_freeze_count()
     gc.unfreeze()  # gc.freeze() hides objects
     contents = gc.get_referents(*gc.get_objects())

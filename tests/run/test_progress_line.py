@@ -219,8 +219,8 @@ def test_the_launcher_is_the_topmost_among_the_ancestors(tmp_path, monkeypatch, 
     for pid, name in enumerate(names, 2):
         folder = tmp_path / f"proc/{pid}"
         folder.mkdir(parents=True)
-        (folder / "comm").write_text(f"{name}\n")
         (folder / "stat").write_text(f"{pid} ({name}) S {pid - 1} 0 0\n")
-    monkeypatch.setattr(progress_line, "Path", lambda path: tmp_path / path.lstrip("/"))
+    monkeypatch.setattr(progress_line.processes, "name", lambda pid: names[pid - 2])
+    monkeypatch.setattr(progress_line.processes, "Path", lambda path: tmp_path / path.lstrip("/"))
     monkeypatch.setattr(os, "getppid", lambda: pid)
     assert progress_line._launcher_pid() == launcher

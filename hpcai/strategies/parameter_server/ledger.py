@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from hpcai.core.arena import subtract_slices
 from hpcai.parallel.zero import Piece
 
 
@@ -100,20 +101,6 @@ class Ledger:
             self.done[BatchPart(step, part)] = PartMetrics(*metrics)
         for step, part, slices in partial:
             self.partial[BatchPart(step, part)] = [slice(*bounds) for bounds in slices]
-
-
-def subtract_slices(span: slice, holes: Sequence[slice]) -> list[slice]:
-    """Return the parts of a slice that are in no hole. Holes may overlap.
-
-    >>> subtract_slices(slice(0, 10), [slice(7, 12), slice(2, 4), slice(3, 5)])
-    [slice(0, 2, None), slice(5, 7, None)]
-    """
-    parts = []
-    start = span.start
-    for hole in sorted(holes, key=lambda hole: hole.start):
-        parts.append(slice(start, min(hole.start, span.stop)))
-        start = max(start, hole.stop)
-    return [part for part in [*parts, slice(start, span.stop)] if part.start < part.stop]
 
 
 def merge_ledgers(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import platform
 import statistics
 from collections import deque
 from collections.abc import Iterator
@@ -14,22 +13,19 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-import numpy as np
-
 from hpcai.comm.communicator import Communicator
 from hpcai.core import strict_json
 from hpcai.core.integers import ceil_div
 from hpcai.core.log import notice
 from hpcai.core.text import counted
-from hpcai.core.version import __version__
 from hpcai.data.dataset import Dataset, constant_score
-from hpcai.monitor import energy, journal
+from hpcai.monitor import energy
 from hpcai.monitor.event import Kind
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn import metrics
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.run import Run
-from hpcai.run.step_log import read_summary, write_summary
+from hpcai.run.step_log import common_fields, read_summary, write_summary
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
@@ -342,17 +338,10 @@ class Reporter:
         """Return the contents of summary.json, except for the `extras` of `finish`."""
         last_epoch = self.progress.history[-1]
         summary = {
-            "ranks": self.comm.size,
+            **common_fields(self.comm, self.progress.step),
             "seed": self.settings.seed,
-            "versions": {
-                "hpcai": __version__,
-                "python": platform.python_version(),
-                "numpy": np.__version__,
-            },
-            "mpi": self.comm.transport.describe(),
             "mesh": self.replica.mesh.sizes._asdict(),
             "memory": memory_bytes(self.replica.buffers),
-            "steps": self.progress.step,
             "parameters": sum(
                 slot.stop - slot.start for slot in full_layout(self.replica.full_model).slots
             ),
@@ -367,7 +356,6 @@ class Reporter:
             "comm_ms": 1e3 * self._median("comm_s"),
             "wall_s": perf_counter() - self.started,
             "options": summaries.options_by_name(self.record),
-            "format": journal.FORMAT,
         }
         samples = sum(report.targets for report in self.reports)
         summary["energy"] = energy.with_rates(
