@@ -32,7 +32,8 @@ class StateRanks:
         received = np.empty_like(local)
         distance = 1
         while distance < self.size and local.size:
-            messages = self._messages = self._messages or self.comm.split(0)
+            self._messages = self._messages or self.comm.split(0)
+            messages: Any = self._messages
             pending = []
             if self.rank >= distance:
                 pending.append(messages.irecv(received, self.rank - distance))
