@@ -14,9 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.command import asks_help, run_command
+from hpcai.comm import Communicator, asks_help, job, run_command
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, integer, number
 from hpcai.core.options import option, positional

@@ -69,7 +69,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "cost_model.py: {shape.ranks} ranks",  # a key of files
         "cost_model.py: {shape.nodes} nodes",
         "combine.py: {nodes} nodes",  # two at least
-        "by_node.py: {longest} elements",  # the end of a range
+        "lengths.py: {longest} elements",  # the end of a range
         "external.py: {functions.reduction} over samples",  # no count
         "page.py: {len(runs)} runs",  # two at least
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on

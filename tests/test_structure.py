@@ -152,21 +152,25 @@ def test_no_file_of_comm_uses_private_members_of_another_object(modules):
             assert not used - of_named_tuples - of_libraries, name
 
 
-def test_other_packages_use_only_the_front_of_reduce(modules):
-    offered = " ".join(hpcai.reduce._EXPORTS.values()).split()
-    assert all(hasattr(hpcai.reduce, name) for name in offered)
+@pytest.mark.parametrize(
+    "package, insiders", [("reduce", ["reduce"]), ("comm", ["comm", "reduce", "doctor", "bench"])]
+)
+def test_other_packages_use_only_the_front(modules, package, insiders):
+    front = ast.walk(modules[f"hpcai.{package}.__init__"])
+    offered = {node.asname for node in front if isinstance(node, ast.alias) and node.asname}
+    assert all(hasattr(getattr(hpcai, package), name) for name in offered)
     for path in FILES:
-        if PACKAGE / "reduce" not in path.parents and "hpcai.reduce" in path.read_text():
+        if path.relative_to(PACKAGE).parts[0] not in insiders:
             for name in imports(path):
-                if name.startswith("hpcai.reduce."):
-                    assert name.removeprefix("hpcai.reduce.") in offered, f"{path} imports {name}"
+                inner = name.partition(f"hpcai.{package}.")[2]
+                is_open = inner.startswith(("launch", "threads"))
+                assert not inner or is_open or inner in offered, f"{path} imports {name}"
 
 
 def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
     assert structure.string_importers(modules) == [
         "hpcai.__init__",
         "hpcai.ops.__init__",
-        "hpcai.reduce.__init__",
         "hpcai.released",
     ]
 

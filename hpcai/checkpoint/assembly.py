@@ -17,7 +17,7 @@ from hpcai.checkpoint import boxes
 from hpcai.checkpoint.contents import FlatLayout, Shard
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.arena import merge_slices
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library

@@ -19,7 +19,7 @@ from hpcai.checkpoint.naming import CHECKPOINT_NAME, MANIFEST
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.errors import CheckpointError
 

@@ -21,8 +21,7 @@ from hpcai.checkpoint.image import Extent, ShardImage, ShardPlan
 from hpcai.checkpoint.retention import Retention, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core import log
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes, one_line

@@ -13,11 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, deadlines, library, timeouts, ulfm, votes
 from hpcai.comm.launch import identity
-from hpcai.comm.transport.mpi import deadlines, library, ulfm
-from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.arguments import integer, number, require
 from hpcai.core.output import flush, ignoring_write_errors

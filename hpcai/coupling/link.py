@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.transport.mpi import library, ulfm
+from hpcai.comm import library, ulfm
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.coupling import layout, protocol

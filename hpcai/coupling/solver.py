@@ -15,9 +15,8 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from hpcai.comm import deadlines, library, timeouts
 from hpcai.comm.launch import identity
-from hpcai.comm.transport.mpi import deadlines, library
-from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array

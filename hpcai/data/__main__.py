@@ -19,8 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.command import run_main
+from hpcai.comm import Communicator, run_main
 from hpcai.core import log
 from hpcai.core.arguments import Parser, integer, local_path, number
 from hpcai.core.options import option, positional
@@ -115,7 +114,7 @@ def _open(
 
     They are read one after the other. Collective.
     """
-    from hpcai.comm.work_group import WorkGroup
+    from hpcai.comm import WorkGroup
     from hpcai.data.loading import listing
     from hpcai.data.loading.feed import Feed
     from hpcai.data.loading.formats.format import ReadOptions

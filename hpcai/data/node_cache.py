@@ -27,7 +27,7 @@ from typing import IO, Any
 import numpy as np
 import xxhash
 
-from hpcai.comm.transport.shared_memory import mapping
+from hpcai.comm import mapping
 from hpcai.core import log
 from hpcai.core.text import format_bytes
 from hpcai.core.version import __version__

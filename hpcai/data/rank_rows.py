@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base import votes
+from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data.arrays import as_frame, is_frame, is_label_name

@@ -19,7 +19,7 @@ from hpcai.ops import foreign
 from hpcai.ops.signature import converting, takes
 
 if TYPE_CHECKING:
-    from hpcai.comm.communicator import Communicator
+    from hpcai.comm import Communicator
 
 
 class Samples(Protocol):

@@ -21,7 +21,7 @@ from hpcai.checkpoint.retention import Retention
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.writer import CheckpointWriter
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import arena, log
 from hpcai.core.text import one_line, short_repr
 from hpcai.core.xp import Array

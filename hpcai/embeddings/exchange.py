@@ -8,8 +8,7 @@ from math import prod
 
 import numpy as np
 
-from hpcai.comm.calls import message
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, message
 from hpcai.core.xp import Array
 
 

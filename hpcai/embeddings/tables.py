@@ -19,8 +19,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 import numpy as np
 
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm.base import votes
-from hpcai.comm.jobs import job
+from hpcai.comm import job, votes
 from hpcai.core.arguments import integer, number, require
 from hpcai.core.memory import available
 from hpcai.core.text import did_you_mean, short_repr

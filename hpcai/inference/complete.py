@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.checkpoint import finding
-from hpcai.comm.jobs import job
+from hpcai.comm import job
 from hpcai.data import chat
 from hpcai.data.stored_tokenizer import load_tokenizer
 from hpcai.data.text import Detokenizer

@@ -11,8 +11,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import finding
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import arrays, sources, text

@@ -10,7 +10,7 @@ import re
 from math import prod
 from typing import NamedTuple
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
 

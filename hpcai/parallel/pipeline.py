@@ -15,8 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.comm.calls import message
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, message
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import memory, models
 from hpcai.nn.layers import Cache, Params, buffer, to_f32

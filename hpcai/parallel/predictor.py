@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import threads
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, threads
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.nn import models
 from hpcai.nn.layers import Params

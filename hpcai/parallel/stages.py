@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError

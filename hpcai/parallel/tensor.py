@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Cache, Layer, Params, buffer, supports_16_bits
 from hpcai.nn.split import UNSPLIT, Split

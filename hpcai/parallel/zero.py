@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import arena
 from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Params

@@ -16,8 +16,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any, Literal
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.command import run_main
+from hpcai.comm import Communicator, run_main
 from hpcai.core import log
 from hpcai.core.arguments import Parser, integer, local_path, require_file
 from hpcai.core.options import REQUIRED, option, positional

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.described import ModelInputs
-from hpcai.comm.jobs import job
+from hpcai.comm import job
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data.dataset import empty_dataset, merged_unseen

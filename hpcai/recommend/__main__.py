@@ -10,9 +10,7 @@ from time import monotonic
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.command import run_main
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup, run_main
 from hpcai.core.arguments import Parser, integer, local_path, number, with_description
 from hpcai.core.integers import ceil_div
 from hpcai.core.options import option

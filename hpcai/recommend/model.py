@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array
 from hpcai.embeddings.tables import Embeddings
 from hpcai.recommend.clicks import Clicks, ClickSource

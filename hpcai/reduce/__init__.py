@@ -3,6 +3,7 @@
 gradients.py  `GradientReducer`, the engine's adapter for a user's loop
 engine/       named arrays: the vote, packing, state; the DDP hook and Horovod enter here
 advice.py     predicts which codec is the fastest
+overlap.py    how much communication a backward pass hides
 buckets/      flat buckets: residuals, non-finite steps, counts; the trainer and FSDP2 enter here
 reducers/     one flat array: a codec and its collective; codec_table.py lists those of --compress
 verify.py     collectives that check for silent corruption
@@ -10,14 +11,13 @@ verify.py     collectives that check for silent corruption
 Other packages import from this file, which loads a name's module at its first use.
 """
 
-from __future__ import annotations
+from typing import TYPE_CHECKING
 
-import importlib
-from typing import TYPE_CHECKING, Any
-
-from hpcai import released
+from hpcai.core import front
 
 if TYPE_CHECKING:
+    from hpcai.reduce import advice as advice
+    from hpcai.reduce import verify as verify
     from hpcai.reduce.advice import Prediction as Prediction
     from hpcai.reduce.advice import best as best
     from hpcai.reduce.advice import measure_seconds as measure_seconds
@@ -42,6 +42,10 @@ if TYPE_CHECKING:
     from hpcai.reduce.engine.saved import pack_spans as pack_spans
     from hpcai.reduce.engine.saved import unpack_spans as unpack_spans
     from hpcai.reduce.gradients import GradientReducer as GradientReducer
+    from hpcai.reduce.overlap import CORE_BYTE_S as CORE_BYTE_S
+    from hpcai.reduce.overlap import HANDOVER_S as HANDOVER_S
+    from hpcai.reduce.overlap import ThreadWork as ThreadWork
+    from hpcai.reduce.overlap import exposed_s as exposed_s
     from hpcai.reduce.reducers import codec_table as codec_table
     from hpcai.reduce.reducers import integer_sum as integer_sum
     from hpcai.reduce.reducers import reproducible as reproducible
@@ -70,40 +74,5 @@ if TYPE_CHECKING:
     from hpcai.reduce.reducers.robust import RULES as RULES
     from hpcai.reduce.verify import Fault as Fault
     from hpcai.reduce.verify import digest as digest
-
-_EXPORTS = {
-    "advice": "Prediction advice best measure_seconds",
-    "buckets.bucket": "BucketReducer",
-    "buckets.compression": "BUCKET_BYTES BucketCompression FOR_SHARDS bucket_reducers",
-    "buckets.counting": "Counting Sent SilentRank bytes_between_nodes node_bytes sent_bytes",
-    "buckets.residuals": "ResidualSpan residuals",
-    "engine.engine": "EngineState GradientEngine checked_codec",
-    "engine.gradient_arrays": "GradientArrays",
-    "engine.saved": "dealt pack_spans unpack_spans",
-    "gradients": "GradientReducer",
-    "reducers.by_node": "move_outside",
-    "reducers.codec_table": (
-        "CHOICES CODECS UNCOMPRESSED WITHOUT_RESIDUAL by_name codec_by_name codec_table"
-    ),
-    "reducers.combine": (
-        "ErrorFeedbackState ScatterState decode_into exact owner_chunk reduce_with_residual "
-        "total_residual"
-    ),
-    "reducers.integer_sum": "integer_sum",
-    "reducers.power_sgd": "ArraySpec Factors",
-    "reducers.reducer": "Reduced Reducer chunks_of",
-    "reducers.reproducible": "MAX_CONTRIBUTIONS largest_magnitude reproducible",
-    "reducers.robust": "RULES robust",
-    "verify": "Fault digest verify",
-}
-"""Module -> the names that it offers. Its own name stands for the whole module."""
-
-if not TYPE_CHECKING:  # type checkers would accept any name of a module with __getattr__
-
-    def __getattr__(name: str) -> Any:
-        """Import a name's module, and return the object."""
-        for path, names in _EXPORTS.items():
-            if name in names.split():
-                module = importlib.import_module(f"{__name__}.{path}")
-                return module if path.split(".")[-1] == name else getattr(module, name)
-        return released.old_attribute(__name__, name)
+else:
+    __getattr__ = front.loader(__name__, __file__)

@@ -11,9 +11,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.command import run_command
+from hpcai.comm import Communicator, job, run_command
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import nonempty
 from hpcai.core.options import option, positional

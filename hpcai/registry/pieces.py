@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Readable
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.integers import ceil_div
 from hpcai.errors import CheckpointError
 

@@ -13,7 +13,7 @@ import numpy as np
 from hpcai.checkpoint import finding, naming, weights
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
 from hpcai.data.fingerprint import describe_change

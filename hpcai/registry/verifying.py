@@ -11,8 +11,7 @@ from typing import ParamSpec, TypeVar
 
 from hpcai.checkpoint import format
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm import threads
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, threads
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import history, pieces

@@ -10,9 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
+from hpcai.comm import Communicator, job, votes
 from hpcai.core import log
 from hpcai.core.arguments import integer, require
 from hpcai.core.integers import ceil_div

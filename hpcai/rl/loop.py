@@ -12,8 +12,7 @@ import numpy as np
 
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
+from hpcai.comm import Communicator, job
 from hpcai.core import log
 from hpcai.core.arguments import Reader, integer, one_of, require
 from hpcai.core.output import ignoring_write_errors

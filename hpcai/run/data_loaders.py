@@ -18,8 +18,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import DataError, UsageError

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array, to_host
 from hpcai.errors import UsageError

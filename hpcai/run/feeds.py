@@ -8,8 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sized
 from typing import Any
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.errors import UsageError
 from hpcai.run.tracked import arrays, generators
 

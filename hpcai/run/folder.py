@@ -10,7 +10,7 @@ from hpcai.checkpoint import finding, naming, storage
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Store
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError

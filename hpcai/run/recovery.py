@@ -11,11 +11,15 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import NamedTuple, TypeVar
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.rank_failure import Membership, all_or_none, run_and_agree
-from hpcai.comm.transport.mpi import deadlines
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm import (
+    Communicator,
+    Membership,
+    all_or_none,
+    deadlines,
+    job,
+    run_and_agree,
+    timeouts,
+)
 from hpcai.errors import NonFiniteError, RankFailed, RanksLost, StallError
 from hpcai.run.exchange import StepOutcome
 from hpcai.run.state import RecoverableState

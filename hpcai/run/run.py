@@ -15,12 +15,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm.base import votes
-from hpcai.comm.base.tuning_cache import machine
-from hpcai.comm.checking.checks import name_ranks
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm import Communicator, job, machine, name_ranks, timeouts, votes
 from hpcai.core import eager
 from hpcai.core.arguments import integer, require
 from hpcai.core.log import warn

@@ -26,9 +26,7 @@ from hpcai.checkpoint.retention import Retention, try_or_warn
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
-from hpcai.comm.base.votes import any_true
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.watchdog import patience
+from hpcai.comm import Communicator, any_true, patience
 from hpcai.core.xp import Array, copy_into
 from hpcai.errors import CheckpointError
 from hpcai.run import signals

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.arguments import require_file
 from hpcai.core.text import one_line, short_repr
 from hpcai.errors import Preempted, UsageError

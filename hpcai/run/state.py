@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import strict_json
 from hpcai.core.version import __version__
 from hpcai.monitor import journal

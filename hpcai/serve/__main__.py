@@ -12,8 +12,7 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.command import run_main
+from hpcai.comm import Communicator, run_main
 from hpcai.errors import UsageError
 from hpcai.serve import settings
 

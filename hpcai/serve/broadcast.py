@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 
 POLL_INTERVAL_S = 0.007
 """The interval at which an idle rank on another node polls."""

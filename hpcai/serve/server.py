@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.comm.launch import identity
 from hpcai.core import log
 from hpcai.core.handlers import handling

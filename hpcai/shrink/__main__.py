@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.command import run_main
+from hpcai.comm import Communicator, run_main
 from hpcai.core.arguments import Parser, local_path
 from hpcai.core.options import REQUIRED, option, positional
 from hpcai.nn.metrics import format_regression

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.described import StoredModel
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
 from hpcai.inference.model import Restored, restore

@@ -15,8 +15,7 @@ import numpy as np
 
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.weights import Weights
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
+from hpcai.comm import Communicator, job
 from hpcai.core.handlers import handling
 from hpcai.core.text import did_you_mean
 from hpcai.data import old_checkpoints

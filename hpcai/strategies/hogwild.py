@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.data.sparse import SparseRows

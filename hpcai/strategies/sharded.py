@@ -11,9 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.base import votes
-from hpcai.comm.base.protocols import Collectives
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Collectives, Communicator, votes
 from hpcai.core.arena import named_slot, subtract_slices
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import NonFiniteError

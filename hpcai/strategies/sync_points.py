@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base.votes import first
+from hpcai.comm import first
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError

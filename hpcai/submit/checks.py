@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai import released
-from hpcai.comm.jobs import rank_failure
+from hpcai.comm import rank_failure
 from hpcai.core.commands import COMMANDS, module_of
 from hpcai.core.text import did_you_mean
 from hpcai.core.version import PACKAGE_DIR

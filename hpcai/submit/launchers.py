@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm import ulfm
 from hpcai.core import environment
 from hpcai.errors import UsageError
 from hpcai.submit.allocation import Allocation, Processors, count

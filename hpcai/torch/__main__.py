@@ -16,10 +16,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.command import run_command
+from hpcai.comm import Communicator, job, run_command, votes
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, integer
 from hpcai.core.options import option, positional

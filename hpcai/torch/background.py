@@ -14,8 +14,7 @@ from typing import Any
 import torch
 from torch.distributed import Work
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.watchdog import background
+from hpcai.comm import Communicator, background
 from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.work import CompletedWork, seconds, wait_at_most
 

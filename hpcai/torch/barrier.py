@@ -11,7 +11,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from hpcai.comm.transport.mpi.requests import NAP_S
+from hpcai.comm import NAP_S
 from hpcai.errors import StallError
 from hpcai.torch import progress
 

@@ -14,8 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.torch import start
 from hpcai.torch.hooks import hook

@@ -17,9 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcai.comm.base.levels import has_two_levels
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup, has_two_levels
 from hpcai.compress.codec import Codec
 from hpcai.core import arena
 from hpcai.core.integers import round_up

@@ -17,10 +17,8 @@ import torch
 import torch.distributed as dist
 from torch.utils import data as torch_data
 
-from hpcai.comm.base import votes
-from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm import NodeLayout, WorkGroup, votes
 from hpcai.comm.launch.host import boot_id
-from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log
 from hpcai.core.arguments import integer, require
 from hpcai.core.text import counted, short_repr

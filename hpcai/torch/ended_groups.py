@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 from typing import Any, NamedTuple
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 
 MAX_KEPT = 64
 """How many communicators wait for that decision.

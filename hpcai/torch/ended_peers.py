@@ -14,10 +14,7 @@ import time
 import weakref
 from typing import NamedTuple
 
-from hpcai.comm.checking import checks
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.watchdog import stacks, watch
+from hpcai.comm import Communicator, checks, job, stacks, watch
 
 ASK_AFTER_S = 3.0
 """How long a rank waits without progress before it asks."""

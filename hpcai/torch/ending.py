@@ -15,10 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
-from hpcai.comm.jobs import job
-from hpcai.comm.transport.mpi import library
-from hpcai.comm.watchdog import stacks
-from hpcai.comm.watchdog.timeouts import ENDLESS_S
+from hpcai.comm import ENDLESS_S, job, library, stacks
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError
 

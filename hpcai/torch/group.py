@@ -23,9 +23,7 @@ from torch._C._dynamo import eval_frame
 from torch.autograd.graph import increment_version
 from torch.distributed import ReduceOp, Work
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.watchdog.background import outstanding
-from hpcai.comm.watchdog.timeouts import ENDLESS_S
+from hpcai.comm import ENDLESS_S, Communicator, outstanding
 from hpcai.torch import background, ddp, ended_groups, progress, reductions, versions
 from hpcai.torch.barrier import monitored_barrier
 from hpcai.torch.calls import InvalidCall, backend_call, refusals_as_invalid_call

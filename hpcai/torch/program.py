@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError

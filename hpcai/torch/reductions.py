@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.distributed import ReduceOp
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import CODES
 from hpcai.errors import UsageError
 from hpcai.torch.tensors import DTYPES, array, empty, overwrite, unwrapped

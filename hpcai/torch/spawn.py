@@ -28,9 +28,8 @@ import torch.distributed as dist
 import torch.multiprocessing
 from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import ENDLESS_S, Communicator
 from hpcai.comm.launch import identity
-from hpcai.comm.watchdog.timeouts import ENDLESS_S
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
 from hpcai.torch import backends, ending, spawn_arguments, start

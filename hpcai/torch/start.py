@@ -26,12 +26,9 @@ from torch.distributed.rendezvous import (
     _rendezvous_handlers,
 )
 
-from hpcai.comm.base import descriptors, votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
+from hpcai.comm import Communicator, descriptors, job, timeouts, votes
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError

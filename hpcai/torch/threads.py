@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import torch
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import counted

@@ -15,8 +15,7 @@ import torch
 from torch._C._dynamo import eval_frame
 from torch.distributed import Work, distributed_c10d
 
-from hpcai.comm.base import sameness
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, sameness
 from hpcai.core import log
 from hpcai.errors import LaunchError
 

@@ -12,8 +12,7 @@ from typing import Any
 import torch
 from torch.distributed import Work
 
-from hpcai.comm.transport.mpi import tagged
-from hpcai.comm.transport.mpi.requests import NAP_S
+from hpcai.comm import NAP_S, tagged
 from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.torch import progress
 from hpcai.torch.calls import InvalidCall

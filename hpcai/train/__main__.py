@@ -6,8 +6,7 @@ import shlex
 import sys
 from collections.abc import Sequence
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.command import run_main
+from hpcai.comm import Communicator, run_main
 from hpcai.core.commands import as_typed
 from hpcai.data.options import ADVICE
 from hpcai.errors import DataError

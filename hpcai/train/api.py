@@ -16,10 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import bundle, finding, format, weights
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import guest, job
+from hpcai.comm import Communicator, guest, handles, job
 from hpcai.comm.launch import identity
-from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files
 from hpcai.core.options import flag
 from hpcai.core.xp import Array, to_library

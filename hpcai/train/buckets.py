@@ -10,10 +10,7 @@ import math
 from collections.abc import Sequence
 
 from hpcai import reduce
-from hpcai.comm.base import votes
-from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.executors.cost_model import Constants
+from hpcai.comm import Communicator, Constants, NodeLayout, votes
 from hpcai.comm.launch import host
 from hpcai.reduce import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
 

@@ -12,8 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import format, naming, shards
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.nn import models

@@ -18,9 +18,7 @@ from functools import partial
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.transport.mpi import deadlines
+from hpcai.comm import Communicator, deadlines, votes
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.data import sharding

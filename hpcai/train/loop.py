@@ -8,10 +8,7 @@ from functools import partial
 from time import time
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.rank_failure import Membership
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm import Communicator, Membership, job, timeouts
 from hpcai.core.output import ignoring_write_errors
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.gpu import memory
+from hpcai.comm import gpu_memory as memory
 from hpcai.core.xp import Array, namespace
 from hpcai.strategies.strategy import Batch
 

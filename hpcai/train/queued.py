@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.gpu import memory
-from hpcai.comm.watchdog import streams
-from hpcai.comm.watchdog.background import Deferred
+from hpcai.comm import Deferred
+from hpcai.comm import gpu_memory as memory
+from hpcai.comm import gpu_streams as streams
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.errors import NonFiniteError
 from hpcai.ops.gpu import cached_checks, update_launches

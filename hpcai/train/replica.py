@@ -9,9 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.watchdog.background import Background, Deferred
+from hpcai.comm import Background, Communicator, Deferred, votes
 from hpcai.core import arena
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library

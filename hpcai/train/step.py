@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.base import votes
+from hpcai.comm import votes
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError

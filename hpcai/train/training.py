@@ -11,8 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.rank_failure import Membership
+from hpcai.comm import Communicator, Membership
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import augment, sharding, transforms

@@ -12,7 +12,7 @@ dist = torch.distributed
 import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
-from hpcai.reduce import (
+from hpcai.reduce import (  # noqa: E402
     advice,
     codec_table,
 )

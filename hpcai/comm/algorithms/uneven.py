@@ -80,8 +80,8 @@ class Counts(NamedTuple):
         return len(self.sent) == 1
 
 
-class Scale(NamedTuple):
-    """How the kernels stretch a schedule whose parts have one byte (network/scaled.hpp).
+class Stretch(NamedTuple):
+    """How the kernels stretch a schedule whose parts have one byte (network/stretched.hpp).
 
     Attributes:
         parts: for each buffer, the index of the count of each of its parts.
@@ -98,7 +98,7 @@ class Scale(NamedTuple):
     max_bytes: int
 
 
-def for_any_counts(place: Place, indexes: Counts, pacing: Pacing) -> tuple[Schedule, Scale]:
+def for_any_counts(place: Place, indexes: Counts, pacing: Pacing) -> tuple[Schedule, Stretch]:
     """Return a schedule that takes its counts as arguments. indexes: of each count among those."""
     units = Counts(*map(np.ones_like, indexes))._replace(offsets=indexes.offsets)
     builder = Builder(FABRIC)
@@ -109,7 +109,7 @@ def for_any_counts(place: Place, indexes: Counts, pacing: Pacing) -> tuple[Sched
     max_bytes = pacing.longest_copy if nodes > 1 else sys.maxsize
     if indexes.is_allgather and nodes > 2:
         max_bytes = min(max_bytes, RING_NODE_BYTES * nodes - 1)
-    return schedule, Scale(
+    return schedule, Stretch(
         parts=[indexes.received.tolist(), held.tolist(), indexes.sent.tolist()],
         totals=indexes.totals.tolist(),
         scratch_start=schedule.scratch_bytes - round_up(len(held), CACHE_LINE),

@@ -30,7 +30,7 @@ from hpcai.core.xp import Array
 COUNT_BYTES = 8
 
 
-class Header:
+class CountsHeader:
     """The counts of a call, in rows.
 
     Attributes:
@@ -140,7 +140,7 @@ def _finish(dispatch: Dispatch, plan: Plan, status: int, source: Array, out: Any
 
 
 def _plan(dispatch: Dispatch, kind: str, source: Array) -> Plan:
-    """Return the plan that exchanges the counts, whose details are the `Header`."""
+    """Return the plan that exchanges the counts, whose details are the `CountsHeader`."""
     dispatch.check(kind, checks.type_problem(kind, source))
     if source.ndim == 0:
         message = f"{kind} expected an array with a first axis, got shape (); pass x[None]"
@@ -148,15 +148,15 @@ def _plan(dispatch: Dispatch, kind: str, source: Array) -> Plan:
     record = CallRecord(kind, template(source.shape[1:], source.dtype))
     layout = dispatch.layout if dispatch.size == 1 else dispatch.runner.layout
     row_bytes = math.prod(source.shape[1:]) * source.itemsize
-    header = Header(kind, Place(layout, dispatch.rank), row_bytes)
+    header = CountsHeader(kind, Place(layout, dispatch.rank), row_bytes)
     plan = dispatch.plan(record, HEADER, header.schedule, details=header)
     if dispatch.size == 1 or dispatch.runner.executor.native is None:
         return plan
-    schedule, scale = uneven.for_any_counts(header.place, header.indexes, dispatch.runner.pacing)
+    schedule, stretch = uneven.for_any_counts(header.place, header.indexes, dispatch.runner.pacing)
     data = dispatch.plan(record, DATA, lambda runner: schedule)
     phases = [(phase.routine, phase.digest) for phase in (plan, data)]
     header.native = dispatch.runner.executor.native.uneven(
-        *phases, header.numbers, header.order.tolist(), row_bytes, *scale
+        *phases, header.numbers, header.order.tolist(), row_bytes, *stretch
     )
     # The kernels keep a second copy of the data's routine.
     return plan._replace(steps=plan.steps + 2 * data.steps, extra_steps=2 * dispatch.size)

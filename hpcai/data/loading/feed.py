@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import WorkGroup
 from hpcai.core import log
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes

@@ -8,9 +8,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup, votes
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import sharding

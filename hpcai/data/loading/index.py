@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import xxhash
 
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import WorkGroup
 from hpcai.core import progress
 from hpcai.core.text import counted, did_you_mean, name_list, one_line, printable
 from hpcai.core.xp import Array

@@ -13,10 +13,7 @@ import weakref
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any
 
-from hpcai.comm.base import sameness
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup, job, sameness
 from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import counted, format_bytes, short_repr
 from hpcai.core.xp import Array

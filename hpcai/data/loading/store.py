@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.work_group import ALIGNMENT, NodeBuffer, WorkGroup
+from hpcai.comm import ALIGNMENT, NodeBuffer, WorkGroup
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array
 from hpcai.data.loading import columns as columnar

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import WorkGroup
 from hpcai.core.xp import Array
 from hpcai.data.loading.batches import Decoder
 from hpcai.data.loading.columns import Rows

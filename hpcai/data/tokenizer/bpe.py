@@ -20,8 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup
 from hpcai.core.arguments import integer, local_path, require_file
 from hpcai.core.files import atomic_write
 from hpcai.core.memory import available

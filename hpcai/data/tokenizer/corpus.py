@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import WorkGroup
 from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.data import files, text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.arguments import integer, one_of, require
 
 MergeRule = Literal["sum", "mean", "max", "min", "first", "reset"]

@@ -7,8 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core.text import counted
 from hpcai.run.tracked.tree import digest_of_all
 

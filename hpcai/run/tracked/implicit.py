@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from hpcai.comm.base import votes
+from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.run.tracked import arrays, generators, kinds, merging
 from hpcai.run.tracked.group import StateRanks

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import WorkGroup
 from hpcai.core.nests import MAX_DEPTH, KeyPath, format_path
 from hpcai.core.text import one_line
 from hpcai.errors import UsageError

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base import votes
+from hpcai.comm import votes
 from hpcai.core.text import short_repr
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import arrays

@@ -17,8 +17,7 @@ import numpy as np
 
 from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
-from hpcai.comm.base import votes
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import WorkGroup, votes
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import format_bytes, one_line
 from hpcai.core.xp import Array

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hpcai.comm.base import votes
+from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.errors import CheckpointError, DataError, RanksLost
 from hpcai.run.tracked import arrays, generators, kinds, merging

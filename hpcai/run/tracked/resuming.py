@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base import votes
+from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.core.text import counted, name_list
 from hpcai.errors import CheckpointError

@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core import log
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array, bfloat16

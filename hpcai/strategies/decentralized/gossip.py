@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.compress.codec import Codec, add_decoded
 from hpcai.core.xp import Array, namespace
 from hpcai.strategies.decentralized.replicas import DivergedReplicas

@@ -14,9 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base.protocols import Pending
-from hpcai.comm.calls.message import Inbox, send_bare
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, Inbox, Pending, send_bare
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.pushes import HEADERS, start_receive, start_send, wait_all
 

@@ -13,10 +13,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.rank_failure import all_or_none
-from hpcai.comm.watchdog.background import Background, Deferred
+from hpcai.comm import Background, Communicator, Deferred, all_or_none, votes
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.parallel.mesh import replica_mesh

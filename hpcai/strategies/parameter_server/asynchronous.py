@@ -32,8 +32,7 @@ from time import perf_counter
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.rank_failure import all_or_none
+from hpcai.comm import Communicator, all_or_none
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.nn.table import SPARSE

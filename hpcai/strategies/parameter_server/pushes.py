@@ -13,11 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm.algorithms import schedule
-from hpcai.comm.base.protocols import Pending
-from hpcai.comm.calls import message
-from hpcai.comm.calls.message import MESSAGE_BYTES
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import MESSAGE_BYTES, Communicator, Pending, message, schedule
 from hpcai.compress.codec import Codec, Payload, encode_with_feedback
 from hpcai.core.arena import ALIGN
 from hpcai.core.integers import ceil_div

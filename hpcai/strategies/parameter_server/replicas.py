@@ -12,8 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from hpcai.comm.base.protocols import Pending
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, Pending
 from hpcai.parallel.zero import Backup
 from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics
 from hpcai.strategies.parameter_server.pushes import start_receive, start_send, wait_all

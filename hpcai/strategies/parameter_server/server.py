@@ -7,9 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from hpcai.comm.base.protocols import Pending
-from hpcai.comm.calls import message
-from hpcai.comm.calls.message import Inbox
+from hpcai.comm import Inbox, Pending, message
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.ledger import (
     NO_PART,

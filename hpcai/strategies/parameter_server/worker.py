@@ -7,9 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base.protocols import Pending
-from hpcai.comm.calls import message
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, Pending, message
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.ledger import NO_PART, BatchPart, Ledger, PartMetrics
 from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_receive, wait_all

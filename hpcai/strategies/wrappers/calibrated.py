@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.errors import NonFiniteError
 from hpcai.nn.fake_quantization import Ranges
 from hpcai.strategies.strategy import (

@@ -14,9 +14,7 @@ from functools import partial
 from typing import Any
 
 from hpcai import ops
-from hpcai.comm.base import votes
-from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.base.protocols import Collectives
+from hpcai.comm import Collectives, NodeLayout, votes
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import GatheredParameters, ShardedGradients

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.optim import orthogonal
 from hpcai.optim.scale import as_operand, unless_skipped

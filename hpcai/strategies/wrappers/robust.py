@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array
 from hpcai.reduce import Counting, Reducer
 from hpcai.strategies.sharded import Sharded

@@ -12,9 +12,8 @@ from importlib.machinery import ModuleSpec
 from importlib.util import module_from_spec
 from typing import Any
 
-from hpcai.comm.jobs import job
+from hpcai.comm import ENDLESS_S, job
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.watchdog.timeouts import ENDLESS_S
 from hpcai.core.commands import as_typed
 from hpcai.core.text import counted
 from hpcai.errors import UsageError

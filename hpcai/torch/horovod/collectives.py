@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.distributed import ReduceOp, ReduceScatterOptions
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.torch import reductions
 from hpcai.torch.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
 from hpcai.torch.tensors import (

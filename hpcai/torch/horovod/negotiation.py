@@ -18,9 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from hpcai.comm.checking import checks
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
+from hpcai.comm import Communicator, checks, job
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.horovod import timeline

@@ -6,9 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.comm.base import sameness, votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
+from hpcai.comm import Communicator, job, sameness, votes
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.torch.horovod import stalls, timeline

@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 
-from hpcai.comm.checking import checks
+from hpcai.comm import checks
 from hpcai.core import log
 from hpcai.errors import UsageError
 from hpcai.torch.horovod.negotiation import Negotiation

@@ -12,9 +12,8 @@ import numpy as np
 from hpcai.checkpoint import adapters, boxes
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm.base import votes
+from hpcai.comm import broadcast_to_nodes, votes
 from hpcai.comm.launch.launcher import launch
-from hpcai.comm.work_group import broadcast_to_nodes
 from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array, to_library

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.described import ModelInputs
-from hpcai.comm.base import votes
+from hpcai.comm import votes
 from hpcai.compress.codec import Codec
 from hpcai.core.arena import Layout
 from hpcai.data.dataset import Dataset

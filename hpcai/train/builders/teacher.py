@@ -8,7 +8,7 @@ import numpy as np
 
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.described import StoredModel
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import arena, log
 from hpcai.core.xp import Array, to_library
 from hpcai.data import old_checkpoints

@@ -22,8 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data.arrays import from_samples, is_table, user_dataset

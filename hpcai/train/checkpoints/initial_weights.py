@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.train.checkpoints import source_model
 from hpcai.train.replica import Replica
 from hpcai.train.state import restoring

@@ -12,7 +12,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.hub import COMPANION_FILES
 from hpcai.checkpoint.storage import Store
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.errors import CheckpointError
 from hpcai.parallel.stages import Cut
 from hpcai.run.folder import RUN_FILES

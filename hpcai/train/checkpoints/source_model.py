@@ -7,7 +7,7 @@ from typing import Any
 from hpcai.checkpoint import adapters, finding, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.data.spec import DataSpec, require_match
 from hpcai.errors import CheckpointError, DataError

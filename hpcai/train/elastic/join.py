@@ -8,12 +8,15 @@ from __future__ import annotations
 import signal
 import sys
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.command import run_command
-from hpcai.comm.jobs.rank_failure import Membership, run_and_agree
-from hpcai.comm.transport.mpi import deadlines
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm import (
+    Communicator,
+    Membership,
+    deadlines,
+    job,
+    run_and_agree,
+    run_command,
+    timeouts,
+)
 from hpcai.core import commands, handlers
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankFailed, RanksLost

@@ -12,10 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs.rank_failure import run_and_agree
+from hpcai.comm import Communicator, WorkGroup, run_and_agree
 from hpcai.comm.launch import host
-from hpcai.comm.work_group import WorkGroup
 from hpcai.core import commands
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array

@@ -23,11 +23,7 @@ from collections.abc import Collection
 from time import perf_counter
 from typing import NamedTuple
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.rank_failure import Membership, training_ranks
-from hpcai.comm.transport.mpi import deadlines
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm import Communicator, Membership, deadlines, job, timeouts, training_ranks
 from hpcai.errors import NonFiniteError, RanksLost, UsageError
 from hpcai.run import recovery
 from hpcai.strategies.sharded import Sharded

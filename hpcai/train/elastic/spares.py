@@ -17,13 +17,16 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import threads
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.rank_failure import Membership, run_and_agree
-from hpcai.comm.transport.mpi import deadlines
-from hpcai.comm.watchdog import timeouts
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import (
+    Communicator,
+    Membership,
+    WorkGroup,
+    deadlines,
+    job,
+    run_and_agree,
+    threads,
+    timeouts,
+)
 from hpcai.core import handlers
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost

@@ -10,7 +10,7 @@ import functools
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from hpcai.comm.algorithms.table import ALGORITHMS
+from hpcai.comm import ALGORITHMS
 from hpcai.core import environment
 from hpcai.core.choices import choices_with_option, defaults
 from hpcai.core.options import option

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.train.options import compatibility, defaults, parser
 from hpcai.train.options.defaults import PendingOptions
 from hpcai.train.options.options import FINE_TUNING, Options

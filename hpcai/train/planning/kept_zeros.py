@@ -6,7 +6,7 @@ import contextlib
 from typing import Any
 
 from hpcai.checkpoint import finding
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.errors import CheckpointError
 from hpcai.train.checkpoints.origins import Origins

@@ -15,8 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup
 from hpcai.core import log
 from hpcai.data.dataset import Dataset
 from hpcai.data.sparse import SparseRows

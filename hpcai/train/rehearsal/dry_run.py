@@ -13,8 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.watchdog.background import Background
+from hpcai.comm import Background, Communicator
 from hpcai.core import log
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, duration

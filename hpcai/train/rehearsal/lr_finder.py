@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import strict_json
 from hpcai.errors import UsageError
 from hpcai.train.groups import Outputs

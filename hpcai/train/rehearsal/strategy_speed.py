@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.reduce import Prediction, best, measure_seconds

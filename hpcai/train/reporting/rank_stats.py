@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.core.xp import namespace
 from hpcai.monitor import energy, nvidia

@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import strict_json
 from hpcai.core.integers import ceil_div
 from hpcai.core.log import notice

@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from time import perf_counter
 from typing import Any
 
-from hpcai.comm.base.levels import is_level
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, is_level
 
 MIN_SHOWN_FRACTION = 0.05
 """A cost below this fraction of the steps' time is not shown in the final table."""

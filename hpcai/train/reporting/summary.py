@@ -6,7 +6,7 @@ import math
 from pathlib import Path
 from typing import Any
 
-from hpcai.comm.base.levels import has_two_levels
+from hpcai.comm import has_two_levels
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression

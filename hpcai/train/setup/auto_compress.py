@@ -10,9 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.base.levels import has_two_levels
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.watchdog.background import Background
+from hpcai.comm import Background, Communicator, has_two_levels
 from hpcai.core.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset

@@ -13,10 +13,7 @@ import numpy as np
 
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.pretrained import hub
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.watchdog import liveness
-from hpcai.comm.work_group import SHARED_BYTES, WorkGroup, broadcast_to_nodes
+from hpcai.comm import SHARED_BYTES, Communicator, WorkGroup, broadcast_to_nodes, liveness, votes
 from hpcai.core import progress
 from hpcai.data import arrays, chat, conversations, old_checkpoints, scaled_samples, sources
 from hpcai.data.dataset import Dataset

@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcai.checkpoint import finding
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.work_group import WorkGroup
+from hpcai.comm import Communicator, WorkGroup
 from hpcai.data import old_checkpoints, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import memory

@@ -13,7 +13,7 @@ from typing import Any
 from hpcai.checkpoint import boxes, bundle
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.comm.algorithms import schedule
+from hpcai.comm import schedule
 from hpcai.core import arena
 from hpcai.core.arena import Layout
 from hpcai.nn import models

@@ -18,8 +18,7 @@ from hpcai.checkpoint import adapters, assembly, consistency
 from hpcai.checkpoint.assembly import ALONE, Destination, Readers
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.reduce import ResidualSpan, residuals
 from hpcai.strategies.strategy import PersistentArray

@@ -15,9 +15,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.base.protocols import Transport
-from hpcai.comm.gpu import pinned
-from hpcai.comm.watchdog import streams
+from hpcai.comm import Transport, pinned
+from hpcai.comm import gpu_streams as streams
 from hpcai.core.xp import Array, copy_into
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.state.untrained import UntrainedState

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.comm.base import votes
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator, votes
 from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
 from hpcai.reduce import residuals

@@ -21,7 +21,7 @@ import numpy as np
 
 from hpcai.checkpoint import bundle
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array

@@ -12,7 +12,7 @@
 #include "../signature.hpp"
 #include "executor.hpp"
 #include "mailbox.hpp"
-#include "scaled.hpp"
+#include "stretched.hpp"
 
 namespace nb = nanobind;
 
@@ -196,12 +196,12 @@ T* elements_of(nb::handle array) {
 
 using Phase = std::pair<Compiled, std::uint64_t>;  // with its digest
 
-// An allgatherv or an alltoallv. `Header` in hpcai/comm/calls/uneven_calls.py explains the numbers.
+// An allgatherv or an alltoallv. hpcai/comm/calls/uneven_calls.py explains the numbers.
 // A source is a numpy array in C order, with a first axis.
 struct UnevenCall {
     PythonExecutor& executor;
     Phase header;
-    ScaledRoutine data;
+    StretchedRoutine data;
     std::uint64_t data_digest;
     nb::object numbers_owner;
     std::int64_t* numbers;
@@ -233,7 +233,7 @@ struct UnevenCall {
 
     // Move the data after the counts. COUNTED if it is too long for the routine.
     int move(nb::handle source, nb::handle result) {
-        const Routine* const routine = data.stretch(numbers, row_bytes);
+        const Routine* const routine = data.for_counts(numbers, row_bytes);
         if (!routine) return COUNTED;
         unsigned char* buffers[kBuffers] = {elements_of<unsigned char>(result), nullptr,
                                             elements_of<unsigned char>(source)};
@@ -247,8 +247,8 @@ UnevenCall uneven_call(PythonExecutor& executor, Phase header, Phase data, nb::o
                        Indexes totals, std::int64_t scratch_start, std::int64_t short_bytes,
                        std::int64_t max_bytes) {
     const auto sent_parts = std::int64_t(parts.back().size());
-    Scale scale{std::move(parts), std::move(totals), scratch_start, short_bytes, max_bytes};
-    return {executor,         header,     {data.first.routine, std::move(scale)},
+    Stretch stretch{std::move(parts), std::move(totals), scratch_start, short_bytes, max_bytes};
+    return {executor,         header,     {data.first.routine, std::move(stretch)},
             data.second,      numbers,    elements_of<std::int64_t>(numbers),
             std::move(order), sent_parts, row_bytes};
 }

@@ -10,10 +10,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import guest, job
-from hpcai.comm.jobs.rank_failure import Membership, all_or_none
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm import Communicator, Membership, all_or_none, guest, job, timeouts
 from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.run import recovery

@@ -10,35 +10,35 @@ namespace hpcai::cpu {
 
 using Indexes = std::vector<std::int64_t>;
 
-// As `Scale` there. All indexes, and the offsets of pieces, are into a call's counts.
-struct Scale {
+// As `Stretch` there. All indexes, and the offsets of pieces, are into a call's counts.
+struct Stretch {
     std::array<Indexes, kBuffers> parts;
     Indexes totals;
     std::int64_t scratch_start, short_bytes, max_bytes;
 };
 
-class ScaledRoutine {
+class StretchedRoutine {
 public:
-    ScaledRoutine(std::shared_ptr<const Routine> unit, Scale scale)
-        : unit_(std::move(unit)), scale_(std::move(scale)), stretched_(*unit_) {}
+    StretchedRoutine(std::shared_ptr<const Routine> unit, Stretch stretch)
+        : unit_(std::move(unit)), stretch_(std::move(stretch)), stretched_(*unit_) {}
 
     // The rows of the result.
     std::int64_t rows(const std::int64_t* counts) const {
         std::int64_t sum = 0;
-        for (const std::int64_t index : scale_.parts[0]) sum += counts[index];
+        for (const std::int64_t index : stretch_.parts[0]) sum += counts[index];
         return sum;
     }
 
     // The routine for these counts, valid until the next call; null if a buffer is too long.
-    const Routine* stretch(const std::int64_t* counts, std::int64_t row_bytes) {
+    const Routine* for_counts(const std::int64_t* counts, std::int64_t row_bytes) {
         for (int buffer = 0; buffer < kBuffers; ++buffer) {
             Indexes& bounds = bounds_[buffer];
             bounds.assign(1, 0);
-            for (const std::int64_t index : scale_.parts[buffer])
+            for (const std::int64_t index : stretch_.parts[buffer])
                 bounds.push_back(bounds.back() + counts[index] * row_bytes);
-            if (bounds.back() > scale_.max_bytes) return nullptr;
+            if (bounds.back() > stretch_.max_bytes) return nullptr;
         }
-        stretched_.scratch_bytes = std::size_t(scale_.scratch_start + bounds_[kScratch].back());
+        stretched_.scratch_bytes = std::size_t(stretch_.scratch_start + bounds_[kScratch].back());
         stretched_.pieces = unit_->pieces;
         for (Piece& piece : stretched_.pieces) {
             const std::int64_t stop = offset(piece.buffer, piece.start + piece.nbytes);
@@ -47,7 +47,7 @@ public:
             piece.nbytes = stop - piece.start;
         }
         std::int64_t longest = 0;
-        for (const std::int64_t index : scale_.totals)
+        for (const std::int64_t index : stretch_.totals)
             longest = std::max(longest, counts[index] * row_bytes);
         stretch_steps(longest);
         return &stretched_;
@@ -70,14 +70,14 @@ private:
             if ((is_message || step.action == WAIT) && is_empty[step.slot]) continue;
             if (step.action == FETCH) {
                 step.right = longest;
-                step.kind = longest <= scale_.short_bytes;
+                step.kind = longest <= stretch_.short_bytes;
             }
             stretched_.steps.push_back(step);
         }
     }
 
     std::int64_t offset(std::int64_t buffer, std::int64_t unit) const {
-        const std::int64_t start = buffer == kScratch ? scale_.scratch_start : 0;
+        const std::int64_t start = buffer == kScratch ? stretch_.scratch_start : 0;
         return unit < start ? unit : start + bounds_[buffer][unit - start];
     }
 
@@ -88,7 +88,7 @@ private:
     }
 
     const std::shared_ptr<const Routine> unit_;
-    const Scale scale_;
+    const Stretch stretch_;
     Routine stretched_;
     std::array<Indexes, kBuffers> bounds_;
 };
