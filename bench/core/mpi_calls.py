@@ -15,7 +15,6 @@ rounds of MPI's time divided by hpcai's.
 from __future__ import annotations
 
 import itertools
-import json
 import statistics
 from collections.abc import Callable
 from functools import partial
@@ -37,6 +36,7 @@ from hpcai.bench.site_mpi import SiteMpi
 from hpcai.bench.timing import rounds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.plan_cache import MAX_PLANS
+from hpcai.core import strict_json
 from hpcai.core.text import format_size
 from hpcai.core.xp import Array
 
@@ -289,7 +289,7 @@ def main() -> None:
         ]
     if arguments.json and comm.rank == 0:
         run = {"mpi": {"library": comm.transport.describe()}, "collectives": records}
-        arguments.json.write_text(json.dumps(run))
+        arguments.json.write_text(strict_json.dumps(run))
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from hpcai.core import linux
 from hpcai.run import progress_line
 from hpcai.run.progress_line import ProgressLine, columns, fit_line, terminal
 
@@ -219,8 +220,9 @@ def test_the_launcher_is_the_topmost_among_the_ancestors(tmp_path, monkeypatch, 
     for pid, name in enumerate(names, 2):
         folder = tmp_path / f"proc/{pid}"
         folder.mkdir(parents=True)
-        (folder / "stat").write_text(f"{pid} ({name}) S {pid - 1} 0 0\n")
-    monkeypatch.setattr(progress_line.processes, "name", lambda pid: names[pid - 2])
-    monkeypatch.setattr(progress_line.processes, "Path", lambda path: tmp_path / path.lstrip("/"))
+        (folder / "stat").write_text(f"{pid} ({name}) S {pid - 1}{' 0' * 20}\n")
+        (folder / "comm").write_text(name)
+    read = linux.read
+    monkeypatch.setattr(linux, "read", lambda path: read(f"{tmp_path}{path}"))
     monkeypatch.setattr(os, "getppid", lambda: pid)
     assert progress_line._launcher_pid() == launcher
