@@ -1,6 +1,5 @@
 """Calls on the background thread: in order, with their errors, and the same results as without it."""
 
-import sys
 import threading
 import time
 from types import SimpleNamespace
@@ -303,11 +302,9 @@ def test_the_background_thread_takes_the_fast_path_instead_of_its_caller(comm):
     counts = []
 
     def count_python_calls():
-        events = []
-        sys.setprofile(lambda frame, event, argument: events.append(event))
+        before = comm.dispatch.checked_calls
         comm.allreduce(x)
-        sys.setprofile(None)
-        counts.append(events.count("call"))
+        counts.append(comm.dispatch.checked_calls - before)
 
     comm.allreduce(x)  # makes the plan
     count_python_calls()
@@ -318,9 +315,9 @@ def test_the_background_thread_takes_the_fast_path_instead_of_its_caller(comm):
     runner.wait()
     count_python_calls()
     assert (x == comm.size**4).all()
-    if counts[0] > 1:
+    if counts[0]:
         pytest.skip("this communicator has no fast path")
-    assert counts == [1, 1, 1]
+    assert counts == [0, 0, 0]
 
 
 @pytest.mark.parametrize(

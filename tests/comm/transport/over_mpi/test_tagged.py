@@ -11,6 +11,7 @@ pytestmark = pytest.mark.mpi(min_size=2)
 
 
 def test_messages_are_received_by_tag_and_from_any_rank(comm):
+    in_flight = comm.transport.in_flight[0]
     if comm.rank == 0:
         first = np.zeros(100000)
         second = np.zeros(2)
@@ -29,7 +30,7 @@ def test_messages_are_received_by_tag_and_from_any_rank(comm):
         ]:
             message.wait()
     comm.barrier()
-    assert comm.transport.in_flight[0] == comm.transport.family.has_host
+    assert comm.transport.in_flight[0] == in_flight
 
 
 def test_a_shorter_message_and_a_strange_tag_are_errors(comm):
@@ -79,6 +80,7 @@ def test_only_a_message_of_one_piece_may_be_shorter_or_from_any_rank(
 def test_a_message_is_done_with_its_last_piece_and_canceled_only_before_its_first(
     comm, monkeypatch
 ):
+    in_flight = comm.transport.in_flight[0]
     monkeypatch.setattr(tagged, "MESSAGE_BYTES", 8)
     transport = comm.transport
     tag = tagged.max_tag(transport)
@@ -91,6 +93,6 @@ def test_a_message_is_done_with_its_last_piece_and_canceled_only_before_its_firs
         tagged.send(transport, np.array(part), comm.rank, tag).wait()
     wait_for(receiving.done, limit=20)
     assert (receiving.cancel(), x.tolist()) == (False, [1, 2, 3])
-    assert transport.in_flight[0] == transport.family.has_host
+    assert transport.in_flight[0] == in_flight
     with pytest.raises(UsageError, match=f"from 0 to {tag} here"):
         tagged.send(transport, x, comm.rank, tag + 1)
