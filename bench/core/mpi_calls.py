@@ -45,6 +45,7 @@ SHOWN = (16, 4 << 10, 64 << 10, 256 << 10, 3 << 20, 16 << 20)
 ROOTED_BYTES = 64 << 10
 TURN_S = 0.001
 MAX_CALLS = 200
+WARM_UP_CALLS = 1000
 
 
 class Sides(NamedTuple):
@@ -252,6 +253,14 @@ def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[fl
     return statistics.median(times["hpcai"]), median_ratio(times["mpi"], times["hpcai"])
 
 
+def warm_up(comm: Communicator) -> None:
+    """Send messages until MPI has touched its shared buffers, whose first use is slow."""
+    for nbytes in (64, 64 << 10, 256 << 10, 512 << 10):
+        sides = messages(comm, comm.mpi, nbytes // 4)
+        for _ in range(WARM_UP_CALLS):
+            sides.mpi()
+
+
 def main() -> None:
     parser = new_parser("core.mpi_calls", __doc__)
     parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
@@ -266,6 +275,7 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     bind_to_core(comm)
+    warm_up(comm)
     print_on_root(comm, f"{comm.layout}. {machine(comm)}\n")
     print_on_root(comm, table_header("", *map(format_size, SHOWN), "mean", "lowest"))
     records = []

@@ -473,6 +473,8 @@ class Communicator:
             self.dispatch.note_interruption(error)
             raise
         if status:
+            if type(x) in (float, int):
+                return scalars.collective(self, "allreduce", x, op, 0)
             if isinstance(x, np.ndarray) and x.ndim == 1 and checks.needs_c_order("allreduce", x):
                 # Programs catch this error.
                 self.dispatch.refuse("allreduce", ValueError(checks.STRIDED_VECTOR))

@@ -115,16 +115,23 @@ class Place:
             builder.on_node(kind, span, itemsize, owners or self.local_size, root)
 
     def fetch(
-        self, builder: Builder, offer: Span, pieces: Array, longest: int, parts: int = 1
+        self,
+        builder: Builder,
+        offer: Span,
+        pieces: Array,
+        longest: int,
+        parts: int = 1,
+        has_one_reader: bool = False,
     ) -> None:
         """Add a `Fetch`, or its copies if the rank is alone on its node.
 
         Args:
             offer, pieces, longest: as for `Fetch`.
             parts: the number of pieces into which an offer is cut.
+            has_one_reader: then offers are staged, since the other ranks would only wait.
         """
         if self.local_size > 1:
-            is_short = longest <= short_offer_bytes(parts)
+            is_short = has_one_reader or longest <= short_offer_bytes(parts)
             builder.fetch(Fetch(offer, pieces, longest, is_short))
             return
         for _local_rank, offset, buffer, start, nbytes in pieces.tolist():

@@ -275,8 +275,8 @@ class Fetch(NamedTuple):
         offer: the bytes that other ranks may copy.
         pieces: what this rank copies, from `piece_table`.
         longest: an upper bound on the bytes of an offer; equal on all ranks.
-        is_short: whether the offers pass through shared segments, since the pieces are too short
-            for a system call each; equal on all ranks.
+        is_short: whether the offers must pass through shared segments, as when the pieces are too
+            short for a system call each; equal on all ranks.
     """
 
     offer: Span

@@ -124,7 +124,7 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
                        bytes / itemsize_of(routine.fold_type));
             return DONE;
         }
-        case COPY: copy(place, at(step.left), bytes); return DONE;
+        case COPY: copy_past_cache(place, at(step.left), bytes); return DONE;
         case WIDEN: cast(F32, routine.array_type, place, at(step.left), bytes / 4); return DONE;
         case NARROW: cast(routine.array_type, F32, place, at(step.left), bytes / 2); return DONE;
         case COMPARE:
