@@ -843,7 +843,12 @@ class Communicator:
         transfer = False
         if self.mailbox and not self.transport.expected:  # earlier receives come first
             self.guard.admit("irecv")
-            transfer = self.mailbox.receive(x, source, lane)
+            try:
+                transfer = self.mailbox.receive(x, source, lane)
+            except BaseException:
+                if self.mailbox.unfinished:  # it takes the next header, so it must take its array
+                    message.continue_receive(self, self.mailbox.unfinished, x, source, lane)
+                raise
             if transfer is True:
                 return x
         request: Any = message.continue_receive(self, transfer, x, source, lane)

@@ -445,12 +445,12 @@ def continue_receive(comm: MessageComm, transfer: Any, x: Array, source: int, la
     """Continue a receive that the mailbox has not completed, or begin one that it has not taken."""
     if not transfer:
         return begin(comm, irecv, x, source, lane)
-    drop_ended(comm.messages)
     if transfer.packet is None:
         return NativeRequest(comm, transfer, source, "a receive")
     header_here = _request_of(comm.transport, transfer, source, "a receive")
     packet = np.frombuffer(transfer.packet, _BYTE)
     request = ReceiveRequest(comm, x, source, lane, started=(header_here, packet))
+    drop_ended(comm.messages)
     comm.messages.append(request)
     return request
 

@@ -77,7 +77,7 @@ void Executor::reserve(std::size_t scratch_bytes) {
 
 Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char** buffers,
                      std::uint32_t key) {
-    if (in_call_) return NESTED;
+    if (in_call_ || (node_ && node_->in_call())) return NESTED;
     if (failure_ != DONE) return ABANDONED;
     const DefaultFloatMode mode;
     in_call_ = true;

@@ -150,6 +150,7 @@ public:
 
     // A Transfer with a packet is the receive of the header.
     nanobind::object receive(nanobind::handle x, nanobind::handle peer, nanobind::handle lane) {
+        unfinished = nanobind::none();
         Message message;
         if (!read(x, peer, lane, true, message)) return nanobind::bool_(false);
         const PlainArray& array = message.array;
@@ -158,7 +159,7 @@ public:
         transfer.add(*message.packets,
                      message.packets->receive(0, message.peer, packet, kHeader + inline_bytes_));
         if (!transfer.spin() || std::memcmp(packet, message.header.data(), kHeader))
-            return transfer.hand_over();
+            return unfinished = transfer.hand_over();
         packet_ = std::move(transfer.packet);
         if (message.is_short) {
             copy(array.data, packet + kHeader, array.bytes);
@@ -169,8 +170,11 @@ public:
             return message.arrays->receive(0, message.peer, array.data, array.bytes);
         }));
         if (transfer.spin()) return nanobind::bool_(true);
-        return transfer.hand_over();
+        return unfinished = transfer.hand_over();
     }
+
+    // The last receive's Transfer, or None. A signal handler's exception drops a returned value.
+    nanobind::object unfinished = nanobind::none();
 
 private:
     static constexpr std::size_t kHeader = 64;

@@ -272,7 +272,8 @@ void add_executor(nb::module_& module) {
     nb::class_<Mailbox>(module, "Mailbox")
         .def("__init__", &construct_mailbox)
         .def("send", &Mailbox::send, any, any, any)
-        .def("receive", &Mailbox::receive, any, any, any);
+        .def("receive", &Mailbox::receive, any, any, any)
+        .def_ro("unfinished", &Mailbox::unfinished);
     nb::class_<Transfer>(module, "Transfer")
         .def("Test", &Transfer::test_or_raise)
         .def("advance", &Transfer::test)

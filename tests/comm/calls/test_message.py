@@ -362,3 +362,29 @@ def test_the_mailbox_keeps_the_order_and_hands_over_what_it_cannot_end(comm):
     pair.barrier()
     assert all(request.advance() for request in pair.messages)
     assert pair.transport.in_flight[0] <= in_flight
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_receive_that_a_signal_interrupts_still_takes_its_own_array(comm):
+    pair = comm.split(comm.rank // 2)
+    if pair.size < 2 or not (mailbox := message.mailbox(pair.transport)):
+        return
+
+    class Interrupted:
+        def receive(self, *arguments):
+            mailbox.receive(*arguments)
+            self.unfinished = mailbox.unfinished
+            raise KeyboardInterrupt
+
+    first, second = np.zeros((2, 5000))
+    peer = 1 - pair.rank
+    pair.mailbox = Interrupted()
+    with pytest.raises(KeyboardInterrupt):
+        pair.recv(first, peer)
+    pair.mailbox = mailbox
+    pair.barrier()
+    sent = [pair.isend(np.full(5000, value), peer) for value in (1.0, 2.0)]
+    assert set(pair.recv(second, peer)) == {2}
+    for request in sent:
+        request.wait()
+    pair.barrier()

@@ -4,6 +4,8 @@ threads, and against mpi4py.
 
 import functools
 import math
+import os
+import signal
 
 import numpy as np
 import pytest
@@ -13,9 +15,10 @@ from hpcai.comm.algorithms import rooted, uneven
 from hpcai.comm.algorithms.schedule import Pacing
 from hpcai.comm.calls import out_of_place
 from hpcai.core.xp import bfloat16
-from hpcai.errors import RankMismatch
+from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support import device
+from tests.support.command import wait_for
 from tests.support.nodes import on_nodes
 
 UFUNCS = {
@@ -576,3 +579,26 @@ def test_a_list_of_counts_may_be_changed_after_its_call():
         return comm.alltoallv(x, [1, 1] if comm.rank else [2, 0]).tolist()
 
     assert on_nodes("ab", program) == [[1, 2, 11], [12]]
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_refused_call_of_a_signal_handler_leaves_the_communicator_usable(comm):
+    pair = comm.split(comm.rank // 2)
+    if not pair.shares_memory:
+        return
+    pids = pair.allgatherv(np.array([os.getpid()]))
+    refused = pair.parts(pair.adopt(np.zeros(1)))[0]
+
+    def handler(*_):
+        if pair.dispatch.native.in_call:
+            with pytest.raises(UsageError, match="under way"):
+                pair.allgatherv(pids)
+            refused[0] = 1
+
+    previous = signal.signal(signal.SIGURG, handler)
+    pair.barrier()
+    if pair.rank:
+        wait_for(lambda: refused[0] or os.kill(pids[0], signal.SIGURG), limit=20)
+    pair.allreduce(np.ones(1))
+    signal.signal(signal.SIGURG, previous)
+    assert len(pair.allgatherv(pids)) == 4
