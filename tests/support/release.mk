@@ -85,7 +85,8 @@ asan: $(VENV)/dev-$(MPI)
 	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests bench pyproject.toml build/asan/tree
 	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
 	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or node" $(CHECKED)
-	cd build/asan/tree && mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors/test_executors.py tests/comm/calls/test_fuzz.py
+	cd build/asan/tree && mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors/test_executors.py \
+	    $(patsubst %,tests/comm/calls/test_%.py,fuzz out_of_place message)
 
 # The node's collectives with ThreadSanitizer, on ranks that are threads.
 tsan:
