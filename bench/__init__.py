@@ -2,7 +2,7 @@
 
     core/           collectives, compression and kernels
     training/       steps, accuracy, data and checkpoints
-    bridges/        PyTorch over hpcai
+    bridges/        PyTorch over hpcai, and solvers
     tools/          decoding, smaller models and forecasts
     results/        a page for each measurement, with its command
     harness/        what the benchmarks share

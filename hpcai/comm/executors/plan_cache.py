@@ -18,6 +18,9 @@ LONG_PLANS = 64
 On many nodes a training step would otherwise rebuild its schedules each time.
 """
 
+WIDE_PLANS = 8
+"""The same for plans with tables of all ranks."""
+
 
 class RoutineCompiler(Protocol):
     """Any executor."""
@@ -64,7 +67,9 @@ class PlanCache(dict[Hashable, Plan]):
 
     def keep(self, key: Hashable, plan: Plan) -> Plan:
         """Cache a new plan, evicting the oldest while the cache is full, and return it."""
-        self._max_steps = max(self._max_steps, LONG_PLANS * plan.steps)
+        self._max_steps = max(
+            self._max_steps, LONG_PLANS * plan.steps, WIDE_PLANS * plan.extra_steps
+        )
         while len(self) >= MAX_PLANS or self._steps > self._max_steps:
             oldest = self.pop(next(iter(self)))
             self._steps -= oldest.steps + oldest.extra_steps
