@@ -15,7 +15,7 @@ launch/          the launcher, the host, its cores and caches, before MPI starts
 base/            protocols, layouts, votes and pickles
 
 Other packages import from this file, and from launch/ and threads.py. Only reduce, doctor and
-bench look inside, since they count and time schedules.
+bench look inside: the first is part of the core, and the others examine it.
 """
 
 from typing import TYPE_CHECKING

@@ -573,7 +573,7 @@ def peer_problem(kind: str, peer: Any, lane: Any, rank: int, size: int) -> Excep
     """
     is_rank = is_integer(peer) and 0 <= peer < size
     if not is_rank or (peer == rank and kind not in ("send", "receive")):
-        others = "there are no others" if size == 1 else f"the others are 0 to {size - 1}"
+        others = "there are no others" if size == 1 else f"the ranks are 0 to {size - 1}"
         return ValueError(
             f"{kind} expected the number of another rank, got {peer!r}; this is rank {rank} of "
             f"{size}, {others}"

@@ -90,7 +90,7 @@ def test_a_peer_is_the_number_of_another_rank(peer):
     problem = str(checks.peer_problem("isend", peer, 0, 2, 4))
     assert "of rank" not in problem
     assert repr(peer) in problem
-    assert "the others are 0 to 3" in problem
+    assert "the ranks are 0 to 3" in problem
     # which does not wait
     assert (checks.peer_problem("send", peer, 0, 2, 4) is None) == (
         peer == 2 and checks.is_integer(peer)
