@@ -67,7 +67,7 @@ $(LOWEST)/installed: $(SOURCES)
 	$(PYTHON) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
 	    | sed 's/>=/==/' > $(LOWEST)/versions.txt
 	$(AT_SITE) OMPI_CC=gcc CFLAGS=-O0 MPICC=mpicc pip install -q --no-cache-dir --no-binary mpi4py -c $(LOWEST)/versions.txt mpi4py
-	$(AT_SITE) pip install -q -c $(LOWEST)/versions.txt -e '.[test,serve]'
+	$(AT_SITE) pip install -q -c $(LOWEST)/versions.txt -e '.[test,serve,encrypt]'
 	touch $@
 
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
