@@ -8,8 +8,10 @@ import numpy as np
 import pytest
 
 from hpcai.comm.algorithms import counter, rooted, schedule, uneven
+from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Receive, Send
 from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.calls.uneven_calls import CountsHeader
 from tests.comm.algorithms.steps import KIB, MIB
 from tests.comm.algorithms.symbolic import Simulation, divided, symbols
 
@@ -255,3 +257,25 @@ def test_an_uneven_alltoall_reads_its_own_rank_first_and_receives_in_place():
     (fetch,) = messages(built, schedule.Fetch)
     assert fetch.pieces[:, 0].tolist() == [2, 0, 1]
     assert built.scratch_bytes == schedule.DIGEST.stop
+
+
+@pytest.mark.parametrize("layout", [NodeLayout("abcabca"), NodeLayout.of_sizes([128] * 16)])
+@pytest.mark.parametrize("rank", [0, 4])
+def test_a_stretched_alltoall_has_the_messages_of_an_exact_one(layout, rank):
+    header = CountsHeader("alltoallv", Place(layout, rank), row_bytes=1)
+    matrix = np.random.default_rng(0).integers(1, 99, size=(layout.size, layout.size))
+    counts = counts_of(layout, rank, matrix)
+    for indexes, values in zip(header.indexes, counts, strict=True):
+        header.numbers[indexes] = values
+    unit, stretch = uneven.for_any_counts(header.place, header.indexes, FABRIC)
+
+    def stretched(span):
+        first = stretch.scratch_start if span.buffer == schedule.SCRATCH else 0
+        bounds = uneven.bounds_of(header.numbers[stretch.parts[span.buffer]])
+        return span.buffer, first + bounds[span.start - first], first + bounds[span.stop - first]
+
+    exact = build(uneven.exchange, layout, rank, counts)
+    for kind in (Send, Receive):
+        got = [(step.peer, stretched(step.span)) for step in messages(unit, kind)]
+        assert len(got) >= len(layout.nodes) - 1
+        assert got == [(step.peer, step.span) for step in messages(exact, kind)]
