@@ -40,7 +40,7 @@ _MAX_PLAIN_EXPONENT = 300
 """A column with magnitudes from 2^-300 to 2^300 needs no exponent: its squares fit f64."""
 
 MAX_ENCODED_COLUMNS = 20_000
-"""A checkpoint's manifest describes the columns of a table only if there are at most this many."""
+"""A checkpoint's manifest describes the columns of an array only if there are at most this many."""
 
 INTEGER = re.compile(r"\s*[+-]?[0-9]+\s*")
 

@@ -83,7 +83,7 @@ def test_a_solver_is_a_gymnasium_environment(solver):
             "2",
             "c",
             (),
-            "ended before the learner stopped it; under Open MPI's mpirun --with-ft ulfm",
+            "ended before the learner stopped it; under Open MPI 5's mpirun --with-ft ulfm",
         ),
         ("failures LEAVE", "2", "python", (), "ended before the learner stopped it"),
     ],

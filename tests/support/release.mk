@@ -32,7 +32,7 @@ long-test: $(VENV)/frameworks
 # All tests for Open MPI, with the libraries that some need, and those that depend most on the launcher (MPI=openmpi).
 LAUNCHING := tests/comm/jobs/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
 openmpi-long-test: $(VENV)/dev-$(MPI)
-	pip install -q --no-compile torch==2.13.0 dp-accounting tokenizers
+	pip install -q --no-compile torch==2.13.0 dp-accounting 'tokenizers<1'
 	$(PYTEST) -m open_mpi
 	$(PYTEST) $(LAUNCHING) tests/train/test_script.py tests/submit tests/stage tests/doctor tests/coupling tests/comm/transport/tls
 

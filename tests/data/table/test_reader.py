@@ -722,7 +722,7 @@ def test_a_wide_table_is_read(load):
     )
     data = load(content)
     assert data.shape == (21_000,)
-    assert data.encoding["columns"] is None  # a checkpoint's manifest would not hold it
+    assert len(data.encoding["columns"]) == 21_000
     assert len(data.warnings) < 30
 
 
