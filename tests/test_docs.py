@@ -248,7 +248,7 @@ OTHERS = {
         "cpus-per-rank max-parallel scheduler sbatch qsub select queue partition"
     ),
     "hpcai bench": (
-        "seconds json forecast batch-per-rank link-gbit latency-us link-file compute-ms"
+        "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms"
     ),
     "hpcai serve": (
         "stall-s grace-s answer-s max-body-mib max-response-mib max-requests key-file "
