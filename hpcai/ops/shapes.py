@@ -37,10 +37,12 @@ HALVES = (DTYPES["f16"], DTYPES["bf16"])
 class Rule(NamedTuple):
     """The requirement on one array.
 
-    dims: None for any shape. limit: an expression; all values are below it.
+    position: among the arguments. dims: None for any shape. limit: an expression; all values are
+    below it.
     """
 
     name: str
+    position: int
     dtype: str
     dims: tuple[str, ...] | None
     limit: str | None
@@ -49,14 +51,16 @@ class Rule(NamedTuple):
     optional: bool
 
 
-def parse_rule(name: str, spec: str, written: bool, strided: bool, optional: bool) -> Rule:
+def parse_rule(
+    name: str, position: int, spec: str, written: bool, strided: bool, optional: bool
+) -> Rule:
     """Return the rule for one array from the text `spec` of its declaration."""
     dtype, *dims = spec.split()
     limit = None
     if dims[-1].startswith("<"):
         limit = dims.pop().removeprefix("<")
     shape = None if dims == ["*"] else tuple(dims)
-    return Rule(name, dtype, shape, limit, written, strided, optional)
+    return Rule(name, position, dtype, shape, limit, written, strided, optional)
 
 
 def shape_checker(

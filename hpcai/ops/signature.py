@@ -107,10 +107,8 @@ class _Scalar(NamedTuple):
     """The requirement on one scalar."""
 
     name: str
-    letter: str
-    types: set[type]
-    description: str
-    limit: int | None
+    position: int
+    kind: ScalarType
     optional: bool
 
 
@@ -139,9 +137,11 @@ def takes(
     def decorate(operation: Operation) -> Operation:
         """Return the operation with checks; an array annotated with None is optional."""
         signature = inspect.signature(operation)
+        names = list(signature.parameters)
         rules = [
             shapes.parse_rule(
                 name,
+                names.index(name),
                 spec,
                 written=name in writes.split(),
                 strided=name in strided.split(),
@@ -166,9 +166,46 @@ def _with_checks(
     The wrapper has `.rules`, and two attributes for callers that have checked already: `.unchecked`
     is the operation itself, for numpy arrays, and `.trusted` takes arrays of any library.
     """
+    title = operation.__name__
     names = list(signature.parameters)
     scalars = _scalars(signature)
-    check, shaping = _make_check(operation, names, rules, scalars, same, where)
+    check_shapes, shaping = shapes.shape_checker(
+        title, operation.__globals__, rules, where, [scalar.name for scalar in scalars]
+    )
+    check_shapes = functools.lru_cache(MAX_CACHED_SHAPES)(check_shapes)
+    positions = cached_checks.Positions(
+        arrays=[rule.position for rule in rules],
+        shaping=[names.index(name) for name in shaping],
+        ranged=[(scalar.position, scalar.kind.limit) for scalar in scalars if scalar.kind.limit],
+        disjoint=[
+            (a.position, b.position, {a.name, b.name} <= same)
+            for a, b in combinations(rules, 2)
+            if a.written or b.written
+        ],
+    )
+
+    def check_in_full(args: tuple[Any, ...]) -> Any:
+        """Check one call's arguments. Raises: TypeError, ValueError.
+
+        Returns: for GPU arrays, the function that runs the call; else the limits of index arrays.
+        """
+        key: list[Any] = []
+        for rule in rules:
+            key += _check_array(title, rule, args[rule.position])
+        for scalar in scalars:
+            _check_scalar(title, scalar, args[scalar.position])
+        limits = check_shapes(*key, *[args[position] for position in positions.shaping])
+        for a, b, may_be_same in positions.disjoint:
+            _require_disjoint(title, names[a], args[a], names[b], args[b], may_be_same)
+        gpu_implementation = device.implementation_for(operation, rules, args)
+        if gpu_implementation is not None:
+            return gpu_implementation
+        index_rules = [rule for rule in rules if rule.limit and args[rule.position] is not None]
+        for rule, limit in zip(index_rules, limits, strict=True):
+            require_indices(title, rule.name, args[rule.position], limit)
+        return limits
+
+    check = cached_checks.cached(check_in_full, positions)
 
     def bind(*args: Any, **named: Any) -> tuple[Any, ...]:
         bound = signature.bind(*args, **named)
@@ -186,23 +223,12 @@ def _with_checks(
 
     if CheckedOperation is not None:
         array_rules = [
-            ArrayRule(
-                position=names.index(rule.name),
-                written=rule.written,
-                strided=rule.strided,
-                optional=rule.optional,
-                limited=rule.limit is not None,
-            )
+            ArrayRule(rule.position, rule.written, rule.strided, rule.optional, bool(rule.limit))
             for rule in rules
         ]
         scalar_rules = [
-            ScalarRule(
-                position=names.index(scalar.name),
-                letter=scalar.letter,
-                optional=scalar.optional,
-                shaping=scalar.name in shaping,
-            )
-            for scalar in scalars
+            ScalarRule(position, kind.letter, optional, shaping=name in shaping)
+            for name, position, kind, optional in scalars
         ]
         enter = CheckedOperation(
             operation,
@@ -212,20 +238,18 @@ def _with_checks(
             len(names),
             array_rules,
             scalar_rules,
-            _disjoint_pairs(names, rules),
+            [(a, b) for a, b, _ in positions.disjoint],
         )
     checked: Any = functools.wraps(operation)(enter)
     checked.unchecked = operation
     checked.rules = rules
-    checked.trusted = _trusted(operation, names, rules)
+    checked.trusted = _trusted(operation, rules)
     return checked
 
 
-def _trusted(operation: Any, names: list[str], rules: list[Rule]) -> Callable[..., Any]:
+def _trusted(operation: Any, rules: list[Rule]) -> Callable[..., Any]:
     """Return a function that dispatches the operation to the arrays' device, without checks."""
-    array_names = [rule.name for rule in rules]
-    array_positions = [names.index(name) for name in array_names]
-    first_array_position = array_positions[0]
+    first_array_position = rules[0].position
     implementations: dict[tuple[Any, ...], Callable[..., Any]] = {}
 
     def trusted(*args: Any) -> Any:
@@ -235,91 +259,11 @@ def _trusted(operation: Any, names: list[str], rules: list[Rule]) -> Callable[..
         key = (*map(type, args), getattr(args[first_array_position], "dtype", None))
         run = implementations.get(key)
         if run is None:
-            arrays = [args[position] for position in array_positions]
-            run = device.implementation_for(operation, array_names, arrays) or operation
+            run = device.implementation_for(operation, rules, args) or operation
             implementations[key] = run
         return run(*args)
 
     return trusted
-
-
-def _make_check(
-    operation: Any,
-    names: list[str],
-    rules: list[Rule],
-    scalars: list[_Scalar],
-    same: set[str],
-    where: dict[str, str],
-) -> tuple[Callable[[tuple[Any, ...]], Any], list[str]]:
-    """Build the function that checks all arguments of a call.
-
-    Returns:
-        The function, and the names of the scalars on which shapes depend. For numpy arrays the
-        function returns the upper limits of index arrays; for GPU arrays, the implementation that
-        runs the call on the GPU.
-    """
-    title = operation.__name__
-    check_shapes, shape_scalars = shapes.shape_checker(
-        title, operation.__globals__, rules, where, [scalar.name for scalar in scalars]
-    )
-    positions = [(names.index(rule.name), rule) for rule in rules]
-    array_positions = [position for position, _ in positions]
-    array_names = [rule.name for rule in rules]
-    scalar_positions = [(names.index(scalar.name), scalar) for scalar in scalars]
-    shaping_positions = [names.index(name) for name in shape_scalars]
-    disjoint = [(a, b, {names[a], names[b]} <= same) for a, b in _disjoint_pairs(names, rules)]
-    cache: dict[tuple[Any, ...], tuple[int, ...]] = {}
-
-    def check(args: tuple[Any, ...]) -> Any:
-        """Check one call's arguments. Raises: TypeError, ValueError.
-
-        Returns: for GPU arrays, the function that runs the call; else the limits of index arrays.
-        """
-        key: list[Any] = []
-        for position, rule in positions:
-            key += _check_array(title, rule, args[position])
-        for position, scalar in scalar_positions:
-            _check_scalar(title, scalar, args[position])
-        key += [args[position] for position in shaping_positions]
-        cache_key = tuple(key)
-        limits = cache.get(cache_key)
-        if limits is None:
-            if len(cache) >= MAX_CACHED_SHAPES:
-                cache.clear()
-            limits = cache[cache_key] = check_shapes(*key)
-        for a, b, may_be_same in disjoint:
-            _require_disjoint(title, names[a], args[a], names[b], args[b], may_be_same)
-        arrays = [args[position] for position in array_positions]
-        gpu_implementation = device.implementation_for(operation, array_names, arrays)
-        if gpu_implementation is not None:
-            return gpu_implementation
-        index_arrays = [
-            (rule.name, args[position])
-            for position, rule in positions
-            if rule.limit is not None and args[position] is not None
-        ]
-        for (name, x), limit in zip(index_arrays, limits, strict=True):
-            require_indices(title, name, x, limit)
-        return limits
-
-    scalar_limits = [
-        (position, scalar.limit)
-        for position, scalar in scalar_positions
-        if scalar.limit is not None
-    ]
-    checked_positions = cached_checks.Positions(
-        array_positions, shaping_positions, scalar_limits, disjoint
-    )
-    return cached_checks.cached(check, checked_positions), shape_scalars
-
-
-def _disjoint_pairs(names: list[str], rules: list[Rule]) -> list[tuple[int, int]]:
-    """Return the positions of each pair of arrays that must not share memory."""
-    return [
-        (names.index(a.name), names.index(b.name))
-        for a, b in combinations(rules, 2)
-        if a.written or b.written
-    ]
 
 
 def _check_array(title: str, rule: Rule, x: Any) -> tuple[Any, Any]:
@@ -342,10 +286,10 @@ def _check_array(title: str, rule: Rule, x: Any) -> tuple[Any, Any]:
 def _scalars(signature: inspect.Signature) -> list[_Scalar]:
     """Return the requirements on the annotated scalars; `| None` makes one optional."""
     scalars = []
-    for name, parameter in signature.parameters.items():
+    for position, (name, parameter) in enumerate(signature.parameters.items()):
         kind, _, or_none = str(parameter.annotation).partition(" | ")
         if kind in SCALARS:
-            scalars.append(_Scalar(name, *SCALARS[kind], bool(or_none)))
+            scalars.append(_Scalar(name, position, SCALARS[kind], bool(or_none)))
     return scalars
 
 
@@ -404,12 +348,13 @@ def _check_scalar(title: str, scalar: _Scalar, value: Any) -> None:
     """Raise ValueError for a number that `scalar` does not accept, TypeError for other values."""
     if value is None and scalar.optional:
         return
-    if type(value) in scalar.types and (scalar.limit is None or 0 <= value < scalar.limit):
+    _, types, description, limit = scalar.kind
+    if type(value) in types and (limit is None or 0 <= value < limit):
         return
     is_number = isinstance(value, (int, float, np.number)) and not isinstance(value, bool)
     error_type = ValueError if is_number else TypeError
     raise error_type(
-        f"{title}: expected {scalar.name} as {scalar.description}, got {describe_argument(value)}"
+        f"{title}: expected {scalar.name} as {description}, got {describe_argument(value)}"
     )
 
 
@@ -447,10 +392,7 @@ def converting(operation: Operation) -> Operation:
 
 def _convert_inputs(operation: Any, args: tuple[Any, ...]) -> list[Any] | None:
     """Return the arguments with the inputs converted; None if there is nothing to convert."""
-    passed_names = list(inspect.signature(operation).parameters)[: len(args)]
-    rules = {
-        passed_names.index(rule.name): rule for rule in operation.rules if rule.name in passed_names
-    }
+    rules = {rule.position: rule for rule in operation.rules if rule.position < len(args)}
     outputs = {
         position: args[position]
         for position, rule in rules.items()

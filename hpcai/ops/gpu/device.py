@@ -46,16 +46,16 @@ def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ..
 
 
 def implementation_for(
-    operation: Callable[..., Any], names: Sequence[str], arrays: Sequence[Array | None]
+    operation: Callable[..., Any], rules: Sequence[Rule], args: Sequence[Any]
 ) -> Callable[..., Any] | None:
     """Return the function that runs an operation on GPU arrays; None for numpy arrays.
 
     Raises: TypeError if only some arrays are on a GPU.
     """
-    libraries = {name: namespace(x) for name, x in zip(names, arrays, strict=True) if x is not None}
-    if all(xp is np for xp in libraries.values()):
+    given = [rule for rule in rules if args[rule.position] is not None]
+    on_host = [rule.name for rule in given if namespace(args[rule.position]) is np]
+    if len(on_host) == len(given):
         return None
-    on_host = [name for name, xp in libraries.items() if xp is np]
     if on_host:
         raise TypeError(
             f"{operation.__name__}: expected all arrays on one device, got {on_host[0]} in the "
@@ -63,7 +63,7 @@ def implementation_for(
         )
     from hpcai.ops.gpu.dispatch import implementation
 
-    return implementation(operation, next(x.dtype for x in arrays if x is not None))
+    return implementation(operation, args[given[0].position].dtype)
 
 
 def require_host(title: str, x: Array) -> None:
