@@ -12,7 +12,7 @@ from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.compress import random_k, top_k
 from hpcai.core.xp import bfloat16
-from hpcai.ops.gpu.collective_launches import fold_pair
+from hpcai.ops.gpu.collective_launches import fold_pair, fold_ranks
 from hpcai.ops.gpu.copy_launches import copy_arrays
 from hpcai.reduce.reducers.power_sgd import power_sgd
 
@@ -123,7 +123,8 @@ def _folding(xp: Any, n: int) -> Call:
 
 def _folding_ranks(xp: Any, n: int) -> Call:
     sources = [xp.ones(n, np.float32) for _ in range(4)]
-    return lambda: ops.fold_ranks_into(sources[:1], sources, "sum", 1)
+    bases = xp.asarray(np.array([x.data.ptr for x in sources], np.uint64))
+    return lambda: fold_ranks(bases, range(1), 0, sources[0].nbytes, sources[0].dtype, "sum", 1)
 
 
 def _folding_pair(xp: Any, n: int) -> Call:

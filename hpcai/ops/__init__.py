@@ -49,7 +49,6 @@ _OTHER_NAMES = {
     "packed_int4": "packed",
     "sum_of_squares": "fused",
     "cross_entropy_totals": "rows",
-    "fold_ranks_into": "gpu.device",
 }
 """The exported names that the search does not find, each with its module."""
 

@@ -16,6 +16,7 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.ops import images, native
 from hpcai.ops.jit import compiled, native_or_compiled
+from hpcai.ops.reference import layers
 from hpcai.ops.sequence import gelu_backward_f32, gelu_f32
 from hpcai.ops.signature import takes
 
@@ -200,31 +201,13 @@ def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int = 1) -
     return cols
 
 
-@compiled
-def _col2im(dx, cols, kernel, pad, stride):
-    """Set dx, (n, h, w, c), to the sum of the rows of cols, each at its receptive field."""
-    n, h, w, c = dx.shape
-    out_h = (h + 2 * pad - kernel) // stride + 1
-    out_w = (w + 2 * pad - kernel) // stride + 1
-    dx[:] = dx.dtype.type(0)
-    for row in range(n * out_h * out_w):
-        image, pixel = divmod(row, out_h * out_w)
-        top = pixel // out_w * stride - pad
-        left = pixel % out_w * stride - pad
-        column = 0
-        for i in range(top, top + kernel):
-            for j in range(left, left + kernel):
-                if 0 <= i < h and 0 <= j < w:
-                    for k in range(c):
-                        dx[image, i, j, k] += cols[row, column + k]
-                column += c
-
-
 @takes(dx="S n h w c", cols=f"T {_FIELDS}", writes="dx", where=images.FIT)
 def col2im_into(dx: Array, cols: Array, kernel: int, pad: int, stride: int = 1) -> Array:
-    """The transpose of im2col_into: add each row of cols to its receptive field. Returns dx."""
-    _col2im(dx, cols, kernel, pad, stride)
-    return dx
+    """The transpose of im2col_into: add each row of cols to its receptive field. Returns dx.
+
+    Only convolutions on GPUs use it, so on CPUs it runs as its reference.
+    """
+    return layers.col2im_into(dx, cols, kernel, pad, stride)
 
 
 @compiled

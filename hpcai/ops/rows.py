@@ -33,9 +33,7 @@ def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
     if _has_kernel(x):
         native.kernels().multiply_and_sum(address(x), address(by), address(sums), *x.shape)
         return x
-    np.multiply(x, by, out=x)
-    np.sum(x, axis=0, out=sums)
-    return x
+    return rows.multiply_and_sum_into(x, by, sums)
 
 
 @takes(sums="T columns", x="S rows columns", writes="sums")
@@ -44,7 +42,7 @@ def column_sums_into(sums: Array, x: Array) -> Array:
     if _has_kernel(x):
         native.kernels().column_sums(address(sums), address(x), *x.shape)
         return sums
-    return np.sum(x, axis=0, out=sums)
+    return rows.column_sums_into(sums, x)
 
 
 @takes(top="T rows", x="S rows columns", writes="top", where={"columns": "at least one column"})
@@ -53,7 +51,7 @@ def row_max_into(top: Array, x: Array) -> Array:
     if _has_kernel(x):
         native.kernels().row_max(address(top), address(x), *x.shape)
         return top
-    return sequence.row_max_into(top, x)
+    return rows.row_max_into(top, x)
 
 
 @takes(
@@ -77,7 +75,7 @@ def exponentials_into(
     Column j stands for class first + j. A row with a negative label does not count. Its sum is
     infinite, so its gradient becomes 0, and cross_entropy_totals skips it.
     """
-    exponentials = _exponentials_by_kernel if _has_kernel(x) else sequence.exponentials_into
+    exponentials = _exponentials_by_kernel if _has_kernel(x) else sequence.exponentials
     exponentials(out, sums, picked, x, top, labels, first)
     sums[labels < 0] = np.inf
 
@@ -134,8 +132,11 @@ def layer_norm_into(
     if _has_kernel(x):
         addresses = [address(array) for array in (y, mean, inverse, x, weight)]
         native.kernels().layer_norm(*addresses, native.address_or_null(bias), *x.shape, epsilon)
-        return y
-    return sequence.layer_norm_into(y, mean, inverse, x, weight, bias, epsilon)
+    else:
+        centered = bias is not None
+        shift = bias if centered else weight  # Numba needs an array in either case
+        sequence.layer_norm(y, mean, inverse, x, weight, shift, centered, float(epsilon))
+    return y
 
 
 @takes(
@@ -168,8 +169,9 @@ def layer_norm_backward_into(
         native.kernels().layer_norm_backward(
             *map(address, (dx, dy, x, mean, inverse, weight)), centred, *dx.shape
         )
-        return dx
-    return sequence.layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred)
+    else:
+        sequence.layer_norm_backward(dx, dy, x, mean, inverse, weight, centred)
+    return dx
 
 
 @takes(
@@ -190,8 +192,10 @@ def layer_norm_gradients_into(
         native.kernels().layer_norm_gradients(
             address(dweight), native.address_or_null(dbias), *addresses, *dy.shape
         )
-        return
-    sequence.layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse)
+    else:
+        centered = dbias is not None
+        sums = dbias if centered else dweight[:0]  # Numba needs an array in either case
+        sequence.layer_norm_gradients(dweight, sums, dy, x, mean, inverse, centered)
 
 
 def _has_kernel(x: Array) -> bool:

@@ -14,7 +14,6 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.ops.jit import by_dtype, compiled, inlined, native_or_compiled
 from hpcai.ops.reference import rows as reference
-from hpcai.ops.reference.rows import EPSILON
 from hpcai.ops.signature import U64, takes
 
 F = np.float32
@@ -91,8 +90,8 @@ def _sum_of_lanes(lanes):
 
 
 @compiled
-def _layer_norm(y, means, inverse, x, weight, bias, centered, epsilon):
-    """y = LayerNorm of each row of x; RMSNorm, without `bias`, unless `centered`.
+def layer_norm(y, means, inverse, x, weight, bias, centered, epsilon):
+    """y = LayerNorm of each row of x; RMSNorm, which does not read `bias`, unless `centered`.
 
     `means` and `inverse` receive each row's mean and 1 / std. Sums use 8 lanes, in a fixed order.
     """
@@ -127,18 +126,9 @@ def _layer_norm(y, means, inverse, x, weight, bias, centered, epsilon):
                 y[i, j] = x[i, j] * inv_std * weight[j]
 
 
-def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON):
-    """y = LayerNorm of each row, or RMSNorm without `bias`; see rows.py. Returns y."""
-    has_bias = bias is not None
-    if not has_bias:
-        bias = weight  # never read, but Numba needs an array
-    _layer_norm(y, mean, inverse, x, weight, bias, has_bias, float(epsilon))
-    return y
-
-
 @compiled
-def _layer_norm_backward(dx, dy, x, means, inverse, weight, centered):
-    """dx = the gradient of `_layer_norm`'s input, from its saved `means` and `inverse` (1 / std).
+def layer_norm_backward(dx, dy, x, means, inverse, weight, centered):
+    """dx = the gradient of `layer_norm`'s input, from its saved `means` and `inverse` (1 / std).
 
     Sums use 8 lanes, in a fixed order. `centered` is False for RMSNorm.
     """
@@ -166,15 +156,9 @@ def _layer_norm_backward(dx, dy, x, means, inverse, weight, centered):
             ) * inv_std
 
 
-def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True):
-    """dx = the gradient of layer_norm_into's input; see rows.py. Returns dx."""
-    _layer_norm_backward(dx, dy, x, mean, inverse, weight, centred)
-    return dx
-
-
 @compiled
-def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centered):
-    """Write the gradients of `_layer_norm`'s weight and, if `centered`, bias, summed over rows."""
+def layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centered):
+    """Write the gradients of `layer_norm`'s weight and, if `centered`, bias, summed over rows."""
     dweight[:] = 0
     dbias[:] = 0
     for i in range(dy.shape[0]):
@@ -185,14 +169,6 @@ def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centered):
         if centered:
             for j in range(dy.shape[1]):
                 dbias[j] += dy[i, j]
-
-
-def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
-    """Write the gradients of weight and bias (None for RMSNorm), summed over rows."""
-    has_bias = dbias is not None
-    if not has_bias:
-        dbias = np.empty(0, dy.dtype)
-    _layer_norm_gradients(dweight, dbias, dy, x, mean, inverse, has_bias)
 
 
 # Embeddings.
@@ -340,22 +316,7 @@ def dropout_into(y: Array, x: Array, key: U64, first: U64, rate: float) -> Array
 
 
 @compiled
-def _row_max(top, logits):
-    for i in range(logits.shape[0]):
-        best = logits[i, 0]
-        for j in range(1, logits.shape[1]):
-            best = max(best, logits[i, j])
-        top[i] = best
-
-
-def row_max_into(top, logits):
-    """top[i] = the largest element of row i. top: (rows,); logits: (rows, columns)."""
-    _row_max(top, logits)
-    return top
-
-
-@compiled
-def _exponentials(out, sums, picked, logits, top, labels, first_class):
+def exponentials(out, sums, picked, logits, top, labels, first_class):
     """out = e**(logits - top), sums = its row sums, picked = the label's logit - top.
 
     `top` is each row's maximum. Column 0 is the class `first_class`; a label outside of the columns
@@ -378,11 +339,6 @@ def _exponentials(out, sums, picked, logits, top, labels, first_class):
             picked[i] = np.float64(logits[i, label]) - np.float64(top[i])
         else:
             picked[i] = 0.0
-
-
-def exponentials_into(out, sums, picked, logits, top, labels, first=0):
-    """Write the terms of a softmax cross-entropy to out, sums and picked; see rows.py."""
-    _exponentials(out, sums, picked, logits, top, labels, first)
 
 
 @native_or_compiled

@@ -118,6 +118,17 @@ FIELDS = [
 ]
 
 
+def add_field_by_field(dx, cols, kernel, pad, stride):
+    """Do col2im with the sums in the order of the output's pixels."""
+    n, h, w, c = dx.shape
+    pixels = sides(dx.shape, kernel, pad, stride)
+    fields = cols.reshape(n, *pixels, kernel, kernel, c)
+    padded = np.zeros((n, h + 2 * pad, w + 2 * pad, c), dx.dtype)
+    for i, j in np.ndindex(*pixels):
+        padded[:, i * stride :, j * stride :][:, :kernel, :kernel] += fields[:, i, j]
+    dx[...] = padded[:, pad : pad + h, pad : pad + w]
+
+
 @pytest.mark.parametrize(("shape", "kernel", "pad", "stride"), FIELDS)
 def test_im2col_and_col2im_have_the_bits_of_the_cpu(xp, shape, kernel, pad, stride):
     x = normal(*shape)
@@ -125,7 +136,7 @@ def test_im2col_and_col2im_have_the_bits_of_the_cpu(xp, shape, kernel, pad, stri
     x.reshape(-1)[:1] = np.nan
     cols = normal(len(x) * h * w, kernel * kernel * shape[3])
     check(xp, ops.im2col_into, cols, x, kernel, pad, stride, reference=layers.im2col_into)
-    check(xp, ops.col2im_into, x, cols, kernel, pad, stride)
+    check(xp, ops.col2im_into, x, cols, kernel, pad, stride, reference=add_field_by_field)
     check(
         xp,
         ops.col2im_into,

@@ -134,12 +134,9 @@ def test_im2col_and_back(dtype, kernel, pad):
     shape = (2 * (6 + 2 * pad - kernel + 1) * (5 + 2 * pad - kernel + 1), kernel * kernel * 3)
     cols = [v.im2col_into(np.full(shape, np.nan, dtype), x, kernel, pad) for v in (fused, layers)]
     np.testing.assert_array_equal(*cols)
-    cols = rng(1).normal(size=shape).astype(dtype)
-    close(
-        *[v.col2im_into(np.full_like(x, np.nan), cols, kernel, pad) for v in (fused, layers)],
-        dtype,
-        10,
-    )
+    dcols = rng(1).normal(size=shape).astype(dtype)
+    dx = fused.col2im_into(np.full_like(x, np.nan), dcols, kernel, pad)
+    np.testing.assert_allclose(np.vdot(dx, x), np.vdot(dcols, cols[0]), 1e3 * np.finfo(dtype).eps)
 
 
 @pytest.mark.parametrize("dtype", F)

@@ -7,9 +7,17 @@ import pytest
 
 from hpcai.nn import losses
 from hpcai.ops import attention, fused, native, rows, sequence
+from hpcai.ops.reference.rows import EPSILON
 
 F = [np.float32, np.float64]
 SHAPES = [(0, 5), (1, 1), (3, 7), (5, 16), (9, 130)]
+
+
+@pytest.fixture(params=["kernels", "numba"])
+def implementation(request, monkeypatch):
+    if request.param == "numba":
+        monkeypatch.setattr(native, "_native", None)
+    return rows
 
 
 def rng(seed=0):
@@ -26,7 +34,6 @@ def close(actual, expected, dtype, scale=1.0):
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("centred", [True, False])
-@pytest.mark.parametrize("implementation", [rows, sequence], ids=["kernels", "numba"])
 def test_norm(dtype, shape, centred, implementation):
     x, dy = rng().normal(3, 2, (2, *shape)).astype(dtype)
     weight, bias = rng(1).normal(size=(2, shape[1])).astype(dtype)
@@ -38,7 +45,7 @@ def test_norm(dtype, shape, centred, implementation):
     wide = x.astype(np.float64)
     slope = dy.astype(np.float64) * weight
     middle = wide - wide.mean(1, keepdims=True) if centred else wide
-    factor = 1 / np.sqrt((middle**2).mean(1, keepdims=True) + sequence.EPSILON)
+    factor = 1 / np.sqrt((middle**2).mean(1, keepdims=True) + EPSILON)
     expected = middle * factor
     close(y, expected * weight + (bias if centred else 0), dtype, 4)
     back = (
@@ -157,7 +164,6 @@ def test_dropout_depends_only_on_key_and_index(dtype):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", F)
-@pytest.mark.parametrize("implementation", [rows, sequence], ids=["kernels", "numba"])
 def test_cross_entropy_of_cut_columns(dtype, implementation):
     logits = (rng().normal(size=(6, 10)) * 20).astype(dtype)
     labels = rng(1).integers(0, 10, 6)

@@ -531,7 +531,6 @@ NO_ARRAYS = {
     "packed_int8",
     "packed_int4",
     "BLOCK",
-    "fold_ranks_into",
 }
 
 
@@ -565,7 +564,7 @@ def test_no_operation_of_the_package_is_unchecked():
             continue
         for name, value in vars(importlib.import_module(f"hpcai.ops.{module.name}")).items():
             if name.endswith("_into") and not name.startswith("_") and name != "fold_ranks_into":
-                assert hasattr(value, "rules") or module.name == "sequence", f"{module.name}.{name}"
+                assert hasattr(value, "rules"), f"{module.name}.{name}"
 
 
 def test_the_last_arguments_may_be_left_out_if_they_have_defaults():

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.text import counted, one_line
-from hpcai.core.xp import Array, gpu_of, namespace
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.memory import address as address
 from hpcai.ops.gpu.memory import enable_peer_access as enable_peer_access
@@ -211,18 +211,3 @@ def describe(xp: Any) -> str:
     device = xp.cuda.Device()
     name = xp.cuda.runtime.getDeviceProperties(device.id)["name"].decode()
     return f"{name}, device {device.id} of {counted(xp.cuda.runtime.getDeviceCount(), 'device')}"
-
-
-def fold_ranks_into(
-    targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int
-) -> None:
-    """On a GPU, set each target to (sources[0] OP sources[1] OP ...) / divisor, in this order.
-
-    All arrays are flat, with one length and one dtype; targets may be sources. 16-bit values are
-    folded in f32 and rounded once. CPU arrays use `native.fold_ranks_into`.
-    Cost: reads each source and writes each target once.
-    """
-    from hpcai.ops.gpu.dispatch import KERNELS
-
-    with gpu_of(sources[0]):
-        KERNELS["fold_ranks_into"](targets, sources, op, divisor)

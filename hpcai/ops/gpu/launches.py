@@ -17,7 +17,7 @@ import numpy as np
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import DTYPES, Array, namespace
 from hpcai.ops.gpu import compiled
-from hpcai.ops.gpu.memory import address, enable_peer_access
+from hpcai.ops.gpu.memory import enable_peer_access
 from hpcai.ops.reference import layers
 from hpcai.ops.reference.layers import FOLD_OPERATIONS
 
@@ -149,33 +149,6 @@ def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:
 def divide_into(x: Array, divisor: int) -> Array:
     launch(x, "fold.cu", f"divide_{SHORT_NAMES[x.dtype]}", _pieces(x), x, int(divisor), x.size)
     return x
-
-
-@kernel
-def fold_ranks_into(
-    targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int
-) -> None:
-    """Set each target to (sources[0] OP sources[1] OP ...) / divisor, in one kernel.
-
-    All arrays are flat, with one length and dtype. The kernel reads their addresses from tables.
-    """
-    like = sources[0]
-    target_table = _table(like, *map(address, targets))
-    source_table = _table(like, *map(address, sources))
-    launch(
-        like,
-        "fold.cu",
-        f"fold_ranks_{SHORT_NAMES[like.dtype]}",
-        _pieces(like),
-        target_table,
-        np.int32(len(targets)),
-        source_table,
-        np.int32(len(sources)),
-        np.int32(FOLD_OPERATIONS[op]),
-        int(divisor),
-        0,  # start and stop, in elements
-        like.size,
-    )
 
 
 def _table(like: Any, *numbers: int) -> Array:
