@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from math import sqrt
+import itertools
+from math import prod, sqrt
 from typing import NamedTuple
 
 from hpcai.nn import layers, losses, sequence
@@ -61,115 +62,115 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = UNSPLIT) -> Mo
     Raises: UsageError for an invalid shape, or one that `split` does not divide.
     """
     shape = describe(shape)
-    shape.check(split.parts)
-    dropout_numbers = iter(range(2 * shape.layers + 1))  # the embedding's, and two in each block
-    positions = shape.architecture.positions or None
+    build = TransformerLayers(shape, seed, split)
+    d = shape.head_width
+    heads = split.share(shape.heads)
+    qkv = build.column_parallel((3, shape.heads, d), (slice(None), heads))
+    up = build.column_parallel((shape.hidden_width,), (split.share(shape.hidden_width),))
 
-    def dropout(name: str) -> Layer:
-        return sequence.dropout(
-            name, shape.dropout, seed, next(dropout_numbers), shape.context, shape.width, split
+    def attention_branch(name: str) -> tuple[Layer, ...]:
+        return build.branch(
+            name,
+            layers.matmul(f"{name}/qkv", *qkv, transposed=True),
+            sequence.attention(f"{name}/heads", heads.stop - heads.start, shape.context),
+            build.row_parallel(f"{name}/out", shape.heads * d, split.share(shape.heads * d)),
         )
 
-    parts = [
-        sequence.embedding(
-            "embedding", shape.tokens, shape.width, shape.context, split=split, positions=positions
-        ),
-        *split.scatter("embedding/scatter"),
-        dropout("embedding/dropout"),
-    ]
+    def mlp_branch(name: str) -> tuple[Layer, ...]:
+        return build.branch(
+            name,
+            layers.matmul_gelu(f"{name}/up", *up, transposed=True, by_tanh=shape.gelu == "tanh"),
+            build.row_parallel(f"{name}/down", shape.hidden_width, split.share(shape.hidden_width)),
+        )
+
+    parts = build.embedding(shape.architecture.positions or None)
+    parts.append(build.dropout("embedding/dropout"))
     for i in range(1, shape.layers + 1):
-        parts += [
-            *_attention_branch(shape, f"block{i}/attention", dropout, split),
-            *_mlp_branch(shape, f"block{i}/hidden", dropout, split),
-        ]
-    parts += [
-        sequence.norm("head/norm", shape.width, shape.norm, split),
-        *split.gather("head/gather"),
-        sequence.unembedding(
-            "head", shape.tokens, shape.width, "embedding" if shape.tied else None, split=split
-        ),
-    ]
+        parts += attention_branch(f"block{i}/attention")
+        parts += mlp_branch(f"block{i}/hidden")
+    parts += build.head()
     return sequential("gpt", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
 
 
-def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
-    """Return the layers of a block's residual attention branch, for this rank's heads.
+class TransformerLayers:
+    """Builds this rank's part of the layers that a gpt and a llama have in common."""
 
-    `dropout(name)` returns the model's next dropout layer.
-    """
-    heads = split.share(shape.heads)
-    width = shape.width
-    d = shape.head_width
-    local_heads = heads.stop - heads.start
-    weight = Parameter(
-        (3 * local_heads * d, width),
-        INITIAL_STD,
-        "normal",
-        full_shape=(3, shape.heads, d, width),
-        part=(slice(None), heads),
-    )
-    bias = Parameter(
-        (3 * local_heads * d,),
-        0.0,
-        "constant",
-        full_shape=(3, shape.heads, d),
-        part=(slice(None), heads, slice(None)),
-    )
-    out = output_projection(shape.layers, width, split.share(shape.heads * d), shape.heads * d)
-    return sequence.residual(
-        name,
-        sequence.norm(f"{name}/norm", width, shape.norm, split),
-        *split.gather(f"{name}/gather"),
-        layers.matmul(f"{name}/qkv", weight, bias, transposed=True),
-        sequence.attention(f"{name}/heads", local_heads, shape.context),
-        layers.matmul(f"{name}/out", *out, adds_bias=split.place == 0),
-        *split.scatter(f"{name}/scatter"),
-        dropout(f"{name}/dropout"),
-        in_place=True,
-    )
+    def __init__(self, shape: Transformer, seed: int, split: Split):
+        """Raises: UsageError for an invalid shape, or one that `split` does not divide."""
+        shape.check(split.parts)
+        self.shape = shape
+        self.seed = seed
+        self.split = split
+        self._dropout_numbers = itertools.count()
 
+    def embedding(self, positions: int | None) -> list[Layer]:
+        """Return the first layers. positions: see `sequence.embedding`."""
+        shape = self.shape
+        table = sequence.embedding(
+            "embedding",
+            shape.tokens,
+            shape.width,
+            shape.context,
+            INITIAL_STD,
+            self.split,
+            positions,
+        )
+        return [table, *self.split.scatter("embedding/scatter")]
 
-def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
-    """Return the layers of a block's residual MLP branch, for this rank's hidden units.
+    def head(self) -> list[Layer]:
+        """Return the final norm and the layer that gives the logits."""
+        shape = self.shape
+        tied_to = "embedding" if shape.tied else None
+        logits = sequence.unembedding("head", shape.tokens, shape.width, tied_to, split=self.split)
+        return [self._norm("head/norm"), *self.split.gather("head/gather"), logits]
 
-    `dropout(name)` returns the model's next dropout layer.
-    """
-    hidden = shape.hidden_width
-    shard = split.share(hidden)
-    columns = shard.stop - shard.start
-    weight = Parameter(
-        (columns, shape.width), INITIAL_STD, "normal", (hidden, shape.width), (shard,)
-    )
-    bias = Parameter((columns,), 0.0, "constant", (hidden,), (shard,))
-    return sequence.residual(
-        name,
-        sequence.norm(f"{name}/norm", shape.width, shape.norm, split),
-        *split.gather(f"{name}/gather"),
-        layers.matmul_gelu(
-            f"{name}/up", weight, bias, transposed=True, by_tanh=shape.gelu == "tanh"
-        ),
-        layers.matmul(
-            f"{name}/down",
-            *output_projection(shape.layers, shape.width, shard, hidden),
-            adds_bias=split.place == 0,
-        ),
-        *split.scatter(f"{name}/scatter"),
-        dropout(f"{name}/dropout"),
-        in_place=True,
-    )
+    def branch(self, name: str, *inner: Layer) -> tuple[Layer, ...]:
+        """Return a residual branch: a norm, the `inner` layers, any post-norm, and dropout."""
+        before = [self._norm(f"{name}/norm"), *self.split.gather(f"{name}/gather")]
+        after = [*self.split.scatter(f"{name}/scatter")]
+        if self.shape.architecture.post_norms:
+            after.append(self._norm(f"{name}/post_norm"))
+        after.append(self.dropout(f"{name}/dropout"))
+        return sequence.residual(name, *before, *inner, *after, in_place=True)
 
+    def dropout(self, name: str) -> Layer:
+        """Return the model's next dropout layer."""
+        shape = self.shape
+        number = next(self._dropout_numbers)
+        return sequence.dropout(
+            name, shape.dropout, self.seed, number, shape.context, shape.width, self.split
+        )
 
-def output_projection(
-    blocks: int, width: int, shard: slice, inputs: int
-) -> tuple[Parameter, Parameter]:
-    """Return the weight (this rank's rows) and bias of a residual branch's output projection.
+    def column_parallel(
+        self, full_shape: tuple[int, ...], part: tuple[slice, ...]
+    ) -> tuple[Parameter, Parameter]:
+        """Return the transposed weight and the bias for `part` of outputs of `full_shape`.
 
-    The standard deviation falls with the number of branches, so that the sum of branches does not
-    grow with depth.
-    """
-    std = INITIAL_STD / sqrt(2 * blocks)
-    weight = Parameter((shard.stop - shard.start, width), std, "normal", (inputs, width), (shard,))
-    return weight, Parameter((width,), 0.0, "constant")
+        Only the last slice of `part` cuts its dim.
+        """
+        width = self.shape.width
+        outputs = prod(full_shape) // full_shape[len(part) - 1] * (part[-1].stop - part[-1].start)
+        weight = Parameter((outputs, width), INITIAL_STD, "normal", (*full_shape, width), part)
+        return weight, Parameter((outputs,), 0.0, "constant", full_shape, part)
+
+    def row_parallel(self, name: str, inputs: int, rows: slice, has_bias: bool = True) -> Layer:
+        """Return a branch's output projection, which gives the partial sum over `rows` of inputs.
+
+        The standard deviation falls with the number of branches, so that the sum of branches does
+        not grow with depth.
+        """
+        width = self.shape.width
+        std = INITIAL_STD / sqrt(2 * self.shape.layers)
+        weight = Parameter((rows.stop - rows.start, width), std, "normal", (inputs, width), (rows,))
+        bias = Parameter((width,), 0.0, "constant") if has_bias else None
+        return layers.matmul(name, weight, bias, adds_bias=self.split.place == 0)
+
+    def _norm(self, name: str) -> Layer:
+        shape = self.shape
+        config = shape.architecture
+        return sequence.norm(
+            name, shape.width, shape.norm, self.split, config.epsilon, config.norm_offset
+        )
 
 
 def check(shape: Shape, parts: int) -> None:

@@ -7,11 +7,10 @@ Layers have the names of a gpt's. transformer.py has the settings in which these
 
 from __future__ import annotations
 
-from math import prod
 from typing import NamedTuple
 
-from hpcai.nn import gpt, grouped, layers, losses, sequence
-from hpcai.nn.layers import Layer, Parameter
+from hpcai.nn import gpt, grouped, layers, losses
+from hpcai.nn.layers import Layer
 from hpcai.nn.models import Model, sequential
 from hpcai.nn.rotary import rotary
 from hpcai.nn.split import UNSPLIT, Split
@@ -60,46 +59,17 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
     Raises: UsageError for an invalid shape, or one that `split` does not divide.
     """
     shape = describe(shape)
-    shape.check(split.parts)
+    build = gpt.TransformerLayers(shape, seed, split)
     config = shape.architecture
-    width = shape.width
     d = shape.head_width
     group = shape.group_size
     local_heads = split.share(shape.kv_heads)
     local_units = split.share(shape.hidden_width)
-    dropout_numbers = iter(range(2 * shape.layers))
-
-    def norm(name: str) -> Layer:
-        return sequence.norm(name, width, "rms", split, config.epsilon, config.norm_offset)
-
-    def has_bias(name: str) -> bool:
-        return name.rpartition("/")[2] in config.biases
 
     def column_parallel(name: str, full_shape: tuple[int, ...], part: tuple[slice, ...]) -> Layer:
-        """Return a linear layer that computes `part` of outputs of the shape `full_shape`."""
-        outputs = prod(full_shape[:-1]) * (part[-1].stop - part[-1].start)
-        weight = Parameter((outputs, width), gpt.INITIAL_STD, "normal", (*full_shape, width), part)
-        bias = Parameter((outputs,), 0.0, "constant", full_shape, part)
-        return layers.matmul(name, weight, bias if has_bias(name) else None, transposed=True)
-
-    def row_parallel(name: str, inputs: int, rows: slice) -> Layer:
-        """Return a linear layer that computes the partial sum over `rows` of the inputs."""
-        weight, bias = gpt.output_projection(shape.layers, width, rows, inputs)
-        return layers.matmul(
-            name, weight, bias if has_bias(name) else None, adds_bias=split.place == 0
-        )
-
-    def branch(name: str, *inner: Layer) -> tuple[Layer, ...]:
-        """Return a residual branch: a norm, the `inner` layers, any post-norm, and dropout."""
-        before = [norm(f"{name}/norm"), *split.gather(f"{name}/gather")]
-        after = [*split.scatter(f"{name}/scatter")]
-        if config.post_norms:
-            after.append(norm(f"{name}/post_norm"))
-        number = next(dropout_numbers)
-        dropout = sequence.dropout(
-            f"{name}/dropout", shape.dropout, seed, number, shape.context, width, split
-        )
-        return sequence.residual(name, *before, *inner, *after, dropout, in_place=True)
+        weight, bias = build.column_parallel(full_shape, part)
+        has_bias = name.rpartition("/")[2] in config.biases
+        return layers.matmul(name, weight, bias if has_bias else None, transposed=True)
 
     def local_rows(per_kv_head: int) -> slice:
         """Return this rank's rows of a matrix with so many heads for each key-value head."""
@@ -116,15 +86,17 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
                 )
             )
         inner.append(grouped.attention(f"{name}/heads", heads, shape.context))
-        inner.append(row_parallel(f"{name}/out", shape.heads * d, local_rows(group)))
-        return branch(name, *inner)
+        has_bias = "out" in config.biases
+        out = build.row_parallel(f"{name}/out", shape.heads * d, local_rows(group), has_bias)
+        return build.branch(name, *inner, out)
 
     def mlp_branch(name: str) -> tuple[Layer, ...]:
-        return branch(
+        has_bias = "down" in config.biases
+        return build.branch(
             name,
             column_parallel(f"{name}/up", (2, shape.hidden_width), (slice(None), local_units)),
             grouped.gate(f"{name}/gate", config.gelu),
-            row_parallel(f"{name}/down", shape.hidden_width, local_units),
+            build.row_parallel(f"{name}/down", shape.hidden_width, local_units, has_bias),
         )
 
     full_attention = grouped.Heads(
@@ -140,12 +112,7 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
         window=config.window,
         rotary=rotary(config.window_rope, d) if config.window_rope else full_attention.rotary,
     )
-    parts = [
-        sequence.embedding(
-            "embedding", shape.tokens, width, shape.context, split=split, positions=0
-        ),
-        *split.scatter("embedding/scatter"),
-    ]
+    parts = build.embedding(positions=0)
     if config.embedding_scale != 1:
         parts.append(grouped.scaled("embedding/scale", config.embedding_scale))
     for i in range(1, shape.layers + 1):
@@ -153,13 +120,7 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
         heads = windowed_attention if has_window else full_attention
         parts += attention_branch(f"block{i}/attention", heads)
         parts += mlp_branch(f"block{i}/hidden")
-    parts += [
-        norm("head/norm"),
-        *split.gather("head/gather"),
-        sequence.unembedding(
-            "head", shape.tokens, width, "embedding" if shape.tied else None, split=split
-        ),
-    ]
+    parts += build.head()
     if config.logit_cap:
         parts.append(grouped.capped("head/cap", config.logit_cap))
     return sequential("llama", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
