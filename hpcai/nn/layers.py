@@ -194,6 +194,7 @@ def matmul(
     bias: Parameter | None,
     adds_bias: bool = True,
     transposed: bool = False,
+    key: str = "weight",
 ) -> Layer:
     """y = x W + b, for x (b, inputs) and W (inputs, outputs). See also `matmul_gelu`.
 
@@ -203,6 +204,7 @@ def matmul(
             results, only one of them does.
         transposed: whether the parameter is W^T. Its gradient is then faster to compute if there
             are more outputs than inputs.
+        key: the name of that parameter.
     """
     outputs = weight.shape[0 if transposed else 1]
 
@@ -210,28 +212,31 @@ def matmul(
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
         b = params["bias"] if bias and adds_bias else None
-        return apply_linear(x, params["weight"], outputs, transposed, b)
+        return apply_linear(x, params[key], outputs, transposed, b)
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        _weight_gradient_into(grads["weight"], cache["x"], dy, transposed)
+        if transposed:
+            ops.matmul_into(grads[key], dy.T, cache["x"])
+        else:
+            ops.matmul_into(grads[key], cache["x"].T, dy)
         if bias:
             ops.column_sums_into(grads["bias"], dy)
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.matmul_into(
-            buffer(cache["x"].shape, dy), dy, _transposed_if(params["weight"], not transposed)
+            buffer(cache["x"].shape, dy), dy, _transposed_if(params[key], not transposed)
         )
 
-    parameters = {"weight": weight, "bias": bias} if bias else {"weight": weight}
+    parameters = {key: weight, "bias": bias} if bias else {key: weight}
     layer = Layer(
         name,
         parameters,
         forward,
         backward,
         gradients,
-        matrix="weight",
+        matrix=key,
         transposed=transposed,
         kind="linear",
     )
@@ -256,13 +261,6 @@ def _transposed_if(weight: Array, transposed: bool) -> Array:
     return weight.T if transposed else weight
 
 
-def _weight_gradient_into(out: Array, x: Array, dy: Array, transposed: bool) -> None:
-    if transposed:
-        ops.matmul_into(out, dy.T, x)
-    else:
-        ops.matmul_into(out, x.T, dy)
-
-
 def matmul_gelu(
     name: str, weight: Parameter, bias: Parameter, transposed: bool = False, by_tanh: bool = False
 ) -> Layer:
@@ -271,12 +269,10 @@ def matmul_gelu(
     One pass over y computes bias, GELU and GELU's derivative, which the cache keeps for backward.
     by_tanh: approximate GELU by tanh.
     """
-    outputs = bias.shape[0]
+    product = matmul(name, weight, None, transposed=transposed)
 
-    @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        y = apply_linear(x, params["weight"], outputs, transposed)
-        cache["x"] = x
+        y = product.forward(params, cache, x)
         cache["slope"] = buffer(y.shape, y)
         return ops.bias_gelu_into(y, cache["slope"], params["bias"], by_tanh)
 
@@ -286,23 +282,19 @@ def matmul_gelu(
         The first call computes it, overwriting the slope, and also the gradient of the bias.
         """
         if "slope" in cache:
-            cache["dbias"] = buffer((outputs,), dy, accumulation_dtype(dy.dtype))
+            cache["dbias"] = buffer(bias.shape, dy, accumulation_dtype(dy.dtype))
             cache["dz"] = ops.multiply_and_sum_into(cache.pop("slope"), dy, cache["dbias"])
         return cache["dz"]
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        _weight_gradient_into(
-            grads["weight"], cache["x"], preactivation_gradient(cache, dy), transposed
-        )
+        assert product.gradients is not None
+        product.gradients(params, grads, cache, preactivation_gradient(cache, dy))
         grads["bias"][...] = cache["dbias"]
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        dz = preactivation_gradient(cache, dy)
-        return ops.matmul_into(
-            buffer(cache["x"].shape, dy), dz, _transposed_if(params["weight"], not transposed)
-        )
+        return product.backward(params, cache, preactivation_gradient(cache, dy))
 
     parameters = {"weight": weight, "bias": bias}
     return supports_16_bits(

@@ -167,7 +167,6 @@ GRADIENTS: dict[str, Callable[[LayerPass], dict[str, PerSample]]] = {
     "hpcai.nn.layers.matmul_gelu": _linear_gelu,
     "hpcai.nn.layers.conv2d": _convolution,
     "hpcai.nn.images.group_norm": _group_norm,
-    "hpcai.nn.sequence.unembedding": _linear,
     "hpcai.nn.sequence.embedding": _embedding,
     "hpcai.nn.sequence.norm": _norm,
     "hpcai.nn.grouped.head_norm": _head_norm,
@@ -192,8 +191,6 @@ WITHOUT_PARAMETERS = (
     "hpcai.parallel.tensor._Rows",
 )
 """The factories of layers without parameters that keep samples independent."""
-
-_MAY_SHARE = ("hpcai.nn.sequence.unembedding",)
 
 
 def maker(function: Any) -> str:
@@ -248,10 +245,8 @@ def _is_known_layer(layer: Layer) -> bool:
     """Return whether all functions of the layer come from one known factory."""
     functions = (layer.forward, layer.backward, layer.gradients)
     makers = {maker(function) for function in functions if function is not None}
-    if len(makers) > 1:
+    if len(makers) > 1 or (layer.shares_parameters_with and layer.matrix != "token"):
         return False
-    if layer.shares_parameters_with:
-        return makers.issubset(_MAY_SHARE)
     return makers.issubset(GRADIENTS if layer.parameters else WITHOUT_PARAMETERS)
 
 

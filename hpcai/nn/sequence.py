@@ -23,11 +23,11 @@ from hpcai.nn.layers import (
     Layer,
     Parameter,
     Params,
-    apply_linear,
     buffer,
     contiguous,
     dims,
     lazy,
+    matmul,
     supports_16_bits,
 )
 from hpcai.nn.split import UNSPLIT, Split
@@ -72,15 +72,7 @@ def embedding(
             positions.
     """
     vocabulary = split.share(tokens)
-    shapes = {
-        "token": Parameter(
-            (vocabulary.stop - vocabulary.start, width),
-            std,
-            "normal",
-            full_shape=(tokens, width),
-            part=(vocabulary,),
-        ),
-    }
+    shapes = {"token": _token_rows(tokens, width, std, split)}
     if positions != 0:
         shapes["position"] = Parameter((positions or context, width), std, "normal")
 
@@ -125,39 +117,15 @@ def unembedding(
     tied_to: the name of the embedding whose "token" is used as the matrix; None: the layer has its
     own.
     """
-    vocabulary = split.share(tokens)
-    token = Parameter(
-        (vocabulary.stop - vocabulary.start, width),
-        std,
-        "normal",
-        full_shape=(tokens, width),
-        part=(vocabulary,),
-    )
+    matrix = _token_rows(tokens, width, std, split)
+    layer = matmul(name, matrix, None, transposed=True, key="token")
+    return layer._replace(shares_parameters_with=tied_to, kind="")
 
-    @dims(2)
-    def forward(params: Params, cache: Cache, x: Array) -> Array:
-        cache["x"] = x
-        return apply_linear(x, params["token"], token.shape[0], transposed=True)
 
-    @dims(2)
-    def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        ops.matmul_into(grads["token"], dy.T, cache["x"])
-
-    @dims(2)
-    def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        return ops.matmul_into(buffer(cache["x"].shape, dy), dy, params["token"])
-
-    layer = Layer(
-        name,
-        {"token": token},
-        forward,
-        backward,
-        gradients,
-        shares_parameters_with=tied_to,
-        matrix="token",
-        transposed=True,
-    )
-    return supports_16_bits(layer)
+def _token_rows(tokens: int, width: int, std: float, split: Split) -> Parameter:
+    """Return this rank's part of a matrix with a row for each token."""
+    rows = split.share(tokens)
+    return Parameter((rows.stop - rows.start, width), std, "normal", (tokens, width), (rows,))
 
 
 def norm(

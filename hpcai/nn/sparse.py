@@ -24,22 +24,7 @@ def logistic(features: int, outputs: int, loss: Loss) -> Model:
 
     Raises: UsageError for another number of outputs.
     """
-    _require_two_classes("logistic", outputs)
-
-    def forward(params: Params, cache: Cache, x: Array) -> Array:
-        index, values = cache["x"] = unpacked(np.asarray(x, np.int64))
-        return _logits(params["bias"] + (params["weight"][index] * values).sum(1))
-
-    def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        _linear_gradients(grads, cache, dy)
-
-    parameters = {
-        "weight": Parameter((features,), 0.0, "constant"),
-        "bias": Parameter((1,), 0.0, "constant"),
-    }
-    return sequential(
-        "logistic", Layer("linear1", parameters, forward, _no_input_gradient, gradients), loss=loss
-    )
+    return _model("logistic", "linear1", features, outputs, loss, factors=None)
 
 
 def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
@@ -52,22 +37,37 @@ def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
     Raises: UsageError for another number of outputs.
     Source: Rendle, ICDM 2010.
     """
-    _require_two_classes("fm", outputs)
+    return _model("fm", "machine1", features, outputs, loss, factors)
+
+
+def _model(
+    name: str, layer_name: str, features: int, outputs: int, loss: Loss, factors: int | None
+) -> Model:
+    """Return a factorization machine; without factors it is logistic regression."""
+    if outputs != 2:
+        targets = f"{outputs} classes" if outputs > 1 else "a regression target"
+        raise UsageError(f"--model {name} tells two classes apart, but the data have {targets}")
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         index, values = cache["x"] = unpacked(np.asarray(x, np.int64))
-        weighted_factors = params["factors"][index] * values[..., None]
-        cache["parts"] = weighted_factors
-        cache["sums"] = weighted_factors.sum(1)
-        interactions = (cache["sums"] ** 2 - (weighted_factors**2).sum(1)).sum(1) / 2
-        return _logits(params["bias"] + (params["weight"][index] * values).sum(1) + interactions)
+        z = params["bias"] + (params["weight"][index] * values).sum(1)
+        if factors is not None:
+            weighted_factors = params["factors"][index] * values[..., None]
+            cache["parts"] = weighted_factors
+            cache["sums"] = weighted_factors.sum(1)
+            z = z + (cache["sums"] ** 2 - (weighted_factors**2).sum(1)).sum(1) / 2
+        return np.stack([np.zeros_like(z), z], axis=1)
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         """Write the dense gradients of weight, bias and factors. dy[:, 1] is that of z."""
-        _linear_gradients(grads, cache, dy)
         index, values = cache["x"]
+        terms = dy[:, 1, None] * values
+        grads["weight"][...] = np.bincount(index.reshape(-1), terms.reshape(-1), features)
+        grads["bias"][...] = dy[:, 1].sum()
+        if factors is None:
+            return
         other_factors = cache["sums"][:, None] - cache["parts"]  # summed over the other features
-        factor_gradients = (dy[:, 1, None] * values)[..., None] * other_factors
+        factor_gradients = terms[..., None] * other_factors
         for k in range(factors):
             grads["factors"][:, k] = np.bincount(
                 index.reshape(-1), factor_gradients[..., k].reshape(-1), features
@@ -76,29 +76,11 @@ def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
     parameters = {
         "weight": Parameter((features,), 0.0, "constant"),
         "bias": Parameter((1,), 0.0, "constant"),
-        "factors": Parameter((features, factors), 0.01, "normal"),
     }
-    return sequential(
-        "fm", Layer("machine1", parameters, forward, _no_input_gradient, gradients), loss=loss
-    )
-
-
-def _require_two_classes(name: str, outputs: int) -> None:
-    if outputs != 2:
-        targets = f"{outputs} classes" if outputs > 1 else "a regression target"
-        raise UsageError(f"--model {name} tells two classes apart, but the data have {targets}")
-
-
-def _logits(z: Array) -> Array:
-    return np.stack([np.zeros_like(z), z], axis=1)
-
-
-def _linear_gradients(grads: Params, cache: Cache, dy: Array) -> None:
-    index, values = cache["x"]
-    grads["weight"][...] = np.bincount(
-        index.reshape(-1), (dy[:, 1, None] * values).reshape(-1), len(grads["weight"])
-    )
-    grads["bias"][...] = dy[:, 1].sum()
+    if factors is not None:
+        parameters["factors"] = Parameter((features, factors), 0.01, "normal")
+    layer = Layer(layer_name, parameters, forward, _no_input_gradient, gradients)
+    return sequential(name, layer, loss=loss)
 
 
 def _no_input_gradient(params: Params, cache: Cache, dy: Array) -> Array:

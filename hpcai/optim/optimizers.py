@@ -83,34 +83,28 @@ def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
 
     Cost: 20 bytes an element in f32.
     """
-    require_below_one(momentum, mu=mu)
-    require_not_negative(momentum, weight_decay=weight_decay)
-
-    def update(
-        params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
-    ) -> None:
-        (m,) = _checked_state("momentum", state, ("momentum",), step, lr, scale)
-        _caller(ops.momentum_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
-
-    return on_any_gpu(
-        Optimizer("momentum", lambda params: {"momentum": np.zeros_like(params)}, update)
-    )
+    return _with_momentum(momentum, mu, weight_decay)
 
 
 def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
     """m = mu m + g; p -= lr (g + mu m) (Sutskever et al., ICML 2013, in PyTorch's form)."""
-    require_below_one(nesterov, mu=mu)
-    require_not_negative(nesterov, weight_decay=weight_decay)
+    return _with_momentum(nesterov, mu, weight_decay)
+
+
+def _with_momentum(maker: Callable[..., Optimizer], mu: float, weight_decay: float) -> Optimizer:
+    """Return the optimizer with the name of `maker`, whose update is the operation NAME_into."""
+    name = maker.__name__
+    require_below_one(maker, mu=mu)
+    require_not_negative(maker, weight_decay=weight_decay)
 
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
-        (m,) = _checked_state("nesterov", state, ("momentum",), step, lr, scale)
-        _caller(ops.nesterov_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
+        (m,) = _checked_state(name, state, ("momentum",), step, lr, scale)
+        operation = getattr(ops, f"{name}_into")
+        _caller(operation, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
-    return on_any_gpu(
-        Optimizer("nesterov", lambda params: {"momentum": np.zeros_like(params)}, update)
-    )
+    return on_any_gpu(Optimizer(name, lambda params: {"momentum": np.zeros_like(params)}, update))
 
 
 def adam(
