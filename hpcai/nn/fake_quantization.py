@@ -82,15 +82,16 @@ def with_fake_quantization(model: Model, name: str | None) -> tuple[Model, Range
 
 def _fake_quantize_layer(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> Layer:
     """Return the layer with its weights, and with `ranges` its inputs, fake-quantized."""
-    owner = layer.shares_parameters_with or layer.name
     layer_forms = {
-        key: forms[f"{owner}.{key}"] for key in layer.parameters if f"{owner}.{key}" in forms
+        key: forms[layer.slot_name(key)]
+        for key in layer.parameters
+        if layer.slot_name(key) in forms
     }
     if not layer_forms:
         return layer
     range_row = -1  # the layer's row in `ranges`, if it has one
     if layer.matrix:
-        name = f"{owner}.{layer.matrix}"
+        name = layer.slot_name(layer.matrix)
         _require_unsplit_groups(layer, name, layer_forms[layer.matrix])
         if ranges is not None:
             range_row = ranges.names.index(name)

@@ -93,6 +93,10 @@ class Layer(NamedTuple):
     settings: Mapping[str, Any] = {}
     build: Callable[[tuple[int, ...]], Sequence[Layer]] | None = None
 
+    def slot_name(self, key: str) -> str:
+        """Return the name that the layer's parameter `key` has in a model's layout."""
+        return f"{self.shares_parameters_with or self.name}.{key}"
+
 
 def mark_16_bits(function: Compute) -> Compute:
     """Declare that a function of a layer or a loss takes 16-bit arrays on a GPU.

@@ -108,12 +108,8 @@ def numbered_like(part: Model, full_model: Model) -> Model:
     """Return a part of an adapted model, with its parameters numbered as in the full model."""
     numbers = dict(zip(models.parameters(full_model), full_model.numbers, strict=True))
     for layer in full_model.layers:
-        owner = layer.shares_parameters_with
-        if owner:
-            # the last stage of a pipeline has its own copy of tied rows
-            numbers |= {
-                f"{layer.name}.{key}": numbers[f"{owner}.{key}"] for key in layer.parameters
-            }
+        for key in layer.parameters:  # the last stage of a pipeline has its own copy of tied rows
+            numbers[f"{layer.name}.{key}"] = numbers[layer.slot_name(key)]
     return part._replace(numbers=tuple(numbers[name] for name in models.parameters(part)))
 
 

@@ -102,7 +102,7 @@ def _with_unique_names(parts: Sequence[Layer]) -> tuple[Layer, ...]:
 def _owned_parameters(parts: Sequence[Layer]) -> dict[str, Parameter]:
     """Return the parameters that the layers own, by their names in the layout."""
     return {
-        f"{layer.name}.{key}": p
+        layer.slot_name(key): p
         for layer in parts
         if layer.shares_parameters_with is None
         for key, p in layer.parameters.items()
@@ -121,9 +121,8 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
     kept = []
     numbers = []
     for layer in selected:
-        owner = layer.shares_parameters_with or layer.name
         if layer.shares_parameters_with not in names:
-            numbers += [number_by_name[f"{owner}.{key}"] for key in layer.parameters]
+            numbers += [number_by_name[layer.slot_name(key)] for key in layer.parameters]
             layer = layer._replace(shares_parameters_with=None)
         kept.append(layer)
     return sequential(model.name, *kept, loss=model.loss)._replace(numbers=tuple(numbers))
@@ -309,11 +308,9 @@ def pieces(
 def per_layer(model: Model, flat: Array) -> list[Params]:
     """Return for each layer the views of its parameters (or gradients) in `flat`, by name."""
     views = arena.views(flat, model.layout)
-    result = []
-    for layer in model.layers:
-        owner = layer.shares_parameters_with or layer.name
-        result.append({key: views[f"{owner}.{key}"] for key in layer.parameters})
-    return result
+    return [
+        {key: views[layer.slot_name(key)] for key in layer.parameters} for layer in model.layers
+    ]
 
 
 def starts(model: Model) -> list[int]:

@@ -266,7 +266,7 @@ def gradients(passes: Sequence[LayerPass]) -> dict[str, PerSample]:
     by_name: dict[str, Any] = {}
     for layer_pass in passes:
         for key, terms in GRADIENTS[maker(layer_pass.layer.forward)](layer_pass).items():
-            name = f"{layer_pass.layer.shares_parameters_with or layer_pass.layer.name}.{key}"
+            name = layer_pass.layer.slot_name(key)
             # A shared parameter has a list of terms, which + joins.
             by_name[name] = by_name[name] + terms if name in by_name else terms
     return by_name

@@ -71,9 +71,7 @@ def inputs_last_by_name(model: Model, names: Sequence[str]) -> dict[str, bool]:
     Raises: UsageError for an array that multiplies no inputs.
     """
     transposed = {
-        f"{layer.shares_parameters_with or layer.name}.{layer.matrix}": layer.transposed
-        for layer in model.layers
-        if layer.matrix
+        layer.slot_name(layer.matrix): layer.transposed for layer in model.layers if layer.matrix
     }
     unknown = next((name for name in names if name not in transposed), None)
     if unknown:

@@ -60,11 +60,7 @@ def matrices(model: Model) -> dict[str, Layer]:
 
     Raises: UsageError if the model has no matrix, or a matrix has too many inputs.
     """
-    by_name = {
-        f"{layer.shares_parameters_with or layer.name}.{layer.matrix}": layer
-        for layer in model.layers
-        if layer.matrix
-    }
+    by_name = {layer.slot_name(layer.matrix): layer for layer in model.layers if layer.matrix}
     if not by_name:
         raise UsageError(
             f"the model {model.name} has no matrix to quantize; expected linear layers or "
@@ -202,16 +198,13 @@ def per_layer(
     """
     stored_names = [name for name, *_ in models.pieces(model, full_model)]
     names = dict(zip(models.parameters(model), stored_names, strict=True))
-    params: list[Params] = []
-    for layer in model.layers:
-        owner = layer.shares_parameters_with or layer.name
-        params.append(
-            {
-                key: _load_parameter(layer, key, names[f"{owner}.{key}"], arrays, group)
-                for key in layer.parameters
-            }
-        )
-    return params
+    return [
+        {
+            key: _load_parameter(layer, key, names[layer.slot_name(key)], arrays, group)
+            for key in layer.parameters
+        }
+        for layer in model.layers
+    ]
 
 
 def _load_parameter(

@@ -93,8 +93,7 @@ class FullGradients:
         self.flat = flat
         self.views = per_layer(model, flat)
         self._names = [
-            {key: f"{layer.shares_parameters_with or layer.name}.{key}" for key in layer.parameters}
-            for layer in model.layers
+            {key: layer.slot_name(key) for key in layer.parameters} for layer in model.layers
         ]
         self.written: set[str] = set()
         self._scratch = flat[:0]
@@ -182,9 +181,7 @@ class ShardedGradients:
         Collective if it begins another unit.
         """
         unit = self.unit_of[i]
-        layer = self.model.layers[i]
-        owner = layer.shares_parameters_with or layer.name
-        names = {f"{owner}.{key}" for key in self.views[i]}
+        names = set(map(self.model.layers[i].slot_name, self.views[i]))
         # A second write to a gradient would overwrite the first, so the unit is reduced before it.
         if unit != self._current_unit or names & self._visited:
             self.finish()
@@ -283,9 +280,8 @@ def _buffers(
 def units(model: Model, itemsize: int, unit_bytes: int) -> list[slice]:
     """Return slices of the flat layout, of about `unit_bytes` each; no slice cuts a layer."""
     owners = {
-        f"{layer.name}.{key}": layer.name
+        layer.slot_name(key): layer.shares_parameters_with or layer.name
         for layer in model.layers
-        if not layer.shares_parameters_with
         for key in layer.parameters
     }
     return arena.buckets(model.layout, itemsize, unit_bytes, group_of=owners.__getitem__)
@@ -299,8 +295,7 @@ def _unit_views(
     views: list[Params] = []
     unit_of = []
     for layer in model.layers:
-        owner = layer.shares_parameters_with or layer.name
-        slots = {key: by_name[f"{owner}.{key}"] for key in layer.parameters}
+        slots = {key: by_name[layer.slot_name(key)] for key in layer.parameters}
         unit = _unit_containing(units, list(slots.values()))
         begin = units[unit].start
         views.append(
