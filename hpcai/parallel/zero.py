@@ -14,7 +14,7 @@ Cost: stages 1 and 2 send the bytes of an all-reduce; stage 3 sends 1.5 times as
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -35,18 +35,31 @@ class Piece(NamedTuple):
     flat: slice
     shard: slice
 
+    def without(self, holes: Iterable[slice]) -> list[Piece]:
+        """Return the pieces that remain when these slices of the flat layout are cut out."""
+        shift = self.shard.start - self.flat.start
+        spans = arena.subtract_slices(self.flat, holes)
+        return [Piece(span, slice(span.start + shift, span.stop + shift)) for span in spans]
+
+
+def back_to_back(spans: Iterable[slice]) -> list[Piece]:
+    """Return the pieces of a shard that consists of these slices of the flat layout."""
+    owned = []
+    offset = 0
+    for span in spans:
+        end = offset + span.stop - span.start
+        owned.append(Piece(span, shard=slice(offset, end)))
+        offset = end
+    return owned
+
 
 def pieces(units: Sequence[slice], comm: Communicator, rank: int | None = None) -> list[Piece]:
     """Return the chunk of every unit that `rank` (default: this rank) updates."""
-    owned = []
-    offset = 0
+    spans = []
     for unit in units:
         chunk = comm.chunk(unit.stop - unit.start, rank)
-        size = chunk.stop - chunk.start
-        flat = slice(unit.start + chunk.start, unit.start + chunk.stop)
-        owned.append(Piece(flat, shard=slice(offset, offset + size)))
-        offset += size
-    return owned
+        spans.append(slice(unit.start + chunk.start, unit.start + chunk.stop))
+    return back_to_back(spans)
 
 
 def scatter(flat: Array, owned: Sequence[Piece]) -> Array:

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import Collectives, Communicator, votes
-from hpcai.core.arena import named_slot, subtract_slices
+from hpcai.core.arena import named_slot
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models
@@ -166,8 +166,7 @@ def _init(
     buffers = Buffers(
         params, stored, computed, grads, optimizer_state, weights, gradients, segments, prefixed
     )
-    grad_spans = [(segment.flat, segment.grads) for segment in segments]
-    param_spans = [(segment.flat, segment.params) for segment in segments]
+    counted = [rest for piece in owned for rest in piece.without(duplicated)]
     return Sharded(
         setup=setup,
         buffers=buffers,
@@ -175,8 +174,8 @@ def _init(
         owned=owned,
         owned_by=owned_by,
         shards=stage > 0,
-        counted=_counted_slices(grad_spans, duplicated),
-        counted_params=_counted_slices(param_spans, duplicated),
+        counted=[piece.flat if stage < 2 else piece.shard for piece in counted],
+        counted_params=[piece.flat if params_are_flat else piece.shard for piece in counted],
         updated=segments,
         role=Role(setup.mesh.world, groups=1.0, portion=(dp.rank, dp.size)),
         collectives=dp,
@@ -194,21 +193,6 @@ def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
     # the number of elements before the next cache line
     start = -padded.ctypes.data % CACHE_LINE_BYTES // dtype.itemsize
     return padded[start : start + size]
-
-
-def _counted_slices(
-    segments: list[tuple[slice, slice]], duplicated: Sequence[slice]
-) -> list[slice]:
-    """Return the slices of a buffer that remain when `duplicated` is cut out of the flat layout.
-
-    segments: pairs of a slice of the flat layout and the matching slice of the buffer.
-    """
-    spans = []
-    for flat, span in segments:
-        shift = span.start - flat.start
-        for part in subtract_slices(flat, duplicated):
-            spans.append(slice(part.start + shift, part.stop + shift))
-    return spans
 
 
 def _allreduce_bucket(state: Sharded, i: int) -> None:

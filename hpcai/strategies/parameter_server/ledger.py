@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from hpcai.core.arena import subtract_slices
 from hpcai.parallel.zero import Piece
 
 
@@ -77,12 +76,7 @@ class Ledger:
         """Return what of a server's pieces still lacks the gradient of an unfinished part."""
         if task not in self.partial:
             return list(pieces)
-        missing = []
-        for piece in pieces:
-            shift = piece.shard.start - piece.flat.start
-            for span in subtract_slices(piece.flat, self.partial[task]):
-                missing.append(Piece(span, slice(span.start + shift, span.stop + shift)))
-        return missing
+        return [rest for piece in pieces for rest in piece.without(self.partial[task])]
 
     def to_json(self) -> list[Any]:
         """Return the ledger as JSON."""

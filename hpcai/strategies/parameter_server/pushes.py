@@ -18,7 +18,7 @@ from hpcai.compress.codec import Codec, Payload, encode_with_feedback
 from hpcai.core.arena import ALIGN
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
-from hpcai.parallel.zero import Piece
+from hpcai.parallel.zero import Piece, back_to_back
 from hpcai.reduce import decode_into
 from hpcai.strategies.strategy import PersistentArray
 
@@ -103,12 +103,8 @@ class Pushes:
         # A server keeps its pieces of each worker's gradient back to back.
         is_server = bool(cluster.local_slices)
         workers = range(cluster.workers if is_server else 0)
-        pieces = []
-        size = 0
-        for span in cluster.local_slices:
-            end = size + span.stop - span.start
-            pieces.append(Piece(span, slice(size, end)))
-            size = end
+        pieces = back_to_back(cluster.local_slices)
+        size = pieces[-1].shard.stop if pieces else 0
         self._sources = parts or [np.zeros(size, grads.dtype) for _ in workers]
         self.gradients = [[self.gradient(worker, piece) for piece in pieces] for worker in workers]
 

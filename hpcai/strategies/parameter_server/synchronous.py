@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.parallel.zero import Piece
+from hpcai.parallel.zero import Piece, back_to_back
 from hpcai.strategies.parameter_server.pushes import (
     PushCompression,
     Pushes,
@@ -55,15 +55,8 @@ def synchronous_servers(
 
     def owned(setup: Setup, rank: int) -> list[Piece]:
         """Return the non-empty slices that a rank serves, packed back to back in its shard."""
-        pieces = list[Piece]()
-        offset = 0
         cluster = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
-        for span in cluster.slices_of(rank):
-            size = span.stop - span.start
-            if size:
-                pieces.append(Piece(span, slice(offset, offset + size)))
-            offset += size
-        return pieces
+        return back_to_back(span for span in cluster.slices_of(rank) if span.start < span.stop)
 
     def init(base: Sharded, setup: Setup) -> ParameterServerState:
         """Divide the ranks into workers and servers, and allocate the buffers of pushes."""
