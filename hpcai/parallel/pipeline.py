@@ -224,8 +224,15 @@ class _Pass:
         self.slots[action.micro, action.chunk] = slot
         x = micro.x if stage == 0 else self.inbox[ACTIVATIONS].take(stage, action.micro)
         begin = perf_counter()
-        position = None if self.step is None else BatchPosition(self.step, micro.first)
-        y = self._forward_stage(slot, span, x, position, micro)
+        if self.stages.recompute is None or self.grads is None:
+            y = self._forward_layers(slot, span, x, micro)
+        else:  # activation checkpointing: keep only each group's input
+            y = x
+            for group in _groups_within(self.stages.recompute, span):
+                slot.inputs.append(y)
+                y = self._forward_layers(slot, group, y, micro)
+                for cache in slot.caches[group]:
+                    cache.clear()
         is_last_stage = stage == self.stage_count - 1
         if is_last_stage and self.step is None:
             self.on_predictions(to_f32(y), micro.target)
@@ -249,7 +256,8 @@ class _Pass:
     def backward(self, action: Action) -> float:
         """Run one micro-batch backward through a stage, and send the input's gradient on.
 
-        An action of kind "B" also computes the weights' gradients; "I" leaves them to a later "W".
+        An action of kind "B" also computes the weights' gradients; "I" leaves them to a later "W",
+        unless activations are recomputed.
 
         Returns: the time at which the output's gradient had arrived.
         """
@@ -262,11 +270,24 @@ class _Pass:
             dy = self.inbox[GRADIENTS].take(stage, action.micro)
         begin = perf_counter()
         micro = self.micros[action.micro]
-        dx = self._backward_stage(
-            slot, span, dy, micro, need_input_grad=stage > 0, defer_weights=action.kind == "I"
-        )
+        recompute = self.stages.recompute
+        defers_weights = action.kind == "I" and recompute is None
+        for group in [span] if recompute is None else reversed(_groups_within(recompute, span)):
+            if recompute is not None:  # fill the caches again; the output is not needed
+                self._forward_layers(slot, group, slot.inputs.pop(), micro)
+            dy = models.backward(
+                self.model,
+                self.params,
+                self.grads,
+                slot.caches,
+                dy,
+                self.filled,
+                group,
+                need_input_grad=stage > 0 or group.start > span.start,
+                deferred=slot.deferred if defers_weights else None,
+            )
         if stage > 0:
-            self._send(dx, stage - 1, GRADIENTS)
+            self._send(dy, stage - 1, GRADIENTS)
         if action.kind == "B":
             self.release(action)
         return begin
@@ -308,80 +329,12 @@ class _Pass:
             request = message.send_bare(self.comm, y, stage % self.comm.size, lane)
             self.pending_sends.append((request, y))  # y must live until the send completes
 
-    def _forward_stage(
-        self, slot: _Slot, span: slice, x: Array, position: BatchPosition | None, micro: MicroBatch
-    ) -> Array:
-        """Run the layers in `span` forward on x, and return their output.
-
-        With recomputation, `slot` keeps only each group's input. `position` is None in evaluation.
-        """
-        if self.stages.recompute is None or self.grads is None:
-            return models.forward(
-                self.model, self.params, slot.caches, x, span, position, micro.target, micro.spans
-            )
-        # Activation checkpointing: keep only each group's input.
-        for group in _groups_within(self.stages.recompute, span):
-            slot.inputs.append(x)
-            x = models.forward(
-                self.model, self.params, slot.caches, x, group, position, micro.target, micro.spans
-            )
-            for cache in slot.caches[group]:
-                cache.clear()
-        return x
-
-    def _backward_stage(
-        self,
-        slot: _Slot,
-        span: slice,
-        dy: Array,
-        micro: MicroBatch,
-        need_input_grad: bool,
-        defer_weights: bool,
-    ) -> Array:
-        """Run a stage's backward pass. With recomputation, first repeat each forward pass.
-
-        Returns the gradient of the stage's input, if `need_input_grad`. With `defer_weights` and no
-        recomputation, the weights' gradients are not computed, but noted in `slot.deferred`.
-        """
-        grads: Any = self.grads
-        if self.stages.recompute is None:
-            deferred = slot.deferred if defer_weights else None
-            return models.backward(
-                self.model,
-                self.params,
-                grads,
-                slot.caches,
-                dy,
-                self.filled,
-                span,
-                need_input_grad=need_input_grad,
-                deferred=deferred,
-            )
+    def _forward_layers(self, slot: _Slot, span: slice, x: Array, micro: MicroBatch) -> Array:
+        """Run the layers in `span` forward on x, and return their output."""
         position = None if self.step is None else BatchPosition(self.step, micro.first)
-        for group in reversed(_groups_within(self.stages.recompute, span)):
-            need_group_input_grad = need_input_grad or group.start > span.start
-            # Run only to fill the caches again; the output is not needed.
-            models.forward(
-                self.model,
-                self.params,
-                slot.caches,
-                slot.inputs.pop(),
-                group,
-                position,
-                micro.target,
-                micro.spans,
-            )
-            dy = models.backward(
-                self.model,
-                self.params,
-                grads,
-                slot.caches,
-                dy,
-                self.filled,
-                group,
-                need_input_grad=need_group_input_grad,
-            )
-        return dy
+        return models.forward(
+            self.model, self.params, slot.caches, x, span, position, micro.target, micro.spans
+        )
 
 
 def _groups_within(groups: Sequence[slice], span: slice) -> list[slice]:

@@ -16,7 +16,9 @@ stage it needs F of that stage. All are of the same micro-batch.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
+from math import inf
 from typing import NamedTuple
 
 from hpcai.errors import UsageError
@@ -176,61 +178,37 @@ def simulate(
     cost_s = {kind: seconds[kind] for kind in "FIW"}
     cost_s["B"] = cost_s["I"] + cost_s["W"]
     stages = ranks * (1 + max(action.chunk for order in schedule for action in order))
-    end_times: dict[tuple[str, int, int], float] = {}
-    next_action = [0] * ranks
-    clock = [0.0] * ranks
+    end_times: dict[tuple[str, int, int], float] = {}  # by (kind, stage, micro-batch)
+
+    def ready_time(kind: str, stage: int, micro: int) -> float:
+        """Return when the inputs of an action are ready; infinity if that is not known yet."""
+        if kind == "W":
+            return end_times.get(("I", stage, micro), inf)
+        if kind == "F":
+            return end_times.get(("F", stage - 1, micro), inf) + message_s if stage else 0.0
+        if stage == stages - 1:
+            return end_times.get(("F", stage, micro), inf)
+        return end_times.get(("I", stage + 1, micro), inf) + message_s
+
     timelines: list[list[TimedAction]] = [[] for _ in range(ranks)]
-    while any(next_action[rank] < len(schedule[rank]) for rank in range(ranks)):
-        progressed = False
-        for rank in range(ranks):
-            while next_action[rank] < len(schedule[rank]):
-                action = schedule[rank][next_action[rank]]
-                ready_s = _ready_time(action, rank, ranks, stages, end_times, message_s)
-                if ready_s is None:
+    remaining = [deque(order) for order in schedule]
+    while any(remaining):
+        finished_before = len(end_times)
+        for rank, (actions, timeline) in enumerate(zip(remaining, timelines, strict=True)):
+            while actions:
+                kind, micro, chunk = actions[0]
+                stage = chunk * ranks + rank
+                start = max(timeline[-1].end if timeline else 0.0, ready_time(kind, stage, micro))
+                if start == inf:
                     break
-                start = max(clock[rank], ready_s)
-                clock[rank] = start + cost_s[action.kind]
-                timelines[rank].append(TimedAction(action, start, clock[rank]))
-                kind = "I" if action.kind == "B" else action.kind  # both give the input's gradient
-                end_times[kind, _stage(action, rank, ranks), action.micro] = clock[rank]
-                next_action[rank] += 1
-                progressed = True
-        if not progressed:
-            blocked = [order[i] for order, i in zip(schedule, next_action, strict=True)]
+                end = start + cost_s[kind]
+                timeline.append(TimedAction(actions.popleft(), start, end))
+                # B gives the input's gradient as I does.
+                end_times["I" if kind == "B" else kind, stage, micro] = end
+        if len(end_times) == finished_before:
+            blocked = [actions[0] for actions in remaining if actions]
             raise RuntimeError(f"the plan has a deadlock at {blocked}")
     return timelines
-
-
-def _stage(action: Action, rank: int, ranks: int) -> int:
-    return action.chunk * ranks + rank
-
-
-def _ready_time(
-    action: Action,
-    rank: int,
-    ranks: int,
-    stages: int,
-    end_times: dict[tuple[str, int, int], float],
-    message_s: float,
-) -> float | None:
-    """Return the time when the inputs of an action are ready; None if it is not known yet.
-
-    `end_times` has the end of each finished action by (kind, stage, micro-batch), with "B" entered
-    as "I". `message_s` is the time of a message between stages.
-    """
-    stage = _stage(action, rank, ranks)
-    micro = action.micro
-    if action.kind == "W":
-        return end_times.get(("I", stage, micro))
-    if action.kind == "F":
-        if stage == 0:
-            return 0.0
-        previous_stage_end = end_times.get(("F", stage - 1, micro))
-        return previous_stage_end + message_s if previous_stage_end is not None else None
-    if stage == stages - 1:
-        return end_times.get(("F", stage, micro))
-    next_stage_end = end_times.get(("I", stage + 1, micro))
-    return next_stage_end + message_s if next_stage_end is not None else None
 
 
 def bubble(timelines: list[list[TimedAction]]) -> float:
