@@ -248,7 +248,7 @@ class _Spawner:
             for rank in range(1, team.size):  # a file descriptor in a pickle can be fetched once
                 _send(team, dumps((fn, args)), rank)
         else:
-            _broadcast(team, pickled)
+            team.broadcast_object(pickled)
         failure = self._run_worker(team, order, pickled)
         if failure:
             raise failure.exception()
@@ -280,7 +280,8 @@ class _Spawner:
             if order.kind == "end":
                 ending.skip_rest_of_program()
             if order.kind == "call":
-                pickled = _receive(team) if self._is_on_one_node(team) else _broadcast(team, b"")
+                is_shared = self._is_on_one_node(team)
+                pickled = _receive(team) if is_shared else team.broadcast_object(b"")
                 self._run_worker(team, order, pickled)
                 del pickled  # it may hold large tensors
             self.missed.append(order.kind == "call")
@@ -349,13 +350,6 @@ def _receive(team: Communicator) -> bytes:
     with waits_limited(team, ENDLESS_S):
         (size,) = team.recv(np.empty(1, np.int64), 0)
         return team.recv(np.empty(size, np.uint8), 0).tobytes()
-
-
-def _broadcast(team: Communicator, pickled: bytes) -> bytes:
-    """Return the parent's pickle, which may be too long for broadcast_object. Collective."""
-    size = team.broadcast_object(len(pickled))
-    buffer = bytearray(pickled) if pickled else bytearray(size)
-    return team.broadcast(np.frombuffer(buffer, np.uint8)).tobytes()
 
 
 def _failure_from(error: BaseException, worker: int) -> WorkerFailure | None:

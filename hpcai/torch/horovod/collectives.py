@@ -60,11 +60,6 @@ class HorovodCollective(NamedTuple):
     run: Callable[[ProcessGroupHpcai, Any, Tensors], Tensors]
     ragged: bool = False
 
-    @staticmethod
-    def named(name: str) -> HorovodCollective:
-        """Return the collective with this name."""
-        return COLLECTIVES[name]
-
     def allows_joined_ranks(self, how: Any) -> bool:
         """Return whether it can run after a rank has joined: zeros do not change a sum."""
         return self.name == "allreduce" and how.op in ("Sum", "Average")

@@ -22,7 +22,7 @@ from hpcai.comm import Communicator, checks, job
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.horovod import timeline
-from hpcai.torch.horovod.collectives import HorovodCollective
+from hpcai.torch.horovod.collectives import COLLECTIVES, HorovodCollective
 
 # Why a rank meets the others.
 WAITS = "waits"  # for a result
@@ -260,7 +260,7 @@ def _zero_call(name: str, signature: Any) -> PendingCall:
     """Return the call that a rank makes after it has joined: with zeros."""
     kind, how, tensor_specs = signature
     zeros = [_zeros(*spec) for spec in tensor_specs]
-    return PendingCall(name, HorovodCollective.named(kind), how, zeros)
+    return PendingCall(name, COLLECTIVES[kind], how, zeros)
 
 
 def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse_dims: int) -> torch.Tensor:
@@ -287,7 +287,7 @@ def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | N
         return HorovodInternalError(f"ranks ask for different things by the name {name!r}. {shown}")
     signature, ranks = next(iter(ranks_by_signature.items()))
     kind, how, _ = signature
-    if len(ranks) < len(statuses) and not HorovodCollective.named(kind).allows_joined_ranks(how):
+    if len(ranks) < len(statuses) and not COLLECTIVES[kind].allows_joined_ranks(how):
         joined = checks.name_ranks([rank for rank in range(len(statuses)) if rank not in ranks])
         return HorovodInternalError(
             f"{name!r} is {_describe(signature)}, which needs all ranks, but {joined} joined: only "

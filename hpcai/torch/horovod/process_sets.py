@@ -86,8 +86,8 @@ class ProcessSet:
             )
         return (self.ranks or []).index(world_rank)
 
-    def _begin(self, world: Communicator, set_id: int) -> None:
-        """Add the set under this ID (0: the global set), and on its members start negotiating.
+    def _begin(self, world: Communicator) -> None:
+        """Add the set under the next ID (0: the global set), and on its members start negotiating.
 
         Raises: HorovodArgumentError (ranks that `world` does not have).
         """
@@ -97,10 +97,11 @@ class ProcessSet:
             raise HorovodArgumentError(
                 f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}"
             )
-        self.process_set_id = set_id
+        self.process_set_id = set_id = max(_sets, default=-1) + 1
         if world.rank in self.ranks:
             self._negotiation = Negotiation(world.group(self.ranks, set_id) if set_id else world)
             stalls.watch(self._negotiation)
+        _sets[set_id] = self
 
     def _end(self) -> None:
         self.process_set_id = None
@@ -136,8 +137,7 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
         world = _select_world(comm)
         world.on_root(_start_timeline_from_environment)
         global_process_set.ranks = None
-        global_process_set._begin(world, 0)
-        _sets[0] = global_process_set
+        global_process_set._begin(world)
     if process_sets and not isinstance(process_sets, str):
         for process_set in process_sets:
             add_process_set(process_set)
@@ -205,7 +205,6 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     world = _world()
     if added.mpi_comm is not None:
         return _add_communicators(added, world)
-    set_id = max(_sets) + 1
     problem = sameness.difference(world, {"the ranks of add_process_set": added.ranks})
     if problem:
         raise HorovodArgumentError(problem)
@@ -214,8 +213,7 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
             "add_process_set expected new ranks, got those of an existing set: "
             f"{short_repr(added.ranks)}"
         )
-    added._begin(world, set_id)
-    _sets[set_id] = added
+    added._begin(world)
     return added
 
 
@@ -237,10 +235,8 @@ def _add_communicators(local: ProcessSet, world: Communicator) -> ProcessSet:
             (process_set for process_set in _sets.values() if process_set.ranks == ranks), None
         )
         if existing is None:
-            set_id = max(_sets) + 1
             added = local if ranks == local.ranks else ProcessSet(ranks)
-            added._begin(world, set_id)
-            _sets[set_id] = added
+            added._begin(world)
         elif ranks == local.ranks:  # as for MPI.COMM_WORLD
             local.process_set_id = existing.process_set_id
             local._negotiation = existing._negotiation
