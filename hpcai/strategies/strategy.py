@@ -356,20 +356,9 @@ def wrap_strategy(inner: Strategy, make: Callable[[State, Setup], State]) -> Str
 
     Callers override the functions that they change with `_replace`.
     """
-    return Strategy(
-        init=lambda setup: make(inner.init(setup), setup),
-        scale=lambda state, step: inner.scale(state.inner, step),
-        filled=lambda state, i: inner.filled(state.inner, i),
-        finalize=lambda state, totals: inner.finalize(state.inner, totals),
-        update=lambda state, totals, step, lr: inner.update(state.inner, totals, step, lr),
-        publish=lambda state: inner.publish(state.inner),
-        persistent=lambda state: inner.persistent(state.inner),
-        restored=lambda state: inner.restored(state.inner),
-        agreed=lambda state: inner.agreed(state.inner),
-        role=lambda state: inner.role(state.inner),
-        together=lambda state: inner.together(state.inner),
-        run=lambda state, trainer: inner.run(state.inner, trainer),
-        hand_over=lambda state, new_state, trainer: inner.hand_over(
-            state.inner, new_state, trainer
-        ),
-    )
+    delegated = Strategy._make(map(_on_inner_state, inner))
+    return delegated._replace(init=lambda setup: make(inner.init(setup), setup))
+
+
+def _on_inner_state(function: Any) -> Any:
+    return lambda state, *arguments: function(state.inner, *arguments)
