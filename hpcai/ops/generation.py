@@ -15,7 +15,6 @@ from typing import Any, TypeAlias
 from hpcai.core.integers import ceil_div, round_up  # noqa: F401  declarations name round_up
 from hpcai.core.xp import FOLD_CODES, Array
 from hpcai.ops import native
-from hpcai.ops.gpu.device import require_host
 from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import gated, layers, packed, rows
 from hpcai.ops.reference import generation as reference
@@ -46,7 +45,6 @@ def pack_lowbit_into(packed: Array, weight: Array, bits: int) -> Array:
     Integers have a scale for each 32 inputs of a column. Of several candidate scales for int4, the
     one with the smallest squared error wins. The bytes are the same on every processor.
     """
-    require_host("pack_lowbit_into", packed)
     if not native.is_native():
         return reference.pack_lowbit_into(packed, weight, bits)
     k, n = weight.shape
@@ -66,7 +64,6 @@ def lowbit_matmul_into(
     For bf16 weights x is rounded to bf16; else to int8, with a scale for each 32 inputs of a row.
     Cost: for up to about 4 rows, the time to read the packed weight.
     """
-    require_host("lowbit_matmul_into", x)
     bind_matmul(out, x, packed, bits, bias)()
     return out
 
@@ -118,7 +115,6 @@ def grouped_attention_into(
         window: the number of keys that a query sees; 0 for all.
         cap: scores become cap * tanh(score / cap); 0 for no cap.
     """
-    require_host("grouped_attention_into", x)
     if keys.dtype != values.dtype:
         raise TypeError(
             f"grouped_attention_into: expected values of {keys.dtype} like the keys, got "

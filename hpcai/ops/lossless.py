@@ -12,7 +12,6 @@ from typing import Any
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import DTYPES, Array
 from hpcai.ops import native
-from hpcai.ops.gpu import device
 from hpcai.ops.reference import lossless
 from hpcai.ops.signature import takes
 
@@ -37,7 +36,6 @@ def longest_payload(n: int, itemsize: int) -> int:
 )
 def encode_lossless_into(payload: Array, x: Array) -> int:
     """Encode the host array x into the start of `payload`, and return the number of bytes."""
-    device.require_host("encode_lossless_into", x)
     kernels: Any = native.kernels()
     if kernels is None:
         return lossless.encode_lossless_into(payload, x)
@@ -50,7 +48,6 @@ def decode_lossless_into(out: Array, payload: Array) -> Array:
 
     Raises: ValueError if it is not a payload of n elements.
     """
-    device.require_host("decode_lossless_into", out)
     kernels: Any = native.kernels()
     if kernels is None:
         valid = lossless.decode_lossless_into(out, payload)

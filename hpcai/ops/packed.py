@@ -12,7 +12,6 @@ from math import sqrt
 from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.ops.gpu.device import require_host
 from hpcai.ops.reference import packed as reference
 from hpcai.ops.signature import takes
 
@@ -48,7 +47,6 @@ def pack_into(packed: Array, weight: Array) -> Array:
 
     That order differs between processors.
     """
-    require_host("pack_into", packed)
     if not native.is_native():
         return reference.pack_into(packed, weight)
     k, n = weight.shape
@@ -64,7 +62,6 @@ def packed_matmul_into(out: Array, x: Array, packed: Array, bias: Array | None =
 
     Cost: for few rows, the time to read the weight.
     """
-    require_host("packed_matmul_into", x)
     if not native.is_native():
         return reference.packed_matmul_into(out, x, packed, bias)
     addresses = (
@@ -96,7 +93,6 @@ def paged_attention_into(
     sequence slots[r], whose page i is tables[slot, i]. A row's key and value are written into the
     cache first, so the rows of one sequence must be in order.
     """
-    require_host("paged_attention_into", x)
     if not native.is_native():
         return reference.paged_attention_into(y, keys, values, x, slots, positions, tables)
     _, heads, head_dim, _ = keys.shape
@@ -131,7 +127,6 @@ def pack_int4_into(packed: Array, levels: Array, scales: Array, group: int) -> A
 
     levels: from -8 to 7. scales: one for each `group` inputs of a column.
     """
-    require_host("pack_int4_into", packed)
     return reference.pack_int4_into(packed, levels, scales, group)
 
 
@@ -148,7 +143,6 @@ def int4_matmul_into(
     Cost: for few rows, the time to read the weight: an eighth of its f32 bytes, and a scale for
         each group.
     """
-    require_host("int4_matmul_into", x)
     if not native.is_native():
         return reference.int4_matmul_into(out, x, packed, group, bias)
     addresses = *map(native.address, (out, x, packed)), native.address_or_null(bias)
@@ -174,7 +168,6 @@ def pack_int8_into(packed: Array, weight: Array) -> Array:
 
     That order differs between processors.
     """
-    require_host("pack_int8_into", packed)
     if not native.is_native():
         return reference.pack_int8_into(packed, weight)
     k, n = weight.shape
@@ -209,7 +202,6 @@ def int8_matmul_into(
     packed: the weight's levels, -128 to 127; each column has its element of `scales`.
     Cost: for few rows, the time to read the weight, a quarter of its f32 bytes.
     """
-    require_host("int8_matmul_into", x)
     if not native.is_native():
         return reference.int8_matmul_into(out, x, packed, scales, scale, zero, bias)
     addresses = *map(native.address, (out, x, packed, scales)), native.address_or_null(bias)
@@ -248,7 +240,6 @@ def pruned_matmul_into(
 
     Cost: linear in the nonzero weights.
     """
-    require_host("pruned_matmul_into", x)
     if not native.is_native():
         return reference.pruned_matmul_into(out, x, ends, starts, places, values, bias)
     addresses = (

@@ -13,7 +13,6 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.ops.gpu.device import require_host
 from hpcai.ops.reference import sparse
 from hpcai.ops.signature import takes
 
@@ -61,7 +60,6 @@ def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> No
 
     Not checked: `starts` ascends.
     """
-    require_host("put_first_into", cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
     if not native.is_native():
         sparse.put_first_into(cells, heads, starts, kept)
@@ -116,7 +114,6 @@ def sparse_steps_into(
     Raises: TypeError for arrays on a device; ValueError if the last sample or step would read past
         the cells or rows.
     """
-    require_host("sparse_steps_into", cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
     row_count = int(ends[-1]) if ends.size else 0
     _require_inside("ends", row_count, "the number of rows", rows.size)

@@ -24,6 +24,9 @@ from hpcai.ops.shapes import Rule, describe_argument
 BF16_NUMPY = "2.1.2"
 """The oldest numpy with which cupy supports bfloat16."""
 
+HOST_ONLY = {f"hpcai.ops.{name}" for name in ("generation", "lossless", "packed", "sparse")}
+"""The modules whose operations run on CPUs only."""
+
 
 def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]]:
     """Check the memory of an array that is not numpy's, and return its dtype and shape.
@@ -50,7 +53,7 @@ def implementation_for(
 ) -> Callable[..., Any] | None:
     """Return the function that runs an operation on GPU arrays; None for numpy arrays.
 
-    Raises: TypeError if only some arrays are on a GPU.
+    Raises: TypeError if only some arrays are on a GPU, or the operation runs on CPUs only.
     """
     given = [rule for rule in rules if args[rule.position] is not None]
     on_host = [rule.name for rule in given if namespace(args[rule.position]) is np]
@@ -61,17 +64,14 @@ def implementation_for(
             f"{operation.__name__}: expected all arrays on one device, got {on_host[0]} in the "
             "host's memory; pass cupy.asarray of it"
         )
+    if operation.__module__ in HOST_ONLY:
+        raise TypeError(
+            f"{operation.__name__}: expected numpy arrays, got arrays on a device; pass "
+            "cupy.asnumpy of them"
+        )
     from hpcai.ops.gpu.dispatch import implementation
 
     return implementation(operation, args[given[0].position].dtype)
-
-
-def require_host(title: str, x: Array) -> None:
-    """Raise TypeError for a GPU array, in an operation that runs on CPUs only."""
-    if namespace(x) is not np:
-        raise TypeError(
-            f"{title}: expected numpy arrays, got arrays on a device; pass cupy.asnumpy of them"
-        )
 
 
 def overlap(x: Array, y: Array) -> bool:
