@@ -16,6 +16,7 @@ from hpcai import ops
 from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import FUSABLE, Cache, Layer, Params, buffer, contiguous, dims
 from hpcai.ops import images
+from hpcai.ops.reference.layers import convolved_sides
 
 MIN_POOL_SIZE = 2
 MAX_POOL_SIZE = 16
@@ -77,7 +78,7 @@ def _fuse(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[Lay
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         """Convolve, pool and rectify in one call, and fill the caches of all these layers."""
-        h, w = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
+        h, w = convolved_sides(x, kernel, pad, stride)
         # The kernel takes no weight that is a function, and no image smaller than a tile.
         if callable(params["weight"]) or min(h, w) < size:
             for layer, layer_cache in ((convolution, cache), *after.values()):

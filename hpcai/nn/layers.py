@@ -20,6 +20,7 @@ from hpcai import ops
 from hpcai.core.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import memory
+from hpcai.ops.reference.layers import convolved_sides
 from hpcai.ops.shapes import HALVES, describe_argument
 from hpcai.ops.signature import ARRAY_TYPES
 
@@ -425,7 +426,7 @@ def conv2d(
         """Return the convolution of images x. Raises: ValueError if the kernel exceeds them."""
         cache["x"] = x
         b = len(x)
-        h, w = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
+        h, w = convolved_sides(x, kernel, pad, stride)
         if min(h, w) < 1:
             raise ValueError(
                 f"conv2d: expected padded images at least as large as the kernel of {kernel}, got "

@@ -18,7 +18,7 @@ from hpcai.ops.gpu import cublas
 from hpcai.ops.gpu.launches import NULL, THREADS, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import f32_kernel, relu_backward_into, relu_into
 from hpcai.ops.gpu.memory import address
-from hpcai.ops.reference.images import require_winner
+from hpcai.ops.reference.images import require_winner, unpooled_like
 from hpcai.ops.reference.rows import EPSILON
 
 PIECE = 4
@@ -110,7 +110,7 @@ def conv2d_into(
     Max pooling follows if `pool` is above 1, and writes `winner`; then ReLU, if `relu`.
     """
     require_winner(pool, winner)
-    unpooled = y if winner is None else _unpooled(x, len(bias), kernel, pad, stride)
+    unpooled = y if winner is None else unpooled_like(x, y, kernel, pad, stride)
     outputs = _rows(unpooled)
     # Fill each row with the bias; the matmuls add to it (beta=1).
     launch_rows(
@@ -211,12 +211,6 @@ def _columns(matrix: Array, group: int, groups: int) -> Array:
     return matrix if groups == 1 else matrix[:, group * width : (group + 1) * width]
 
 
-def _unpooled(x: Array, channels: int, kernel: int, pad: int, stride: int) -> Array:
-    """Return an uninitialized array for the convolution of x."""
-    sides = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
-    return namespace(x).empty((len(x), *sides, channels), x.dtype)
-
-
 def _before_pooling(
     dy: Array,
     x: Array,
@@ -233,7 +227,7 @@ def _before_pooling(
         dy = relu_backward_into(namespace(dy).empty_like(dy), dy, rectified)
     if winner is None:
         return dy
-    return max_pool_backward_into(_unpooled(x, dy.shape[3], kernel, pad, stride), dy, winner, pool)
+    return max_pool_backward_into(unpooled_like(x, dy, kernel, pad, stride), dy, winner, pool)
 
 
 # Pooling.

@@ -15,7 +15,7 @@ from hpcai.ops.reference.rows import EPSILON
 def conv2d_into(y, x, weight, bias, kernel, pad, stride, groups=1, pool=1, winner=None, relu=False):
     """y = im2col of each group of x times its columns of weight, plus bias; then pooling, ReLU."""
     xp = namespace(x)
-    z = y if pool == 1 else _unpooled_like(x, y, kernel, pad, stride)
+    z = y if pool == 1 else unpooled_like(x, y, kernel, pad, stride)
     if groups == 1:
         xp.matmul(_fields(x, z, kernel, pad, stride), weight, out=_rows(z))
     else:
@@ -71,8 +71,9 @@ def _groups(x, y, groups):
     return [(slice(g * c, (g + 1) * c), slice(g * k, (g + 1) * k)) for g in range(groups)]
 
 
-def _unpooled_like(x, y, kernel, pad, stride):
-    sides = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
+def unpooled_like(x, y, kernel, pad, stride):
+    """Return an uninitialized array for the convolution of x, with the channels of y."""
+    sides = layers.convolved_sides(x, kernel, pad, stride)
     return namespace(x).empty((len(x), *sides, y.shape[3]), x.dtype)
 
 
@@ -82,7 +83,7 @@ def _before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified):
         dy = layers.relu_backward_into(namespace(dy).empty_like(dy), dy, rectified)
     if pool == 1:
         return dy
-    dz = _unpooled_like(x, dy, kernel, pad, stride)
+    dz = unpooled_like(x, dy, kernel, pad, stride)
     return layers.max_pool_backward_into(dz, dy, winner, pool)
 
 

@@ -144,11 +144,15 @@ def mean_squared_error_into(dy, y, target, scale):
     return (difference * difference).mean(1).sum(), 0
 
 
+def convolved_sides(x: Array, kernel: int, pad: int, stride: int) -> list[int]:
+    """Return the height and width of the convolution of images x, (n, h, w, c)."""
+    return [(side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3]]
+
+
 def im2col_into(cols, x, kernel, pad, stride=1):
     """cols (pixels, kernel*kernel*c) = each output pixel's receptive field in x (n, h, w, c)."""
-    n, h, w, c = x.shape
-    out_h = (h + 2 * pad - kernel) // stride + 1
-    out_w = (w + 2 * pad - kernel) // stride + 1
+    n, _, _, c = x.shape
+    out_h, out_w = convolved_sides(x, kernel, pad, stride)
     padded = namespace(x).pad(x, ((0, 0), (pad, pad), (pad, pad), (0, 0)))
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
@@ -162,8 +166,7 @@ def im2col_into(cols, x, kernel, pad, stride=1):
 def col2im_into(dx, cols, kernel, pad, stride=1):
     """The transpose of im2col_into: add each row of cols to its receptive field."""
     n, h, w, c = dx.shape
-    out_h = (h + 2 * pad - kernel) // stride + 1
-    out_w = (w + 2 * pad - kernel) // stride + 1
+    out_h, out_w = convolved_sides(dx, kernel, pad, stride)
     padded = namespace(dx).zeros((n, h + 2 * pad, w + 2 * pad, c), dx.dtype)
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
