@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -59,21 +59,6 @@ Where = Callable[[int, str], str]
 
 Unseen = dict[str, list[str]]
 """By column, the values that training did not see."""
-
-
-class _BlockSurvey(NamedTuple):
-    """What decides the split, for each row of a block.
-
-    Attributes:
-        targets: None unless the split depends on them.
-        keys: the groups or times; None if the split is random.
-        signatures: see `split_record.signatures`.
-    """
-
-    has_label: Array
-    targets: Array | None
-    keys: Any
-    signatures: Array
 
 
 def _in_batch(row: int, column: str) -> str:
@@ -491,40 +476,36 @@ class Table:
 
     def _selected_rows(self) -> tuple[list[int], Array]:
         """Return each block's length, and the sorted rows that training put into the subset."""
-        present, targets, keys, row_signatures = zip(
-            *(self._survey(read()) for read in self.table.blocks()), strict=True
-        )
         split = self.encoding.get("split")
+        present = []
+        targets = []
+        keys = []
+        row_signatures = []
+        for read in self.table.blocks():
+            block = read()
+            where, by_name = self._cells(block)
+            has_label = np.ones(block.rows, bool)
+            if self.split_labels:
+                target, has_label = self.encoder.targets(by_name, where)
+                targets.append(target)
+            present.append(has_label)
+            if split and split["by"] == "group":
+                keys.append(cells.encode_texts(by_name[split["name"]]))
+            elif split:
+                keys.append(self.encoder.values(split, by_name[split["name"]], where))
+            inputs, _ = self.encoder.features(by_name, block.rows, where)
+            for begin in range(0, block.rows or 1, _SIGNED_ROWS):
+                row_signatures.append(signatures(inputs(slice(begin, begin + _SIGNED_ROWS))))
+
         by = None
         if split and split["by"] == "group":
             by = splits.group_keys(split["name"], cells.texts(cells.concatenate(keys)))
         elif split:
             by = splits.SplitKeys("time", split["name"], np.concatenate(keys))
-        all_targets = np.concatenate(targets) if self.split_labels else None
+        all_targets = np.concatenate(targets) if targets else None
         selected = self.record.select(self.subset, np.concatenate(present), by, all_targets)
         self._require_same_rows(checksum(np.concatenate(row_signatures)[selected]))
         return [*map(len, present)], selected
-
-    def _survey(self, block: RowBlock) -> _BlockSurvey:
-        """Collect what is needed to repeat the split of training."""
-        where, by_name = self._cells(block)
-        targets = None
-        has_label = np.ones(block.rows, bool)
-        if self.split_labels:
-            targets, has_label = self.encoder.targets(by_name, where)
-        keys = None
-        if split := self.encoding.get("split"):
-            column = by_name[split["name"]]
-            if split["by"] == "group":
-                keys = cells.encode_texts(column)
-            else:
-                keys = self.encoder.values(split, column, where)
-        inputs, _ = self.encoder.features(by_name, block.rows, where)
-        pieces = [
-            signatures(inputs(slice(begin, begin + _SIGNED_ROWS)))
-            for begin in range(0, block.rows or 1, _SIGNED_ROWS)
-        ]
-        return _BlockSurvey(has_label, targets, keys, np.concatenate(pieces))
 
     def _require_same_rows(self, actual: Sequence[float]) -> None:
         """Raise DataError unless the rows with this checksum can be those of training."""

@@ -51,13 +51,10 @@ _LISTED_COLUMNS = 60
 """The list of columns at the start of a run has about this many lines at most."""
 
 
-def read_table(path: Path, options: DataOptions) -> Dataset:
-    """Read a file as `table_dataset` does; formats.py lists the formats. Raises: DataError."""
-    return read_tables(f"csv:{path}", {"all": [path]}, options)
-
-
 def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
-    """Read several files as one table. Without test files those for validation are for testing.
+    """Read files as one table; see `_table_dataset`, and formats.py for the formats.
+
+    Without test files those for validation are for testing.
 
     Raises: DataError.
     """
@@ -88,7 +85,7 @@ def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
 def _read_parts(
     name: str, opened: Sequence[TablePart], options: DataOptions, known: Sequence[Problem] = ()
 ) -> Dataset:
-    """Return the data set of some files or DataFrames. known: see `table_dataset`."""
+    """Return the data set of some files or DataFrames. known: see `_table_dataset`."""
     opened = [part._replace(table=named_like_model(part.table, options)) for part in opened]
     roles = find_roles(opened[0].table, options)
     if roles.classes:
@@ -97,7 +94,7 @@ def _read_parts(
         ]
     usable = [part for part in opened if parts.is_usable(part, roles.labels)]
     table = parts.join(name, usable, {*filter(roles.is_read, opened[0].table.names)})
-    dataset = table_dataset(name, table, options, known)
+    dataset = _table_dataset(name, table, roles, options, known)
     if unusable := [part.table.name for part in opened if not parts.is_usable(part, roles.labels)]:
         warning = (
             f"left out, for lack of the column {name_list(roles.labels)}: "
@@ -108,7 +105,7 @@ def _read_parts(
 
 
 def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset:
-    """Read a DataFrame as `table_dataset` does. Raises: DataError.
+    """Read a DataFrame as `_table_dataset` does. Raises: DataError.
 
     data: (frame,), (frame, the name or names of its labels), (x, y), or (x, y, x_test, y_test).
     """
@@ -116,7 +113,8 @@ def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset
     if not others or is_label_name(others[0], frame):
         label = others[0] if others else options.label
         options = options._replace(label=str(label) if isinstance(label, int) else label)
-        return table_dataset(name, formats.open_frame(name, frame, table_reading(options)), options)
+        table = formats.open_frame(name, frame, table_reading(options))
+        return _read_parts(name, [TablePart("train", table)], options)
     y, *test_pair = others
     inherited = checkpoint_labels(options)
     is_unnamed = not hasattr(y, "columns") and getattr(y, "name", None) is None
@@ -166,13 +164,14 @@ def load(
     hash_bits: int = 0,
     impute: Literal["mean"] | None = None,
 ) -> Dataset:
-    """Call `read_table` with these fields of DataOptions."""
+    """Read one file with these fields of DataOptions. Raises: DataError."""
     options = DataOptions(label, ignore, categorical=categorical, task=task, validation=validation)
-    return read_table(path, options._replace(hash_bits=hash_bits, impute=impute))
+    options = options._replace(hash_bits=hash_bits, impute=impute)
+    return read_tables(f"csv:{path}", {"all": [path]}, options)
 
 
-def table_dataset(
-    name: str, table: OpenTable, options: DataOptions, known: Sequence[Problem] = ()
+def _table_dataset(
+    name: str, table: OpenTable, roles: ColumnRoles, options: DataOptions, known: Sequence[Problem]
 ) -> Dataset:
     """Return a table as a data set, whose notes say how each column was read.
 
@@ -185,8 +184,6 @@ def table_dataset(
 
     Raises: one DataError with all that is wrong with the cells, and the options that help.
     """
-    table = named_like_model(table, options)
-    roles = find_roles(table, options)
     options = _with_label_kind(options, roles)
     options = _with_saved_missing_values(options, roles)
     read_names = {*filter(roles.is_read, table.names)}
@@ -245,7 +242,7 @@ class FittedColumns(NamedTuple):
 
 
 def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> FittedColumns:
-    """Fit the kinds, scales and categories as `table_dataset` does, with all rows for training.
+    """Fit the kinds, scales and categories as `_table_dataset` does, with all rows for training.
 
     Args:
         frame: numpy columns, each (rows,), without the label. A column of objects that cannot be

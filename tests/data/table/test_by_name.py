@@ -62,11 +62,9 @@ def read(source, **options):
         return reader.read_frames(
             "frame", source if isinstance(source, tuple) else (source,), options
         )
-    return (
-        reader.read_tables("folder", source, options)
-        if isinstance(source, dict)
-        else reader.read_table(source, options)
-    )
+    if isinstance(source, dict):
+        return reader.read_tables("folder", source, options)
+    return reader.read_tables(f"csv:{source}", {"all": [source]}, options)
 
 
 def side(dataset, name):

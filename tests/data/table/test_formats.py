@@ -28,13 +28,17 @@ LINES = "".join(",".join(map(str, row)) + "\n" for row in LISTS)
 OPTIONS = DataOptions("y")
 
 
+def read_table(path, options):
+    return reader.read_tables(f"csv:{path}", {"all": [path]}, options)
+
+
 @pytest.fixture
 def read(tmp_path):
     """Read a content as a file of this name."""
 
     def loaded(name, content):
         (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
-        return reader.read_table(tmp_path / name, OPTIONS)
+        return read_table(tmp_path / name, OPTIONS)
 
     return loaded
 
@@ -160,7 +164,7 @@ def test_the_first_sheet_with_the_label_is_read(tmp_path, expected):
         data=[[*COLUMNS], *LISTS],
         copy=[[*COLUMNS], *LISTS[:9]],
     )
-    data = reader.read_table(path, OPTIONS)
+    data = read_table(path, OPTIONS)
     assert_same(data, expected)
     assert "its sheet 'data' is read, not empty, about, copy" in data.notes
 
@@ -181,10 +185,10 @@ def test_a_workbook_needs_its_package_and_memory(tmp_path, monkeypatch):
     with pytest.raises(
         DataError, match="t.xlsx needs the package python-calamine: pip install python-calamine"
     ):
-        reader.read_table(path, OPTIONS)
+        read_table(path, OPTIONS)
     monkeypatch.setattr(formats, "available", lambda: 1000)
     with pytest.raises(DataError, match="bytes, too many for a workbook"):
-        reader.read_table(path, OPTIONS)
+        read_table(path, OPTIONS)
 
 
 ARFF = "@relation t\n@attribute a numeric\n@attribute kind string\n@attribute y numeric\n"
@@ -257,6 +261,4 @@ def test_frames_and_labels_that_do_not_fit_together_are_refused(parts, options, 
 
 def test_a_feature_of_an_earlier_model_cannot_become_the_groups(tmp_path, expected):
     with pytest.raises(DataError, match="column 'kind' is a feature of the checkpoint's model"):
-        reader.read_table(
-            tmp_path / "t.csv", OPTIONS._replace(like=expected.encoding, group="kind")
-        )
+        read_table(tmp_path / "t.csv", OPTIONS._replace(like=expected.encoding, group="kind"))
