@@ -319,6 +319,11 @@ def first_test_byte(text: Array, tokens: Tokens) -> int:
     return start
 
 
+def token_dtype(vocabulary: int) -> str:
+    """Return the type in which tokens are kept, also in files without a header."""
+    return "uint16" if vocabulary <= 1 << 16 else "uint32"
+
+
 def tokenize_text(path: Path, text: Array, tokens: Tokens) -> Array:
     """Return the tokens of UTF-8 text (n,) u8, as u8, u16 or u32.
 
@@ -328,7 +333,7 @@ def tokenize_text(path: Path, text: Array, tokens: Tokens) -> Array:
         return text
     begin = 0
     pieces = list[Array]()
-    dtype = np.uint16 if tokens.size <= 1 << 16 else np.uint32
+    dtype = token_dtype(tokens.size)
     while begin < len(text):
         piece = _first_piece(text[begin : begin + 2 * PIECE_BYTES].tobytes())
         try:

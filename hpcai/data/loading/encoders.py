@@ -20,8 +20,10 @@ from hpcai.data.arrays import flat_labels
 from hpcai.data.dataset import unseen_warnings
 from hpcai.data.loading.batches import SAMPLE_RATE
 from hpcai.data.loading.formats.npy import TOKENS
+from hpcai.data.loading.reading import num_rows
 from hpcai.data.preprocessing import is_number, num_outputs
 from hpcai.data.spec import DataSpec, class_positions, match_columns
+from hpcai.data.text import token_dtype as token_dtype
 from hpcai.errors import DataError, UsageError
 
 Columns = Mapping[str, Array]
@@ -115,7 +117,7 @@ class ArrayInputs:
     def __call__(self, batch: Columns) -> Array:
         """Return x. Raises: DataError."""
         spec = self.spec
-        if not len(next(iter(batch.values()))):
+        if not num_rows(batch):
             return np.zeros((0, *spec.shape), self.dtype)
         x = stacked(batch, self.names)
         if x.shape[1:] != spec.shape or (x.dtype == np.uint8) != (self.first_dtype == np.uint8):
@@ -177,7 +179,6 @@ class ClassTargets:
     def __init__(self, name: str, classes: Sequence[Any], stated: Sequence[str] = ()):
         self.name = name
         self.classes = classes
-        self._is_stated = bool(stated)
         self._numbers: dict[Any, int] = {value: number for number, value in enumerate(classes)}
         if stated:
             self._numbers = {
@@ -208,7 +209,7 @@ class ClassTargets:
         for label in labels:
             is_missing = label is None or label != label  # only NaN differs from itself
             number = -1
-            if not self._is_stated and not is_missing:
+            if not self._stated and not is_missing:
                 [number] = class_positions([label], self.classes)
             if number < 0:
                 known = name_list([str(name) for name in self.classes])
@@ -219,23 +220,14 @@ class ClassTargets:
             self._numbers[label] = number
 
 
-class NumberTargets:
-    """The regression targets of a label's columns, in the unit of a spec."""
+def _number_targets(name: str, scaler: Scaler, outputs: int, batch: Columns) -> Array:
+    """Return the regression targets of a label's columns, (n, outputs) f64, in a model's unit.
 
-    def __init__(self, name: str, spec: DataSpec):
-        self.name = name
-        self.scaler = Scaler({"label": spec.output_label})
-        self.outputs = num_outputs(spec.encoding)
-
-    def __call__(self, batch: Columns) -> Array:
-        """Return the targets, (n, outputs) f64.
-
-        Raises: DataError unless they are as many finite numbers.
-        """
-        if not len(next(iter(batch.values()))):
-            return np.zeros((0, self.outputs))
-        values = stacked(batch, label_names(self.name, [*batch]))
-        return self.scaler.targets(f"column {self.name!r}", values)
+    Raises: DataError unless they are as many finite numbers.
+    """
+    if not num_rows(batch):
+        return np.zeros((0, outputs))
+    return scaler.targets(f"column {name!r}", stacked(batch, label_names(name, [*batch])))
 
 
 def target_encoder(name: str, spec: DataSpec, stated: Sequence[str]) -> Callable[[Columns], Array]:
@@ -244,7 +236,8 @@ def target_encoder(name: str, spec: DataSpec, stated: Sequence[str]) -> Callable
     if spec.classes:
         targets = ClassTargets(name, spec.class_names or range(spec.classes), stated)
     else:
-        targets = NumberTargets(name, spec)
+        scaler = Scaler({"label": spec.output_label})
+        targets = functools.partial(_number_targets, name, scaler, num_outputs(spec.encoding))
     marks = spec.encoding.get("missing")
     return functools.partial(without_missing_labels, name, marks, targets) if marks else targets
 
@@ -285,11 +278,6 @@ def token_windows(name: str, vocabulary: int, batch: Columns) -> tuple[Array, Ar
             f"{name}: expected tokens from 0 to below the tokenizer's {vocabulary:,}, got {wrong:,}"
         )
     return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])
-
-
-def token_dtype(vocabulary: int) -> str:
-    """Return the type of the tokens in files without a header."""
-    return "uint16" if vocabulary <= 1 << 16 else "uint32"
 
 
 def sample_of(

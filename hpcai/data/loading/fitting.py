@@ -16,6 +16,7 @@ from hpcai.core.xp import Array
 from hpcai.data import array_scales, arrays
 from hpcai.data.arrays import flat_labels
 from hpcai.data.loading import columns as columnar
+from hpcai.data.loading.batches import Decoder
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.encoders import ADDED_COLUMNS, Columns, input_columns, label_names, stacked
 from hpcai.data.loading.file_source import FileSource
@@ -374,9 +375,9 @@ def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
     Collective. Unless the files state them, this reads the label of each sample.
     """
     index = source.feed.index
-    if label.is_transformed:
-        work = functools.partial(_distinct_after_transforms, source, label.name)
-    else:
+    decoder = source.plain
+    name = label.name
+    if not label.is_transformed:
         column = _stored_column(index, label.name)
         if column is None:
             raise DataError(
@@ -392,10 +393,21 @@ def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
             return [*column.classes]
         index = copy.copy(index)
         index.columns = (column,)
-        work = functools.partial(_distinct_in_files, column)
-    values = survey(
-        index, source.feed.ranks, lambda rows, ids, broken: work(rows, ids), _union, set[Any]()
-    )
+        decoder = Decoder(index, ())
+        name = column.name
+
+    def distinct(rows: Rows, ids: Array, broken: Any) -> set[Any]:
+        """Return the distinct labels of some rows."""
+        found: set[Any] = set()
+        for batch in decoder.in_parts(rows, ids):
+            if name not in batch.values:
+                raise DataError(
+                    f"{index.name}: expected a column {name!r}, as the training data have, got none"
+                )
+            found |= _distinct(name, batch.values[name])
+        return found
+
+    values = survey(index, source.feed.ranks, distinct, _union, set[Any]())
     expected = f"{index.name}: expected a class for each sample in column {label.name!r}"
     if None in values:
         raise DataError(f"{expected}, got a missing one")
@@ -406,23 +418,6 @@ def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
     if len({isinstance(value, str) for value in values}) > 1:
         raise DataError(f"{expected}, got both names and numbers")
     return [int(value) if isinstance(value, bool) else value for value in sorted(values)]
-
-
-def _distinct_in_files(column: FileColumn, rows: Rows, ids: Array) -> set[Any]:
-    return _distinct(column.name, columnar.from_stored(column, rows[column.name]))
-
-
-def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: Array) -> set[Any]:
-    """Return the distinct values of a column after decoding and transforming the rows."""
-    values: set[Any] = set()
-    for batch in source.plain.in_parts(rows, ids):
-        if name not in batch.values:
-            raise DataError(
-                f"{source.feed.index.name}: expected a column {name!r}, as the training data "
-                "have, got none"
-            )
-        values |= _distinct(name, batch.values[name])
-    return values
 
 
 def _distinct(name: str, cells: Array) -> set[Any]:

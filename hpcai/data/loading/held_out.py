@@ -76,7 +76,7 @@ def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceInd
                 f"{index.name}: expected a sample for training and one to hold out, got only 1"
             )
         held_out_ids = _held_out_ids(index.samples, validation)
-        return index.without(held_out_ids), index.subset(held_out_ids)
+        return index.subset(held_out_ids, invert=True), index.subset(held_out_ids)
     num_blocks = len(index.rows)
     if num_blocks < MIN_BLOCKS:
         raise DataError(

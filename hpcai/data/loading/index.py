@@ -244,27 +244,21 @@ class SourceIndex:
         shard = self.shards[self.shard_numbers[block]]
         return self.format.describe(shard, int(self.block_numbers[block]), row)
 
-    def subset(self, samples: Array) -> SourceIndex:
-        """Return the index of these samples, given as sorted numbers. They are renumbered.
+    def subset(self, samples: Array, invert: bool = False) -> SourceIndex:
+        """Return the index of these samples, or with `invert` of all others. They are renumbered.
+
+        samples: sorted numbers.
 
         Raises: DataError if there are none.
         """
         cuts = np.searchsorted(samples, self.starts)
 
         def selected(block: int) -> Array:
-            return samples[cuts[block] : cuts[block + 1]] - self.starts[block]
+            rows = samples[cuts[block] : cuts[block + 1]] - self.starts[block]
+            return np.delete(np.arange(self.rows[block]), rows) if invert else rows
 
-        return self._select(np.diff(cuts), selected)
-
-    def without(self, samples: Array) -> SourceIndex:
-        """Return the subset of all other samples."""
-        cuts = np.searchsorted(samples, self.starts)
-
-        def others(block: int) -> Array:
-            removed = samples[cuts[block] : cuts[block + 1]] - self.starts[block]
-            return np.delete(np.arange(self.rows[block]), removed)
-
-        return self._select(self.rows - np.diff(cuts), others)
+        counts = np.diff(cuts)
+        return self._select(self.rows - counts if invert else counts, selected)
 
     def of_blocks(self, blocks: Array) -> SourceIndex:
         """Return the subset of the samples of these blocks."""

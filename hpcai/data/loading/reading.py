@@ -7,9 +7,9 @@ import functools
 import heapq
 import itertools
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -136,7 +136,7 @@ def _placeholders(index: SourceIndex, block: int, broken: Broken) -> Iterator[Pi
         yield columnar.blank_rows(columns, count), [(int(index.starts[block]), broken)]
 
 
-def num_rows(rows: Rows) -> int:
+def num_rows(rows: Mapping[str, Any]) -> int:
     """Return the number of rows."""
     return len(next(iter(rows.values())))
 

@@ -93,7 +93,7 @@ def intact_index(index: SourceIndex, ranks: WorkGroup, warnings: list[str]) -> S
     broken, ids = find_broken(index, ranks)
     if broken or index.broken:
         warnings.append(describe_broken([*index.broken, *broken], index.samples))
-    strict = ranks.share(lambda: index.without(ids)) if len(ids) else copy.copy(index)
+    strict = ranks.share(lambda: index.subset(ids, invert=True)) if len(ids) else copy.copy(index)
     strict.format = type(index.format)(
         index.format.storage, index.format.options._replace(skip_broken=False)
     )

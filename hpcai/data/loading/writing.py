@@ -169,7 +169,7 @@ def _shards(
 
 def _write_tokens(stem: Path, column: FileColumn, rows: Rows, tokenizing: Tokenizing) -> int:
     """Write the texts' tokens as one .npy file, and return their number."""
-    dtype = np.uint16 if tokenizing.tokens.size <= 1 << 16 else np.uint32
+    dtype = text.token_dtype(tokenizing.tokens.size)
     texts = (cell for cells in _cell_chunks(column, rows[column.name]) for cell in cells if cell)
     pieces = [np.array([*tokenizing.tokens.prompt(cell), tokenizing.end], dtype) for cell in texts]
     tokens = np.concatenate([np.zeros(0, dtype), *pieces])

@@ -23,7 +23,7 @@ def test_subsets_compose(tmp_path, seed):
     rng = np.random.default_rng(seed)
     for _ in range(2):
         chosen = np.flatnonzero(rng.random(len(ids)) < 0.8)
-        assert ids_of(index.without(chosen)) == np.delete(ids, chosen).tolist()
+        assert ids_of(index.subset(chosen, invert=True)) == np.delete(ids, chosen).tolist()
         index = index.subset(chosen)
         ids = ids[chosen][index.starts[2] :]
         index = index.of_blocks(np.arange(2, len(index.rows)))

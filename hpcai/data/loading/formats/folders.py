@@ -81,10 +81,6 @@ class ImageFolder(FileFormat):
             for part in parts
         ]
 
-    def scan(self, shard: FileShard) -> FileShard:
-        """Return the shard, which the listing has described."""
-        return shard
-
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
         file = shard.files[block]

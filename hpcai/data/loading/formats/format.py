@@ -127,7 +127,7 @@ class FileFormat:
         return [FileShard((file,)) for file in files]
 
     def scan(self, shard: FileShard) -> FileShard:
-        """Return the shard with its columns and blocks."""
+        """Return the shard with its columns and blocks. Not called if `splits_by_folder`."""
         raise NotImplementedError
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:

@@ -120,9 +120,7 @@ class JsonLines(FileFormat):
     ) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
         (file,) = shard.files
-        if not columns:
-            yield {}
-        elif codec_of(file):
+        if codec_of(file):
             line = 1
             for content in self._pieces(file):
                 yield _parse_columns(content, line, columns, bool(shard.skipped))
