@@ -262,24 +262,20 @@ def _with_validation(
 ) -> tuple[NamedArrays, int]:
     """Append the validation rows to the test rows. Return the arrays and the number appended."""
     if "x_validation" in parts:
-        x = parts["x_validation"]
-        return _append_to_test(parts, x, parts["y_validation"]), len(x)
-    if validation is None:
+        x, y = parts["x_validation"], parts["y_validation"]
+    elif validation is None:
         return parts, 0
-    labels = parts["y_train"]
-    strata = None if task == "regression" or labels.ndim > 1 else labels
-    train, held = validation_split(len(labels), validation, strata)
-    kept = {f"{key}_train": parts[f"{key}_train"][train] for key in "xy"}
-    return _append_to_test(parts | kept, parts["x_train"][held], parts["y_train"][held]), len(held)
-
-
-def _append_to_test(parts: NamedArrays, x: Array, y: Array) -> NamedArrays:
-    return {
-        "x_train": parts["x_train"],
-        "y_train": parts["y_train"],
+    else:
+        x, y = parts["x_train"], parts["y_train"]
+        strata = None if task == "regression" or y.ndim > 1 else y
+        train, held = validation_split(len(y), validation, strata)
+        parts = parts | {"x_train": x[train], "y_train": y[train]}
+        x, y = x[held], y[held]
+    joined = {
         "x_test": np.concatenate([parts["x_test"], x]),
         "y_test": np.concatenate([parts["y_test"], y]),
     }
+    return parts | joined, len(x)
 
 
 def check_pair(name: str, pair: NamedArrays, min_rows: int = 2, impute: Any = None) -> None:
@@ -554,11 +550,7 @@ def user_dataset(
     for key, value in parts.items():
         order = (columns or ()) if key in ("x_test", "x_validation") else None
         parts[key] = as_array(name, key.removesuffix("_train"), value, order, options.impute)
-    return _with_column_names(raw_dataset(name, parts, options), columns)
-
-
-def _with_column_names(dataset: Dataset, columns: list[str] | None) -> Dataset:
-    """Record the column names in the encoding, if there are any and not too many."""
+    dataset = raw_dataset(name, parts, options)
     if columns is None or len(columns) > MAX_ENCODED_COLUMNS:
         return dataset
     return dataset._replace(encoding=(dataset.encoding or {}) | {"names": columns})

@@ -7,11 +7,9 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
-
 from hpcai.core import log
 from hpcai.data import idx, sources
-from hpcai.data.dataset import Dataset
+from hpcai.data.dataset import Dataset, empty_dataset
 from hpcai.data.text import BYTES
 from hpcai.errors import CheckpointError, DataError, UsageError
 
@@ -84,14 +82,13 @@ def encoding_of(meta: Mapping[str, Any]) -> dict[str, Any] | None:
 
 def _known_form(identity: Mapping[str, Any]) -> Dataset | None:
     """Return a data set in the form that the model takes; None if its data must be read."""
-    empty = np.empty((0, 1), np.uint8)
     spec = identity.get("data", "")
     if identity["model"] == "gpt":
         context = identity["context"]
-        return Dataset("", empty, empty, empty, empty, (context,), BYTES.size, context=context)
+        return empty_dataset("", (context,), BYTES.size)._replace(context=context)
     if spec == "digits":
         return sources.digits()
-    return Dataset(spec, empty, empty, empty, empty, **idx.FORM) if spec in idx.SHA256 else None
+    return empty_dataset(spec, (), 0)._replace(**idx.FORM) if spec in idx.SHA256 else None
 
 
 @functools.cache
