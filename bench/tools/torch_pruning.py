@@ -16,7 +16,6 @@ import numpy as np
 
 from hpcai.checkpoint import weights
 from hpcai.core.xp import Array
-from hpcai.shrink.shrunken import Shrunken
 from hpcai.shrink.structured import without_units
 from hpcai.shrink.units import UnitGroup, units
 
@@ -47,16 +46,8 @@ class Network(NamedTuple):
 def halved(path: str, output: Path) -> None:
     """Write the checkpoint without the units that Torch-Pruning would remove."""
     checkpoint = weights.read(path)
-    model = Shrunken(
-        checkpoint.arrays,
-        checkpoint.identity,
-        checkpoint.inputs,
-        checkpoint.encoding,
-        checkpoint.path,
-    )
-    parts = units(model)
-    small = without_units(model, parts, _kept(checkpoint, parts))
-    weights.write(checkpoint._replace(arrays=small.arrays, identity=small.identity), output)
+    parts = units(checkpoint)
+    weights.write(without_units(checkpoint, parts, _kept(checkpoint, parts)).model, output)
 
 
 def _kept(checkpoint: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array]:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from hpcai.checkpoint import finding, weights
+from hpcai.checkpoint.weights import Weights
 from hpcai.core.text import counted
 from hpcai.data import old_checkpoints, text
 from hpcai.data.sources import TABLE_OPTIONS
@@ -26,7 +27,7 @@ DATA_OPTIONS = (*TABLE_OPTIONS, "task")
 """Options that define how the data is read. The checkpoint has the original run's values."""
 
 
-def distill(model: Shrunken, teacher: str, ctx: ShrinkContext) -> Shrunken:
+def distill(model: Weights, teacher: str, ctx: ShrinkContext) -> Shrunken:
     """Return the model after --finetune epochs with this teacher. Weights that are 0 stay 0.
 
     Raises: UsageError, DataError, CheckpointError. Source: Hinton et al., arXiv:1503.02531.
@@ -73,12 +74,11 @@ def distill(model: Shrunken, teacher: str, ctx: ShrinkContext) -> Shrunken:
     )
     ctx.comm.on_root(lambda: shutil.rmtree(ctx.scratch))
     note = f"{counted(epochs, 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"
-    return model._replace(
-        arrays=student.arrays, notes=(note,), parents=(*model.parents, student.parents[-1])
-    )
+    parents = (*model.parents, student.parents[-1])
+    return Shrunken(model._replace(arrays=student.arrays, parents=parents), (note,))
 
 
-def _original_options(model: Shrunken, ctx: ShrinkContext) -> dict[str, Any]:
+def _original_options(model: Weights, ctx: ShrinkContext) -> dict[str, Any]:
     """Return the options with which training builds this model and reads its data. Collective."""
     origin = model.parents[0]["path"] if model.parents else model.path
     original = ctx.comm.on_all(lambda: finding.newest(origin))
@@ -92,7 +92,7 @@ def _original_options(model: Shrunken, ctx: ShrinkContext) -> dict[str, Any]:
     return options
 
 
-def _options_of_old_checkpoint(model: Shrunken) -> dict[str, Any]:
+def _options_of_old_checkpoint(model: Weights) -> dict[str, Any]:
     """Return the data options of a checkpoint that records no options, from its identity."""
     return {
         "label_column": model.identity.get("label"),

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.checkpoint.weights import Weights
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError, UsageError
@@ -18,11 +19,11 @@ from hpcai.inference.model import Restored
 from hpcai.nn import models
 from hpcai.nn.layers import Layer, Multiply, apply_linear
 from hpcai.ops import blas
-from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model, sample_counts, samples
+from hpcai.shrink.shrunken import ShrinkContext, restore_model, sample_counts, samples
 from hpcai.shrink.units import UnitGroup
 
 
-def importance(model: Shrunken, groups: Sequence[UnitGroup], ctx: ShrinkContext) -> list[Array]:
+def importance(model: Weights, groups: Sequence[UnitGroup], ctx: ShrinkContext) -> list[Array]:
     """Return the importance of each unit by --importance, as one array per group. Collective."""
     kind = ctx.options["importance"]
     if kind == "magnitude":
@@ -30,7 +31,7 @@ def importance(model: Shrunken, groups: Sequence[UnitGroup], ctx: ShrinkContext)
     return _on_samples(model, groups, ctx, _taylor if kind == "taylor" else _activation)
 
 
-def _magnitude(model: Shrunken, group: UnitGroup) -> Array:
+def _magnitude(model: Weights, group: UnitGroup) -> Array:
     """Return the sum of squares of each unit's weights. Source: Li et al., arXiv:1608.08710."""
     squares = []
     for axis in (*group.incoming, group.outgoing):
@@ -44,7 +45,7 @@ Measure = Callable[[Restored, Array, Array, Sequence[UnitGroup]], list[Array]]
 
 
 def _on_samples(
-    model: Shrunken, groups: Sequence[UnitGroup], ctx: ShrinkContext, measure: Measure
+    model: Weights, groups: Sequence[UnitGroup], ctx: ShrinkContext, measure: Measure
 ) -> list[Array]:
     """Return the sums of `measure` over batches of samples. Collective. Raises: NonFiniteError."""
     network = restore_model(model, ctx)

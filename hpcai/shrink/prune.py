@@ -8,6 +8,7 @@ from time import perf_counter
 import numpy as np
 
 from hpcai import ops
+from hpcai.checkpoint.weights import Weights
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.inference.model import MAX_DENSITY, sparse_multiply, uses_sparse_kernel
@@ -23,7 +24,7 @@ TRIES = 10
 CALLS = 20
 
 
-def prune(model: Shrunken, amount: float | str, ctx: ShrinkContext) -> Shrunken:
+def prune(model: Weights, amount: float | str, ctx: ShrinkContext) -> Shrunken:
     """Return the model with a fraction of its weights set to 0, or with a pattern such as 2:4.
 
     Collective.
@@ -49,7 +50,7 @@ def prune(model: Shrunken, amount: float | str, ctx: ShrinkContext) -> Shrunken:
     weight_count = sum(matrix.size for matrix in matrices)
     sparsity = f"{zero_count:,} of {counted(weight_count, 'weight')} are 0"
     speed = ctx.comm.on_root(lambda: describe_speed(matrices))
-    return model._replace(arrays=arrays, notes=(sparsity, speed))
+    return Shrunken(model._replace(arrays=arrays), (sparsity, speed))
 
 
 def _prune_smallest(arrays: list[Array], fraction: float, globally: bool) -> None:

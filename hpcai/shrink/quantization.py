@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.checkpoint.weights import Weights
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
@@ -30,7 +31,7 @@ CLIP_FRACTIONS = np.arange(100, 19, -1) / 100
 """The fractions of the full range among which "mse" chooses."""
 
 
-def quantize(model: Shrunken, form: str, ctx: ShrinkContext) -> Shrunken:
+def quantize(model: Weights, form: str, ctx: ShrinkContext) -> Shrunken:
     """Return the model quantized to int8, or with int4 weights (see nn.quantized). Collective.
 
     A model that was trained with --quantize keeps the scales of its training, unless the options
@@ -66,11 +67,11 @@ def quantize(model: Shrunken, form: str, ctx: ShrinkContext) -> Shrunken:
     if group:
         identity["group"] = group
     note = f"{form} in {counted(len(matrices), 'matrix', 'matrices')}, {description}"
-    return model._replace(arrays=arrays, identity=identity, notes=(note,))
+    return Shrunken(model._replace(arrays=arrays, identity=identity), (note,))
 
 
 def _input_params(
-    network: Restored, matrices: dict[str, Layer], model: Shrunken, ctx: ShrinkContext
+    network: Restored, matrices: dict[str, Layer], model: Weights, ctx: ShrinkContext
 ) -> tuple[dict[str, Array], str]:
     """Return [scale, zero point] for the input of each matrix by name, and a note on their origin.
 

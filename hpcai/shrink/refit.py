@@ -11,13 +11,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpcai.checkpoint.weights import Weights
 from hpcai.comm import threads
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.inference.model import Restored
 from hpcai.ops import blas
 from hpcai.shrink.importance import with_input_hook
-from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model, sample_counts, samples
+from hpcai.shrink.shrunken import ShrinkContext, restore_model, sample_counts, samples
 from hpcai.shrink.units import UnitGroup
 
 MAX_ROWS = 4096
@@ -59,8 +60,8 @@ class InputMoments:
 
 
 def refit_layers(
-    model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array], ctx: ShrinkContext
-) -> Shrunken:
+    model: Weights, groups: Sequence[UnitGroup], kept: Sequence[Array], ctx: ShrinkContext
+) -> Weights:
     """Return the model with its layers refitted to read only the `kept` units. Collective.
 
     Layers with more than MAX_INPUTS inputs stay. The ranks divide the layers and all use the same

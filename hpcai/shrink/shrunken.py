@@ -1,4 +1,4 @@
-"""What shrinking methods share: the model that they pass on, their context, and samples."""
+"""What shrinking methods share: their result, their context, and samples."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint.described import StoredModel
+from hpcai.checkpoint.weights import Weights
 from hpcai.comm import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
@@ -24,30 +24,10 @@ TOKENS = 1 << 16
 
 
 class Shrunken(NamedTuple):
-    """A model between two methods.
+    """A method's result, and lines about it."""
 
-    Attributes:
-        arrays: see checkpoint.weights.Weights, as for identity, inputs and encoding.
-        path: a checkpoint with the same model.
-        notes: lines about the last method.
-        parents: other models than the original from which it has learned.
-        ranges: how far the input of each matrix reaches below and above 0, by the matrix's name.
-            They come from training with --quantize int8, and are empty otherwise.
-    """
-
-    arrays: dict[str, Array]
-    identity: dict[str, Any]
-    inputs: dict[str, Any]
-    encoding: dict[str, Any] | None
-    path: str
+    model: Weights
     notes: tuple[str, ...] = ()
-    parents: tuple[dict[str, str], ...] = ()
-    ranges: Mapping[str, tuple[float, float]] = {}
-
-    @property
-    def described(self) -> StoredModel:
-        """`identity` and `inputs` as a typed description of the model."""
-        return StoredModel.parse(self.identity, self.inputs)
 
 
 class ShrinkContext(NamedTuple):
@@ -78,7 +58,7 @@ def require_finite(arrays: Mapping[str, Array], path: str) -> None:
             )
 
 
-def restore_model(model: Shrunken, ctx: ShrinkContext) -> Restored:
+def restore_model(model: Weights, ctx: ShrinkContext) -> Restored:
     """Return the model ready to compute, with all of it on each rank."""
     return restore(model.path, meshes.mesh(ctx.comm, meshes.sizes("", ctx.comm.size)))
 
@@ -125,5 +105,8 @@ def samples(
         )
 
 
-Shrink = Callable[[Shrunken, Any, ShrinkContext], Shrunken]
-"""shrink(model, value, ctx) returns the smaller model, the same on all ranks. Collective."""
+Shrink = Callable[[Weights, Any, ShrinkContext], Shrunken]
+"""shrink(model, value, ctx) returns the smaller model, the same on all ranks. Collective.
+
+`model.path` is a checkpoint with the same model, and `model.parents` begin with this command.
+"""

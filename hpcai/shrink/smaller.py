@@ -23,7 +23,7 @@ from hpcai.errors import UsageError
 from hpcai.export import pretrained
 from hpcai.predict.predictions import predictions
 from hpcai.shrink.methods import METHODS, OPTIONS, read
-from hpcai.shrink.shrunken import ShrinkContext, Shrunken, require_finite
+from hpcai.shrink.shrunken import ShrinkContext, require_finite
 
 
 class Stage(NamedTuple):
@@ -96,18 +96,18 @@ def smaller(
     )
     ctx = ShrinkContext(comm, data, data_dir, option_values, temporary_folder / "work")
     model, source = _load(checkpoint, comm)
-    stages = [_evaluate("", model, ctx, on_stage)]
+    stages = [_evaluate("", model, (), ctx, on_stage)]
     with _temporary(temporary_folder) if comm.rank == 0 else contextlib.nullcontext():
         comm.on_root(lambda: _create_folder(temporary_folder, source["path"]))
         for name, value in method_values:
             with np.errstate(all="ignore"):  # the methods raise their own errors for NaN
-                model = METHODS[name].shrink(model._replace(notes=()), value, ctx)
+                model, notes = METHODS[name].shrink(model, value, ctx)
             parent = source | {"relation": name}
             model = model._replace(parents=(*model.parents, parent), ranges={})
-            path = comm.on_root(functools.partial(_write, model, temporary_folder))
+            path = comm.on_root(functools.partial(weights.write, model, temporary_folder))
             model = model._replace(path=path)
             title = f"{name.replace('_', '-')} {value}"
-            stages.append(_evaluate(title, model, ctx, on_stage))
+            stages.append(_evaluate(title, model, notes, ctx, on_stage))
         comm.on_root(lambda: temporary_folder.rename(output))
     return Smaller(str(output), stages)
 
@@ -161,24 +161,21 @@ def _validate(
     return [(name, read(name, METHODS[name].read, value)) for name, value in steps], values
 
 
-def _load(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, Any]]:
+def _load(checkpoint: str, comm: Communicator) -> tuple[Weights, dict[str, Any]]:
     """Return the model of a checkpoint, and the checkpoint's record as a parent."""
     stored = comm.on_all(lambda: weights.read(checkpoint, old_checkpoints.complete_manifest))
     comm.on_all(lambda: stored.require_unquantized("made smaller"))
     comm.on_all(lambda: require_finite(stored.arrays, stored.path))
-    model = Shrunken(
-        stored.arrays,
-        stored.identity,
-        stored.inputs,
-        stored.encoding,
-        stored.path,
-        ranges=stored.ranges,
-    )
-    return model, comm.on_root(lambda: privacy.parent("shrink", finding.newest(stored.path)))
+    parent = comm.on_root(lambda: privacy.parent("shrink", finding.newest(stored.path)))
+    return stored._replace(parents=()), parent
 
 
 def _evaluate(
-    name: str, model: Shrunken, ctx: ShrinkContext, callback: Callable[[Stage], object]
+    name: str,
+    model: Weights,
+    notes: tuple[str, ...],
+    ctx: ShrinkContext,
+    callback: Callable[[Stage], object],
 ) -> Stage:
     """Return the model's stage, with test metrics if there is data, and pass it to the callback."""
     metrics = dict[str, Any]()
@@ -188,15 +185,9 @@ def _evaluate(
         ).summary
     parameter_count = sum(array.size for array in model.arrays.values())
     stored_bytes = ctx.comm.on_root(lambda: weights.stored_bytes(model.path))
-    stage = Stage(name, parameter_count, stored_bytes, metrics, model.notes)
+    stage = Stage(name, parameter_count, stored_bytes, metrics, notes)
     callback(stage)
     return stage
-
-
-def _write(model: Shrunken, folder: Path) -> str:
-    """Write the model as a checkpoint into a run's folder, and return the checkpoint's path."""
-    stored = Weights(model.arrays, model.identity, model.inputs, "", model.encoding, model.parents)
-    return weights.write(stored, folder)
 
 
 def _create_folder(unfinished: Path, source: str) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.described import StoredModel
+from hpcai.checkpoint.weights import Weights
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
@@ -18,7 +19,7 @@ from hpcai.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.shrink.units import UnitGroup, blocks, matching, units
 
 
-def prune_structured(model: Shrunken, fraction: float, ctx: ShrinkContext) -> Shrunken:
+def prune_structured(model: Weights, fraction: float, ctx: ShrinkContext) -> Shrunken:
     """Return the model without that fraction of each layer's units, or of a gpt's blocks.
 
     Without data, the result computes as if the removed units or blocks had the output 0. With data,
@@ -40,7 +41,7 @@ def prune_structured(model: Shrunken, fraction: float, ctx: ShrinkContext) -> Sh
     return without_units(model, groups, kept)
 
 
-def without_units(model: Shrunken, groups: list[UnitGroup], kept: list[Array]) -> Shrunken:
+def without_units(model: Weights, groups: list[UnitGroup], kept: list[Array]) -> Shrunken:
     """Return the model with only the `kept` units: an array of indices for each group."""
     arrays = dict(model.arrays)
     sizes = {}
@@ -75,7 +76,7 @@ def _require_multiples(groups: list[UnitGroup], multiple: int) -> None:
 
 
 def _without_blocks(
-    model: Shrunken, fraction: float, groups: list[UnitGroup], scores: list[Array]
+    model: Weights, fraction: float, groups: list[UnitGroup], scores: list[Array]
 ) -> Shrunken:
     """Return the model without the blocks whose units are the least important together."""
     if not model.described.is_language:
@@ -103,7 +104,7 @@ def _without_blocks(
     return shrunk._replace(notes=(*shrunk.notes, f"gone: {', '.join(removed)}"))
 
 
-def _resize_identity(model: Shrunken, sizes: dict[tuple[str, int | None], int]) -> dict[str, Any]:
+def _resize_identity(model: Weights, sizes: dict[tuple[str, int | None], int]) -> dict[str, Any]:
     """Return the options that build the model with these numbers of units."""
     identity = {
         name: [*value] if isinstance(value, list) else value
@@ -119,7 +120,7 @@ def _resize_identity(model: Shrunken, sizes: dict[tuple[str, int | None], int]) 
     return identity
 
 
-def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]) -> Shrunken:
+def _rebuild(model: Weights, arrays: dict[str, Array], identity: dict[str, Any]) -> Shrunken:
     """Return the model with these arrays, reshaped as the options in `identity` require.
 
     Raises: UsageError if the arrays do not fit the options, or if nothing was removed.
@@ -145,7 +146,7 @@ def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
         f"{_command_line(_options(identity))}"
     )
     arrays = {name: arrays[name].reshape(shape) for name, shape in shapes.items()}
-    return model._replace(arrays=arrays, identity=identity, notes=(note,))
+    return Shrunken(model._replace(arrays=arrays, identity=identity), (note,))
 
 
 def sizes_of(identity: dict[str, Any]) -> dict[str, Any]:

@@ -8,10 +8,10 @@ from fnmatch import fnmatchcase
 from itertools import pairwise
 from typing import NamedTuple
 
+from hpcai.checkpoint.weights import Weights
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS, ModelSpec
-from hpcai.shrink.shrunken import Shrunken
 
 
 class UnitAxis(NamedTuple):
@@ -56,7 +56,7 @@ class UnitGroup(NamedTuple):
         return self.outgoing.name.removesuffix(".weight")
 
 
-def units(model: Shrunken) -> list[UnitGroup]:
+def units(model: Weights) -> list[UnitGroup]:
     """Return all groups of units, from the model's first layer to its last.
 
     Raises: UsageError for a model that has none.

@@ -7,6 +7,7 @@ import pytest
 
 import hpcai
 from hpcai import run_threads
+from hpcai.checkpoint import weights
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import points, trained
@@ -107,11 +108,17 @@ def test_a_wrong_call_is_refused_and_nothing_is_written(tmp_path, ready, methods
 
 
 def test_a_model_with_nan_is_refused(tmp_path, ready):
-    from hpcai.checkpoint import weights
-
     stored = weights.read(ready[0])
     stored.arrays["linear2.weight"][0, 0] = np.nan
     weights.write(stored, tmp_path / "broken")
     with pytest.raises(NonFiniteError, match=r"has NaN or infinity in linear2\.weight"):
         smaller(str(tmp_path / "broken"), tmp_path / "bad", {"prune": 0.5})
     assert [entry.name for entry in tmp_path.iterdir()] == ["broken"]
+
+
+def test_buffers_and_frozen_parameters_stay(tmp_path, ready):
+    path, _ = ready
+    untrained = {"module.norm.running_mean": np.arange(3, dtype=np.float32)}
+    source = weights.write(weights.read(path)._replace(untrained=untrained), tmp_path / "source")
+    done = smaller(source, tmp_path / "small", {"prune": 0.5})
+    np.testing.assert_equal(dict(weights.read(done.path).untrained), untrained)
