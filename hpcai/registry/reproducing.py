@@ -14,6 +14,7 @@ from hpcai.checkpoint import finding, naming, weights
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator
+from hpcai.core.options import flag
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
 from hpcai.data.fingerprint import describe_change
@@ -168,7 +169,7 @@ def _differences(
     differences = []
     for name, value in overrides.items():
         recorded = json.dumps(card["options"].get(name))
-        differences.append(f"--{name.replace('_', '-')} {value} (was {recorded})")
+        differences.append(f"{flag(name)} {value} (was {recorded})")
     if card["data"] and record.data:
         change = describe_change(card["data"], record.data)
         if change:

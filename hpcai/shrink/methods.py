@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from hpcai.core.arguments import Reader, integer, number
+from hpcai.core.options import flag
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.shrink.distil import distill
@@ -153,5 +154,6 @@ def read(name: str, reader: Reader, value: Any) -> Any:
     try:
         return reader(value if isinstance(value, (list, tuple)) else str(value))
     except ValueError:
-        flag = f"--{name.replace('_', '-')}"
-        raise UsageError(f"{flag}: expected {reader.__doc__}, got {short_repr(value)}") from None
+        raise UsageError(
+            f"{flag(name)}: expected {reader.__doc__}, got {short_repr(value)}"
+        ) from None

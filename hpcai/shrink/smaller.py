@@ -17,6 +17,7 @@ from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import Communicator, job
 from hpcai.core.handlers import handling
+from hpcai.core.options import flag
 from hpcai.core.text import did_you_mean
 from hpcai.data import old_checkpoints
 from hpcai.errors import UsageError
@@ -151,7 +152,7 @@ def _validate(
         if option not in known:
             flags = [f"--{name}" for name, method in METHODS.items() if option in method.options]
             owners = " and ".join(flags) or "no method"
-            raise UsageError(f"--{option.replace('_', '-')} is for {owners}; leave it out")
+            raise UsageError(f"{flag(option)} is for {owners}; leave it out")
     if output.exists():
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
     values = {

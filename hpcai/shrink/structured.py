@@ -9,6 +9,7 @@ import numpy as np
 from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.weights import Weights
 from hpcai.core.integers import ceil_div
+from hpcai.core.options import flag
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
@@ -176,5 +177,5 @@ def _command_line(options: dict[str, Any]) -> str:
     words = []
     for name, value in options.items():
         text = ",".join(map(str, value)) if isinstance(value, list) else value
-        words.append(f"--{name.replace('_', '-')} {text}")
+        words.append(f"{flag(name)} {text}")
     return " ".join(words)

@@ -8,6 +8,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpcai.core.options import flag
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.submit.checks import NAME_BYTES
@@ -127,7 +128,7 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
     for name in ("metrics_file", "metrics_textfile", "trace_file"):
         if getattr(base, name):
             raise UsageError(
-                f"--{name.replace('_', '-')} {getattr(base, name)} is one file for all runs of "
+                f"{flag(name)} {getattr(base, name)} is one file for all runs of "
                 "--sweep; leave it out"
             )
     tasks = []
