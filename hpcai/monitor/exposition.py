@@ -45,7 +45,6 @@ class Exposition:
         self._metrics = {
             name: self._register(name, metric, tuple(always)) for name, metric in table.items()
         }
-        self._bound: dict[tuple[str, ...], Any] = {}
 
     def _register(self, name: str, metric: Metric, always: tuple[str, ...]) -> Any:
         """Create the prometheus_client object of a metric. always: names of the common labels."""
@@ -57,23 +56,13 @@ class Exposition:
 
     def of(self, name: str, *labels: str) -> Any:
         """Return the metric with these values of its own labels."""
-        key = (name, *labels)
-        metric = self._bound.get(key)
-        if metric is None:
-            metric = self._metrics[name]
-            values = (*self.always, *labels)
-            if values:
-                metric = metric.labels(*values)
-            self._bound[key] = metric
-        return metric
+        metric = self._metrics[name]
+        values = (*self.always, *labels)
+        return metric.labels(*values) if values else metric
 
     def forget(self, name: str) -> None:
         """Make a metric absent again, with all its labels."""
         self._metrics[name].clear()
-        for key in list(self._bound):  # a copy, since another thread may add keys
-            metric_name, *_ = key
-            if metric_name == name:
-                self._bound.pop(key, None)
 
     def page(self) -> bytes:
         """Return all metrics as text."""

@@ -80,13 +80,6 @@ class Prometheus:
         self.wait = wait
         self.failed = False
         self._exposition = Exposition(TRAINING, {"run": run})
-        self._handlers = {
-            "ranks": self._on_rank_statistics,
-            "epoch": self._on_epoch,
-            "checkpoint": self._on_checkpoint,
-            "recovery": self._on_recovery,
-            "failure": self._on_failure,
-        }
         self._steps = deque[Event]()
         self._sums_lock = threading.Lock()
         self._closed = threading.Event()
@@ -115,12 +108,24 @@ class Prometheus:
 
     def event(self, event: Event) -> None:
         """Update the metrics. A step is only queued, for speed; the writer thread counts it."""
-        if event.kind == "step":
-            self._steps.append(event)
-            if len(self._steps) >= MAX_QUEUED_STEPS:
-                self._sum_queued_steps()
-        elif event.kind in self._handlers:
-            self._handlers[event.kind](event.step, event.values)
+        match event.kind:
+            case "step":
+                self._steps.append(event)
+                if len(self._steps) >= MAX_QUEUED_STEPS:
+                    self._sum_queued_steps()
+            case "ranks":
+                self._on_rank_statistics(event.values)
+            case "epoch":
+                self._set_gauges(event.values, "test_loss", "test_accuracy")
+            case "checkpoint":
+                self._metric("checkpoint_timestamp_seconds").set(time.time())
+            case "recovery":
+                self._metric("recoveries_total").inc()
+                self._metric("lost_ranks_total").inc(len(event.values["lost"]))
+                self._metric("ranks").set(event.values["ranks"])
+            case "failure":
+                self.failed = True
+                self._metric("failed", event.values["error"]).set(1)
 
     def close(self) -> None:
         """Stop the server, and write the file for the last time or remove it."""
@@ -142,7 +147,8 @@ class Prometheus:
         try:
             port, self._stop_server = self._exposition.listen(host, port)
             url_host = f"[{host}]" if ":" in host else host  # IPv6
-            _print(f"metrics are at http://{url_host}:{port}/metrics")
+            url = f"http://{url_host}:{port}/metrics"
+            print(f"hpcai: metrics are at {url}", file=sys.stderr, flush=True)
         except UsageError as error:  # after a recovery, rank 0 may be on a host that uses the port
             log.warn(str(error))
 
@@ -221,9 +227,7 @@ class Prometheus:
             self._advance(sums.samples, "samples_total")
         if "comm_ms" in last:
             self._advance(sums.comm_s, "communication_seconds_total")
-        for key, name in GAUGES.items():
-            if last.get(key) is not None:
-                self._metric(name).set(last[key])
+        self._set_gauges(last, *GAUGES)
         if self._is_training:
             return
         if sums.step_s > previous.step_s:
@@ -238,16 +242,13 @@ class Prometheus:
         self._metric(*name).inc(max(0.0, total - self._totals.get(name, 0.0)))
         self._totals[name] = total
 
-    def _on_rank_statistics(self, step: int, values: dict[str, Any]) -> None:
+    def _on_rank_statistics(self, values: dict[str, Any]) -> None:
         """Update the metrics from a "ranks" event, the periodic statistics that compare the ranks.
 
         `values` has the time that ranks waited for each other, the slowest rank, the norm of the
-        compression residual, the free disk space, and the energy used. `step` is unused; all event
-        handlers share one signature.
+        compression residual, the free disk space, and the energy used.
         """
-        for name in ("waiting_share", "late_rank", "residual", "free_bytes"):
-            if values.get(name) is not None:
-                self._metric(name).set(values[name])
+        self._set_gauges(values, "waiting_share", "late_rank", "residual", "free_bytes")
         for rank, new_wait_s in enumerate(values.get("waited_s", ())):  # since the previous event
             self._metric("waiting_seconds_total", str(rank)).inc(new_wait_s)
         joules_by_source = values["energy"].get("joules", {})  # running totals, not increments
@@ -257,23 +258,8 @@ class Prometheus:
             # Energy is no longer measured, so the last total must not stay exported.
             self._exposition.forget("hpcai_train_joules_total")
 
-    def _on_epoch(self, step: int, values: dict[str, Any]) -> None:
-        for name in ("test_loss", "test_accuracy"):
-            if values.get(name) is not None:
-                self._metric(name).set(values[name])
-
-    def _on_checkpoint(self, step: int, values: dict[str, Any]) -> None:
-        self._metric("checkpoint_timestamp_seconds").set(time.time())
-
-    def _on_recovery(self, step: int, values: dict[str, Any]) -> None:
-        self._metric("recoveries_total").inc()
-        self._metric("lost_ranks_total").inc(len(values["lost"]))
-        self._metric("ranks").set(values["ranks"])
-
-    def _on_failure(self, step: int, values: dict[str, Any]) -> None:
-        self.failed = True
-        self._metric("failed", values["error"]).set(1)
-
-
-def _print(text: str) -> None:
-    print(f"hpcai: {text}", file=sys.stderr, flush=True)
+    def _set_gauges(self, values: dict[str, Any], *keys: str) -> None:
+        """Set the gauges of those of these fields that have a value."""
+        for key in keys:
+            if values.get(key) is not None:
+                self._metric(GAUGES.get(key, key)).set(values[key])
