@@ -285,17 +285,16 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
         nothing is deleted then. UsageError, OSError.
     """
     folder = registry.writable()
-    deleted = list[Version]()
     # Before `authorize`, whose record would take the number of a lost entry.
     _require_all_listed(registry)
     registry.authorize("gc")
 
     def decide(state: State) -> dict[str, Any]:
-        """Return the history entry that gives folders up, and list the versions in `deleted`.
+        """Return the history entry that gives folders up.
 
         Raises: _NothingToCollect if there are no such folders.
         """
-        deleted.clear()  # `commit` may call this again
+        deleted = list[Version]()
         if keep is not None:
             for model in state.models.values():
                 deleted.extend(_expired(model, keep))
@@ -309,15 +308,16 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
             "versions": [[version.name, version.number] for version in deleted],
         }
 
+    versions = []
     with contextlib.suppress(_NothingToCollect):
-        registry.commit(decide)
+        versions = registry.commit(decide).fields["versions"]
 
     given_up = registry.state.given_up
     for name in given_up.intersection(path.name for path in (folder / VERSIONS).glob("*")):
         shutil.rmtree(folder / VERSIONS / name, ignore_errors=True)
     for name in _abandoned(folder / history.WRITING, set(), IN_USE_S):
         (folder / history.WRITING / name).unlink(missing_ok=True)
-    return [str(version) for version in deleted]
+    return [f"{name}/{number}" for name, number in versions]
 
 
 class _NothingToCollect(Exception):

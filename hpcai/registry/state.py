@@ -1,13 +1,12 @@
 """The state of a registry, computed from its history: models, versions and their stages.
 
-Each action has a function here that applies its entry to the state, and a function in changes.py
-that builds the entry. The latter rejects impossible changes, so every entry of the history can be
-applied.
+`apply` changes the state by an entry, and a function in changes.py builds each kind of entry. That
+function rejects impossible changes, so every entry of the history can be applied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -191,7 +190,28 @@ def apply(state: State, number: int, fields: dict[str, Any]) -> None:
 
     Raises: LookupError, TypeError or ValueError for an entry that hpcai did not write.
     """
-    _ACTIONS[fields["action"]](state, number, fields)
+    match fields["action"]:
+        case "register":
+            _register(state, number, fields)
+        case "promote":
+            _promote(state.models[fields["name"]], fields["version"], fields["stage"])
+        case "rollback":
+            _rollback(state.models[fields["name"]], fields["version"])
+        case "pass":
+            version = state.models[fields["name"]].versions[fields["version"] - 1]
+            version.passed = [*version.passed, fields["gate"]]
+        case "require":
+            state.required[fields["stage"]] = tuple(fields["gates"])
+        case "collect":
+            state.given_up |= set(fields["folders"])
+            for name, version_number in fields["versions"]:
+                state.models[name].versions[version_number - 1].removed = True
+        case "policy":
+            state.policy = Policy(fields["users"])
+        case "serve" | "access" | "requests":
+            pass  # only a record
+        case _:
+            raise ValueError
 
 
 def _register(state: State, number: int, fields: dict[str, Any]) -> None:
@@ -212,15 +232,13 @@ def _register(state: State, number: int, fields: dict[str, Any]) -> None:
     )
 
 
-def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
+def _promote(model: RegisteredModel, number: int, stage: str) -> None:
     """Apply a history entry that moves a version to a stage.
 
     The previous holder of an exclusive stage is archived. A version that leaves production is
     remembered in `model.before`, for a rollback.
     """
-    model = state.models[fields["name"]]
-    version = model.versions[fields["version"] - 1]
-    stage = fields["stage"]
+    version = model.versions[number - 1]
     holder = model.at(stage) if stage in EXCLUSIVE_STAGES else None
     for leaving in (version, holder):
         if leaving is None:
@@ -231,50 +249,12 @@ def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
     version.stage = stage
 
 
-def _rollback(state: State, number: int, fields: dict[str, Any]) -> None:
+def _rollback(model: RegisteredModel, number: int) -> None:
     """Apply a history entry that archives the production version and restores an earlier one."""
-    model = state.models[fields["name"]]
     current = model.at("production")
     if current is not None:
         current.stage = "archived"
     # Forget the former production versions down to, and including, the one that returns.
-    while model.before.pop() != fields["version"]:
+    while model.before.pop() != number:
         pass
-    model.versions[fields["version"] - 1].stage = "production"
-
-
-def _pass_gate(state: State, number: int, fields: dict[str, Any]) -> None:
-    version = state.models[fields["name"]].versions[fields["version"] - 1]
-    version.passed = [*version.passed, fields["gate"]]
-
-
-def _require(state: State, number: int, fields: dict[str, Any]) -> None:
-    state.required[fields["stage"]] = tuple(fields["gates"])
-
-
-def _collect(state: State, number: int, fields: dict[str, Any]) -> None:
-    state.given_up |= set(fields["folders"])
-    for name, version in fields["versions"]:
-        state.models[name].versions[version - 1].removed = True
-
-
-def _no_change(state: State, number: int, fields: dict[str, Any]) -> None:
-    """Apply an entry that is only a record, as of an access or of a server that loads a version."""
-
-
-def _set_policy(state: State, number: int, fields: dict[str, Any]) -> None:
-    state.policy = Policy(fields["users"])
-
-
-_ACTIONS: dict[str, Callable[[State, int, dict[str, Any]], None]] = {
-    "register": _register,
-    "promote": _promote,
-    "rollback": _rollback,
-    "pass": _pass_gate,
-    "require": _require,
-    "collect": _collect,
-    "serve": _no_change,
-    "access": _no_change,
-    "requests": _no_change,
-    "policy": _set_policy,
-}
+    model.versions[number - 1].stage = "production"
