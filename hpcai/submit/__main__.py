@@ -19,6 +19,7 @@ import argparse
 import contextlib
 import dataclasses
 import os
+import shutil
 import sys
 import sysconfig
 from collections.abc import Iterator, Sequence
@@ -223,8 +224,11 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
     args = dataclasses.replace(args, scheduler=args.scheduler or schedulers.detect())
     scheduler = SCHEDULERS[args.scheduler]
     _check_combination(args)
-    if not args.dry_run:
-        scheduler.require()
+    if not args.dry_run and shutil.which(scheduler.command) is None:
+        raise UsageError(
+            f"there is no {scheduler.command} on this machine; submit on a login node, or see the "
+            "script by --dry-run"
+        )
     prepare = _program if _is_program(words) else _training
     submission = prepare(args, words)
     if commands.is_shadowed():

@@ -7,7 +7,6 @@ log. Beside it, a file with the suffix .status names the newest job, and in the 
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -200,15 +199,6 @@ def setup(job: Job) -> list[str]:
     if "ompthreads" not in _chunk(job):
         lines.append("unset OMP_NUM_THREADS # PBS gives each rank the threads of a whole node")
     return lines
-
-
-def require() -> None:
-    """Raise UsageError if there is no qsub command on this machine."""
-    if shutil.which("qsub") is None:
-        raise UsageError(
-            "there is no qsub on this machine; submit on a login node, or see the script by "
-            "--dry-run"
-        )
 
 
 def enqueue(path: Path) -> tuple[str, str]:

@@ -28,7 +28,6 @@ class BatchSystem(NamedTuple):
     reservation: Callable[[Job], gpus.Reservation]
     directives: Callable[[Job, bool], list[str]]
     setup: Callable[[Job], list[str]]
-    require: Callable[[], None]
     trial: Callable[[Job, str], None]
     enqueue: Callable[[Path], tuple[str, str]]
     """Returns the job's number, and what else `follow` needs to find the job."""
@@ -48,7 +47,6 @@ SCHEDULERS = {
         reservation=slurm.reservation,
         directives=slurm.directives,
         setup=lambda job: [],
-        require=slurm.require,
         trial=slurm.check_with_slurm,
         enqueue=slurm.enqueue,
         follow=slurm.follow,
@@ -65,7 +63,6 @@ SCHEDULERS = {
         reservation=pbs.reservation,
         directives=pbs.directives,
         setup=pbs.setup,
-        require=pbs.require,
         trial=lambda job, script: None,  # qsub cannot test a job without queueing it
         enqueue=pbs.enqueue,
         follow=pbs.follow,

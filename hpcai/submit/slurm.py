@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -161,15 +160,6 @@ def _quote_option(option: str) -> str:
     return " ".join(bash.for_slurm("--sbatch", word) for word in words)
 
 
-def require() -> None:
-    """Raise UsageError if there is no sbatch command on this machine."""
-    if shutil.which("sbatch") is None:
-        raise UsageError(
-            "there is no sbatch on this machine; submit on a login node, or see the script by "
-            "--dry-run"
-        )
-
-
 def check_with_slurm(job: Job, script: str) -> None:
     """Raise UsageError if Slurm lacks the launcher's plugin, or would reject the script."""
     if plugin := job.launcher.partition("srun-")[2]:
@@ -191,12 +181,6 @@ def trial(script: str) -> None:
     process = _sbatch("--test-only", stdin=script)
     if process.returncode:
         raise UsageError(f"Slurm refuses the job: {_error_text(process.stderr)}")
-
-
-def submit(path: Path) -> str:
-    """Queue the script, and return the job's number. Raises: HpcaiError if Slurm rejects it."""
-    job_number, _ = enqueue(path)
-    return job_number
 
 
 def enqueue(path: Path) -> tuple[str, str]:

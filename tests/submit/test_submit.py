@@ -588,10 +588,10 @@ def test_a_log_is_printed_by_whole_lines_and_pieces(capsys, tmp_path, monkeypatc
 def test_a_jobs_number_is_a_number(tmp_path, monkeypatch, message, job):
     pretend(monkeypatch, tmp_path / "bin", sbatch=f"#!/bin/sh\nprintf '{message}'\n")
     if job:
-        assert slurm.submit(tmp_path / "script") == job
+        assert slurm.enqueue(tmp_path / "script")[0] == job
     else:
         with pytest.raises(HpcaiError, match="did not say the job's number"):
-            slurm.submit(tmp_path / "script")
+            slurm.enqueue(tmp_path / "script")
 
 
 def test_a_folder_with_a_dash_is_no_option_of_sbatch(capsys, tmp_path, monkeypatch):
@@ -708,7 +708,7 @@ def test_a_job_that_is_refused_after_its_trial_is_an_error(tmp_path, monkeypatch
         sbatch="#!/bin/sh\necho 'sbatch: error: QOSMaxSubmitJobPerUserLimit' >&2; exit 1\n",
     )
     with pytest.raises(HpcaiError, match=r"Slurm refused .*script: QOSMaxSubmitJobPerUserLimit$"):
-        slurm.submit(tmp_path / "script")
+        slurm.enqueue(tmp_path / "script")
 
 
 def test_a_controller_that_times_out_is_asked_200_times(capsys, tmp_path, monkeypatch):
