@@ -85,18 +85,17 @@ def read(folder: Path) -> Weights:
 
 def bytes_tokenizer() -> bytes:
     """Return the tokenizer.json of a model over bytes: byte-level BPE without merges."""
-    # As in GPT-2, bytes that are not printable are written as the characters from 256 on.
-    printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
-    unprintable = [byte for byte in range(256) if byte not in printable]
-    characters = {byte: chr(byte) for byte in printable}
-    characters |= {byte: chr(256 + i) for i, byte in enumerate(unprintable)}
+    # Imported here, since most formats have no tokenizer.
+    from hpcai.data.tokenizer.bpe import ALPHABET, ALPHABET_BYTES
+
+    characters = sorted(zip(ALPHABET_BYTES, ALPHABET, strict=True))
     byte_level = {
         "type": "ByteLevel",
         "add_prefix_space": False,
         "trim_offsets": True,
         "use_regex": False,
     }
-    model = {"type": "BPE", "vocab": {characters[byte]: byte for byte in range(256)}, "merges": []}
+    model = {"type": "BPE", "vocab": {text: byte for byte, text in characters}, "merges": []}
     tokenizer = {
         "version": "1.0",
         "added_tokens": [],

@@ -10,8 +10,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 from hpcai.checkpoint.weights import Weights
 from hpcai.data.spec import DataSpec
 from hpcai.errors import UsageError
@@ -145,7 +143,7 @@ def _images(
 ) -> str:
     """Return samples that are images of `shape` as (batch, channels, height, width)."""
     if shape == (*sample_shape, 1) and not channels_first:
-        return graph.add("Unsqueeze", x, graph.constant(np.array([1])))
+        return graph.add("Unsqueeze", x, graph.constant([1]))
     if shape != sample_shape:
-        x = graph.add("Reshape", x, graph.constant(np.array([-1, *shape])))
+        x = graph.add("Reshape", x, graph.constant([-1, *shape]))
     return x if channels_first else graph.add("Transpose", x, perm=[0, 3, 1, 2])

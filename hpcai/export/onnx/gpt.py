@@ -65,7 +65,7 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
         present += keys_values
     head = "embedding.token" if nodes.model.tied else "head.token"
     logits = nodes.parameters.logits(nodes.norm("head/norm", x), head)
-    shape = graph.add("Concat", window.shape, graph.constant(np.array([-1])), axis=0)
+    shape = graph.add("Concat", window.shape, graph.constant([-1]), axis=0)
     logits = graph.add("Reshape", logits, shape)
 
     graph.output("logits", logits, np.float32, "batch", "length", nodes.model.tokens)
@@ -92,7 +92,7 @@ def _window(graph: Graph, tokens: str, keys: str | None) -> Window:
         past_length = graph.add("Gather", graph.add("Shape", keys), graph.constant(np.int64(2)))
     total_length = graph.add("Add", past_length, graph.add("Gather", shape, one))
     positions = graph.add("Range", past_length, total_length, one)
-    column = graph.add("Unsqueeze", positions, graph.constant(np.array([1])))
+    column = graph.add("Unsqueeze", positions, graph.constant([1]))
     attends = graph.add("LessOrEqual", graph.add("Range", zero, total_length, one), column)
     mask = graph.add(
         "Where", attends, graph.constant(np.float32(0)), graph.constant(np.float32(-np.inf))
@@ -115,7 +115,7 @@ class _Gpt:
         tokens = add("Gather", self.parameters.matrix("embedding.token"), window.tokens)
         positions = add("Gather", self.parameters.matrix("embedding.position"), window.positions)
         x = add("Add", tokens, positions)
-        return add("Reshape", x, self.graph.constant(np.array([-1, self.model.width])))
+        return add("Reshape", x, self.graph.constant([-1, self.model.width]))
 
     def norm(self, name: str, x: str) -> str:
         """Return LayerNorm of each row, or RMSNorm, which has no bias."""
@@ -124,7 +124,7 @@ class _Gpt:
         if self.model.norm == "layer":
             bias = self.parameters.vector(f"{name}.bias")
             return add("LayerNormalization", x, weight, bias, epsilon=EPSILON)
-        mean_square = add("ReduceMean", add("Mul", x, x), self.graph.constant(np.array([1])))
+        mean_square = add("ReduceMean", add("Mul", x, x), self.graph.constant([1]))
         rms = add("Sqrt", add("Add", mean_square, self.graph.constant(np.float32(EPSILON))))
         return add("Mul", add("Div", x, rms), weight)
 
@@ -148,7 +148,7 @@ class _Gpt:
         head_width = self.model.head_width
         x = self.norm(f"{name}/norm", x)
         qkv = self.parameters.linear(x, f"{name}/qkv", transposed=True)
-        head_dims = graph.constant(np.array([3, heads, head_width]))
+        head_dims = graph.constant([3, heads, head_width])
         qkv = add("Reshape", qkv, add("Concat", window.shape, head_dims, axis=0))
         qkv = add("Transpose", qkv, perm=[2, 0, 3, 1, 4])  # (3, batch, heads, length, head width)
         query, keys, values = (add("Gather", qkv, graph.constant(np.int64(i))) for i in range(3))
@@ -162,5 +162,5 @@ class _Gpt:
         probabilities = add("Softmax", add("Add", scores, window.mask))
         x = add("MatMul", probabilities, values)
         x = add("Transpose", x, perm=[0, 2, 1, 3])
-        x = add("Reshape", x, graph.constant(np.array([-1, heads * head_width])))
+        x = add("Reshape", x, graph.constant([-1, heads * head_width]))
         return self.parameters.linear(x, f"{name}/out"), [keys, values]

@@ -47,7 +47,7 @@ class Parameters:
         name = f"{layer}.weight"
         out_channels = self.arrays[name].shape[1]
         matrix = self.matrix(name)
-        filter_shape = self.graph.constant(np.array([kernel, kernel, -1, out_channels]))
+        filter_shape = self.graph.constant([kernel, kernel, -1, out_channels])
         filters = add("Reshape", matrix, filter_shape)
         filters = add("Transpose", filters, perm=[3, 2, 0, 1])
         x = self.quantize_input(x, name)
@@ -57,7 +57,7 @@ class Parameters:
         """Return nn.group_norm of images, by the operators that PyTorch exports for it too."""
         add = self.graph.add
         constant = self.graph.constant
-        grouped = add("Reshape", x, constant(np.array([0, groups, -1])))
+        grouped = add("Reshape", x, constant([0, groups, -1]))
         ones = constant(np.ones(groups, np.float32))
         zeros = constant(np.zeros(groups, np.float32))
         normalized = add("InstanceNormalization", grouped, ones, zeros, epsilon=EPSILON)
@@ -140,17 +140,17 @@ def sparse_scores(graph: Graph, weights: Weights) -> str:
     }
     features = graph.input("features", np.int64, "batch", "cells")
     values = graph.input("values", np.float32, "batch", "cells")
-    axis_1 = graph.constant(np.array([1]))
+    axis_1 = graph.constant([1])
     linear = add("Mul", add("Gather", graph.constant(arrays["weight"]), features), values)
     z = add("Add", add("ReduceSum", linear, axis_1), graph.constant(arrays["bias"]))
     if "factors" in arrays:
         # A factorization machine: the sum over pairs is (square of sum - sum of squares) / 2.
         vectors = add("Gather", graph.constant(arrays["factors"]), features)
-        terms = add("Mul", vectors, add("Unsqueeze", values, graph.constant(np.array([2]))))
+        terms = add("Mul", vectors, add("Unsqueeze", values, graph.constant([2])))
         total = add("ReduceSum", terms, axis_1, keepdims=0)
         square_of_sum = add("Mul", total, total)
         sum_of_squares = add("ReduceSum", add("Mul", terms, terms), axis_1, keepdims=0)
         twice_pairs = add("ReduceSum", add("Sub", square_of_sum, sum_of_squares), axis_1)
         z = add("Add", z, add("Mul", twice_pairs, graph.constant(np.float32(0.5))))
     # Prepend a column of zeros: (batch, 1) becomes (batch, 2).
-    return add("Pad", z, graph.constant(np.array([0, 1, 0, 0])))
+    return add("Pad", z, graph.constant([0, 1, 0, 0]))

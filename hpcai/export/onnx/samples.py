@@ -77,7 +77,7 @@ def _read_columns(
         imputes: whether NaN is replaced by the mean.
         marks: further numbers that stand for a missing value.
     """
-    last_axis = graph.constant(np.array([1]))
+    last_axis = graph.constant([1])
 
     def column_input(column: Mapping[str, Any], dtype: Any) -> str:
         return graph.add("Unsqueeze", graph.input(column["name"], dtype, "batch"), last_axis)
@@ -134,5 +134,5 @@ def write(graph: Graph, encoding: Encoding, scores: str) -> None:
     x = graph.add("Cast", scores, to=_F64)
     x = graph.add("Mul", x, graph.constant(std))
     x = graph.add("Add", x, graph.constant(mean))
-    x = graph.add("Reshape", _ldexp(graph, x, exponent), graph.constant(np.array([-1, *shape])))
+    x = graph.add("Reshape", _ldexp(graph, x, exponent), graph.constant([-1, *shape]))
     graph.output("quantity", x, np.float64, "batch", *shape)
