@@ -61,39 +61,33 @@ def serve(
         poll_s: the interval at which `newest` is called.
     Raises: HpcaiError.
     """
-    with contextlib.ExitStack() as at_end:
-        _serve(comm, settings, newest, load, poll_s, at_end)
-
-
-def _serve(
-    comm: Communicator,
-    settings: Settings,
-    newest: Callable[[], str],
-    load: Callable[[str, Mesh], ServedModel],
-    poll_s: float,
-    at_end: contextlib.ExitStack,
-) -> None:
-    """Load the model and run the loop on all ranks, with the arguments of `serve`.
-
-    Rank 0 also runs HTTP and watches for newer checkpoints. `at_end` takes its cleanups.
-    """
     mesh = meshes.mesh(comm, meshes.sizes(settings.mesh, comm.size))
     replica_mesh = meshes.replica_mesh(mesh)
-    # Only rank 0 fills this list; a return value would be sent to the other ranks.
-    http_on_root = list[tuple[Mailbox, listener.Listener]]()
-    comm.on_root(lambda: http_on_root.append(_open_http(settings, mesh.dp.size, at_end)))
-    path = comm.on_root(newest)
-    initial_model = load(path, replica_mesh)
+    with contextlib.ExitStack() as at_end:
+        # Only rank 0 fills this list; a return value would be sent to the other ranks.
+        http_on_root = list[tuple[Mailbox, listener.Listener]]()
+        comm.on_root(lambda: http_on_root.append(_open_http(settings, mesh.dp.size, at_end)))
+        path = comm.on_root(newest)
+        initial_model = load(path, replica_mesh)
+        signal_count = at_end.enter_context(_count_signals())
 
-    def load_newer(path: str) -> ServedModel:
-        return load(path, replica_mesh)
-
-    with _count_signals() as signal_count:
-        if comm.rank != 0:
-            with _restart_on_lost_rank():
+        def run_loop(mailbox: Mailbox | NullMailbox) -> None:
+            """Serve. If a rank is lost, end the job with the exit code that requests a restart."""
+            try:
                 loop.run(
-                    mesh, initial_model, load_newer, NullMailbox(), signal_count, settings.grace_s
+                    mesh,
+                    initial_model,
+                    lambda newer: load(newer, replica_mesh),
+                    mailbox,
+                    signal_count,
+                    settings.grace_s,
                 )
+            except (RankFailed, StallError) as error:
+                error.exit_code = RanksLost.exit_code
+                raise
+
+        if comm.rank != 0:
+            run_loop(NullMailbox())
             return
         mailbox, http = http_on_root[0]
         mailbox.model = initial_model.about
@@ -109,8 +103,7 @@ def _serve(
         )
         watcher.start()
         try:
-            with _restart_on_lost_rank():
-                loop.run(mesh, initial_model, load_newer, mailbox, signal_count, settings.grace_s)
+            run_loop(mailbox)
         except BaseException as error:
             mailbox.fail(f"the server failed: {one_line(error)}")
             time.sleep(FAILURE_FLUSH_S)
@@ -181,16 +174,6 @@ def _watch_checkpoints(
             path = latest
             retry_at = now + delay_s
             mailbox.offer(path)
-
-
-@contextlib.contextmanager
-def _restart_on_lost_rank() -> Iterator[None]:
-    """If a rank is lost in this context, end the job with the exit code that requests a restart."""
-    try:
-        yield
-    except (RankFailed, StallError) as error:
-        error.exit_code = RanksLost.exit_code
-        raise
 
 
 @contextlib.contextmanager

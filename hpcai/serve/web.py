@@ -30,6 +30,7 @@ from hpcai.serve.completions import (
     CompletionChunk,
     CompletionReply,
     CompletionRequest,
+    Fields,
     GenerationFields,
 )
 from hpcai.serve.errors import HttpError, unavailable
@@ -70,7 +71,7 @@ class ServerMetrics:
 
     def __init__(self, mailbox: Mailbox):
         exposition = Exposition(SERVING)
-        self._exposition = exposition
+        self.exposition = exposition
         self.first_token = exposition.of("hpcai_first_token_seconds")
         self.prompt_tokens = exposition.of("hpcai_prompt_tokens_total")
         self.generated_tokens = exposition.of("hpcai_generated_tokens_total")
@@ -89,12 +90,8 @@ class ServerMetrics:
         Requests without a route share one label, so that clients cannot create new labels.
         """
         name = getattr(route, "path_format", "none")
-        self._exposition.of("hpcai_requests_total", name, str(status)).inc()
-        self._exposition.of("hpcai_request_seconds", name).observe(seconds)
-
-    def page(self) -> tuple[bytes, str]:
-        """Return all metrics as Prometheus reads them, and their content type."""
-        return self._exposition.page(), CONTENT_TYPE
+        self.exposition.of("hpcai_requests_total", name, str(status)).inc()
+        self.exposition.of("hpcai_request_seconds", name).observe(seconds)
 
 
 class Routes:
@@ -133,8 +130,7 @@ class Routes:
 
     async def count(self) -> Response:
         """Return the metrics for Prometheus."""
-        text, kind = self.metrics.page()
-        return Response(text, media_type=kind)
+        return Response(self.metrics.exposition.page(), media_type=CONTENT_TYPE)
 
     # OpenAI's API.
 
@@ -201,46 +197,36 @@ class Routes:
             )
         return model
 
-    def _read_completion(
-        self, raw: bytes
-    ) -> tuple[LanguageModel, CompletionRequest, TokenizedRequest]:
-        """Parse and tokenize the body of a completion request. Raises: HttpError."""
-        body = completions.parse_request(raw)
-        model = self._language_model(body.model)
-        return model, body, texts.tokenize(model, body)
-
-    def _read_chat(self, raw: bytes) -> tuple[LanguageModel, ChatRequest, TokenizedRequest]:
-        """Parse and tokenize the body of a chat request. Raises: HttpError."""
-        body = completions.parse_as(ChatRequest, raw)
-        model = self._language_model(body.model)
-        return model, body, chat.tokenize(model, body)
-
     async def complete(self, request: Request) -> Response:
         """Generate texts that continue prompts."""
-        raw = await request.body()
-        model, body, tokenized = await self._tokenize(len(raw), self._read_completion, raw)
-        generation = texts.submit(self.mailbox, model, tokenized)
-        return await self._respond(request, body, generation, CompletionReply(body.model, body))
+        return await self._generate(request, CompletionRequest, texts.tokenize, CompletionReply)
 
     async def chat(self, request: Request) -> Response:
         """Generate the next message of a conversation."""
-        raw = await request.body()
-        model, body, tokenized = await self._tokenize(len(raw), self._read_chat, raw)
-        generation = texts.submit(self.mailbox, model, tokenized)
-        return await self._respond(request, body, generation, ChatReply(body.model, body))
+        return await self._generate(request, ChatRequest, chat.tokenize, ChatReply)
 
-    async def _respond(
+    async def _generate(
         self,
         request: Request,
-        body: GenerationFields,
-        generation: Generation,
-        reply: CompletionReply | ChatReply,
+        kind: type[Fields],
+        tokenize: Callable[[LanguageModel, Fields], TokenizedRequest],
+        make_reply: Callable[[str, Fields], CompletionReply | ChatReply],
     ) -> Response:
-        """Return the HTTP response to a submitted generation.
+        """Return the response to a request for texts, whose body is of this kind.
 
         If the body asks for a stream, it sends server-sent events as tokens come. Otherwise this
-        waits for all texts, and returns one JSON object. `reply` formats either.
+        waits for all texts, and returns one JSON object. The reply formats either.
         """
+        raw = await request.body()
+
+        def read() -> tuple[LanguageModel, Fields, TokenizedRequest]:
+            body = completions.parse_as(kind, raw)
+            model = self._language_model(body.model)
+            return model, body, tokenize(model, body)
+
+        model, body, tokenized = await self._tokenize(len(raw), read)
+        generation = texts.submit(self.mailbox, model, tokenized)
+        reply = make_reply(body.model, body)
         self.metrics.prompt_tokens.inc(generation.prompt_tokens)
         if body.stream:
             events = self._events(request, body, generation, reply)
