@@ -138,7 +138,8 @@ class FolderStore:
 
     def fail(self) -> None:
         """Tell the other ranks that there will be no file."""
-        (self.folder / "failed").touch()
+        with contextlib.suppress(OSError):  # the caller reports the first error
+            (self.folder / "failed").touch()
 
     @property
     def failed(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -86,33 +85,25 @@ class PredictionJob:
                 if not claimed:
                     continue
                 part = read()  # all ranks of a replica read alike, and fail alike
-                failure = self._predict_and_store(store, number, part)
+                try:
+                    self._predict_and_store(store, number, part)
+                except (HpcaiError, OSError) as error:
+                    # Only this rank of the replica has it, and the others would wait in the next
+                    # collective. So it is raised after the loop.
+                    failure = error
+                    store.fail()
         except (HpcaiError, OSError):
-            with contextlib.suppress(OSError):  # report the first error
-                store.fail()
+            store.fail()
             raise
         if failure is not None:
             raise failure
         return count
 
-    def _predict_and_store(
-        self, store: PartStore, number: int, part: Chunk
-    ) -> HpcaiError | OSError | None:
-        """Predict a part and store it.
-
-        Returns: the error, if any. It is not raised here, since only this rank of the replica has
-            it, and the others would wait in the next collective.
-        """
-        try:
-            with np.errstate(over="ignore", invalid="ignore"):  # NonFiniteError reports this once
-                columns, tally = self._predict(part)
-            if columns is not None:
-                store.write(PredictedPart(number, columns, tally, part.unseen, part.notes))
-        except (HpcaiError, OSError) as error:
-            with contextlib.suppress(OSError):
-                store.fail()
-            return error
-        return None
+    def _predict_and_store(self, store: PartStore, number: int, part: Chunk) -> None:
+        with np.errstate(over="ignore", invalid="ignore"):  # NonFiniteError reports this once
+            columns, tally = self._predict(part)
+        if columns is not None:
+            store.write(PredictedPart(number, columns, tally, part.unseen, part.notes))
 
     def _predict(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
         """Return a part's columns and tally. Only one rank of the replica gets columns."""
