@@ -85,8 +85,7 @@ class RowEngine:
 
     def __init__(self, compute: Callable[[Array], Mapping[str, Array]]):
         self.compute = compute
-        self._waiting = dict[int, Array]()
-        self._requested = dict[int, Collection[str]]()
+        self._waiting = dict[int, RowRequest]()  # with the rows that are left
         self._done = dict[int, list[Mapping[str, Array]]]()
 
     @property
@@ -96,37 +95,37 @@ class RowEngine:
 
     def submit(self, id: int, request: RowRequest | Array) -> None:
         """Add a request. A plain array of rows requests all outputs."""
-        rows, outputs = request if isinstance(request, RowRequest) else (request, ())
-        self._waiting[id] = rows
-        self._requested[id] = outputs
+        self._waiting[id] = request if isinstance(request, RowRequest) else RowRequest(request)
         self._done[id] = []
 
     def cancel(self, id: int) -> None:
         """Drop a request."""
-        for by_id in (self._waiting, self._requested, self._done):
-            by_id.pop(id, None)
+        self._waiting.pop(id, None)
+        self._done.pop(id, None)
 
     def step(self) -> list[RowOutput]:
         """Compute one batch of as many waiting rows as fit; return the requests that finish."""
         batch = dict[int, Array]()
         free_rows = MAX_BATCH_ROWS
-        for id, x in self._waiting.items():
+        for id, request in self._waiting.items():
             if free_rows:
-                batch[id] = x[:free_rows]
+                batch[id] = request.rows[:free_rows]
                 free_rows -= len(batch[id])
         outputs = self.compute(np.concatenate([*batch.values()]))
         row_offset = 0
         finished = list[RowOutput]()
         for id, x in batch.items():
-            requested = self._requested[id] or outputs
+            request = self._waiting[id]
+            requested = request.outputs or outputs
             part = {}
             for name, y in outputs.items():
                 rows = y[row_offset : row_offset + len(x)]
                 part[name] = rows if name in requested else _finiteness(rows)
             self._done[id].append(part)
             row_offset += len(x)
-            self._waiting[id] = self._waiting[id][len(x) :]
-            if not len(self._waiting[id]):
+            if len(x) < len(request.rows):
+                self._waiting[id] = request._replace(rows=request.rows[len(x) :])
+            else:
                 parts = self._done[id]
                 joined = {name: np.concatenate([part[name] for part in parts]) for name in outputs}
                 finished.append(RowOutput(id, joined))
