@@ -5,11 +5,9 @@ from __future__ import annotations
 import datetime
 import os
 import platform
-import re
 import socket
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -20,7 +18,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import memory
+from hpcai.core import linux, memory
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
 from hpcai.doctor import gpus
@@ -99,8 +97,7 @@ class JobMachine:
 
 def processor_name() -> str:
     """Return the processor's model, or its architecture if the kernel names no model."""
-    model = re.search(r"model name\s*: (.*)", _read("/proc/cpuinfo"))
-    return " ".join(model[1].split()) if model else platform.machine()
+    return " ".join(linux.read_field("/proc/cpuinfo", "model name").split()) or platform.machine()
 
 
 class HostSurvey:
@@ -234,13 +231,6 @@ def _ranks_by_core(on_host: Any, MPI: Any) -> np.ndarray:
 
 def _waited_for_core_s() -> float:
     """Return the seconds that the main thread has spent in a run queue; 0 if unknown."""
-    fields = _read("/proc/self/schedstat").split()  # ns on a core, ns in a run queue, time slices
+    # ns on a core, ns in a run queue, time slices
+    fields = linux.read("/proc/self/schedstat").split()
     return 1e-9 * int(fields[1]) if len(fields) > 1 else 0.0
-
-
-def _read(path: str) -> str:
-    """Return a file's text, or "" if it cannot be read."""
-    try:
-        return Path(path).read_text(errors="replace")
-    except OSError:
-        return ""
