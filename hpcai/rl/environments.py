@@ -13,7 +13,6 @@ import numpy as np
 from hpcai.comm import Communicator, job, votes
 from hpcai.core import log
 from hpcai.core.arguments import integer, require
-from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, one_line, short_repr
 from hpcai.core.xp import Array
 from hpcai.coupling.channel import Channel
@@ -307,20 +306,7 @@ class Environments(gymnasium.vector.VectorEnv):
 
     def gather(self, local_rows: Array) -> Array:
         """All-gather an array that has a row for each of this rank's environments. Collective."""
-        if self.comm.size == 1:
-            return local_rows.copy()
-        row_shape = local_rows.shape[1:]
-        max_rows = ceil_div(self.num_envs, self.comm.size)
-        padded = np.empty((self.comm.size, max_rows, *row_shape), local_rows.dtype)
-        padded[self.comm.rank, : len(local_rows)] = local_rows
-        self.comm.allgather(padded)
-        if self.num_envs % self.comm.size == 0:
-            return padded.reshape(self.num_envs, *row_shape)
-        unpadded = []
-        for rank, rows in enumerate(padded):
-            chunk = self.comm.chunk(self.num_envs, rank)
-            unpadded.append(rows[: chunk.stop - chunk.start])
-        return np.concatenate(unpadded)
+        return self.comm.allgatherv(local_rows)
 
 
 def _flatten(batch: Any) -> list[Any]:
