@@ -156,12 +156,13 @@ class ShardImage(NamedTuple):
 def written_shards(store: Store, name: str, count: int) -> list[Shard]:
     """Read the entries of a checkpoint under way; none until `count` files are whole."""
     found = []
+    staged = store.staged(name)
     try:
-        sizes = store.sizes(name)
+        sizes = store.files(staged)
         files = sorted(filter(naming.OWN_FILES.fullmatch, sizes))
         for file in files if len(files) == count else ():
-            length = store.read(store.staged(name), file, 0, 8)
-            header = store.read(store.staged(name), file, 0, 8 + int.from_bytes(length, "little"))
+            length = store.read(staged, file, 0, 8)
+            header = store.read(staged, file, 0, 8 + int.from_bytes(length, "little"))
             runs = shards.read_header(header)
             if runs[-1].at + runs[-1].nbytes == sizes[file]:
                 found.append(

@@ -89,15 +89,8 @@ class LocalStore:
         partial.rename(partial.with_name(file))
 
     def staged(self, name: str) -> str:
-        """Return the name under which `read` finds the checkpoint under way."""
+        """Return the name under which `files` and `read` find the checkpoint under way."""
         return self._staging(name).name
-
-    def sizes(self, name: str) -> dict[str, int]:
-        """List the files of the checkpoint under way with their sizes in bytes."""
-        try:
-            return {entry.name: entry.stat().st_size for entry in os.scandir(self._staging(name))}
-        except FileNotFoundError:
-            return {}
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Write the manifest, sync, and rename.

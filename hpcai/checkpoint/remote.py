@@ -72,12 +72,8 @@ class RemoteStore:
         self._call("pipe_file", self._key(name, file), bytes(content))
 
     def staged(self, name: str) -> str:
-        """Return the name under which `read` finds the checkpoint under way."""
+        """Return the name under which `files` and `read` find the checkpoint under way."""
         return name
-
-    def sizes(self, name: str) -> dict[str, int]:
-        """List the objects of the checkpoint under way with their sizes in bytes."""
-        return self.files(name)
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Write the manifest, which makes the checkpoint complete.

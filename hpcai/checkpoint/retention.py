@@ -166,7 +166,7 @@ def _require_no_failure(failed: Sequence[tuple[int, str]]) -> None:
 
 def require_visible(store: Store, name: str, shards: Sequence[Shard]) -> None:
     """Raise CheckpointError unless this process sees the shards that other nodes have written."""
-    sizes = store.sizes(name)
+    sizes = store.files(store.staged(name))
     for shard in shards:
         if sizes.get(shard.file) != shard.nbytes:
             raise CheckpointError(

@@ -43,10 +43,7 @@ class Store(Readable, Protocol):
         """Write a file of a checkpoint that is not complete yet. The file is durable on return."""
 
     def staged(self, name: str) -> str:
-        """Return the name under which `read` finds a checkpoint that is not complete yet."""
-
-    def sizes(self, name: str) -> dict[str, int]:
-        """List the files of a checkpoint that is not complete yet, with their sizes in bytes."""
+        """Return the name under which `files` and `read` find an incomplete checkpoint."""
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Make a checkpoint complete, durable on return.

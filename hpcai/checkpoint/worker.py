@@ -31,11 +31,6 @@ class WriteTask:
         task.run()
         return task
 
-    @property
-    def done(self) -> bool:
-        """Whether the task has ended."""
-        return self._finished.is_set()
-
     def ends_within(self, seconds: float) -> bool:
         """Wait until the task is done, at most this long; return whether it is done."""
         return self._finished.wait(seconds)

@@ -98,7 +98,7 @@ def test_a_checkpoint_appears_only_at_its_commit(where):
     for name in ("step-000000003", "step-000000012"):
         content = np.random.default_rng(0).bytes(10_000)
         store.write(name, SHARD, memoryview(content))
-        assert store.sizes(name) == {SHARD: 10_000}
+        assert store.files(store.staged(name)) == {SHARD: 10_000}
         assert name not in store.names()
         store.commit(name, b"manifest")
         assert store.names()[-1] == name
@@ -157,10 +157,10 @@ def test_unfinished_checkpoints_are_deleted(where):
         store.write(name, SHARD, memoryview(b"x" * 5000))
     store.commit("step-000000001", b"manifest")
     store.discard("step-000000002")
-    assert store.sizes("step-000000002") == {}
-    assert store.sizes("step-000000003") == {SHARD: 5000}
+    assert store.files(store.staged("step-000000002")) == {}
+    assert store.files(store.staged("step-000000003")) == {SHARD: 5000}
     store.discard()
-    assert store.sizes("step-000000003") == {}
+    assert store.files(store.staged("step-000000003")) == {}
     assert store.read("step-000000001", SHARD) == b"x" * 5000
 
 
@@ -185,7 +185,7 @@ def test_foreign_files_in_a_store_stay(where):
     store = storage.open_store(where)
     store.write("step-000000002", SHARD, memoryview(b"x"))
     store.discard()
-    assert store.sizes("step-000000002").keys() <= {"notes.txt"}
+    assert store.files(store.staged("step-000000002")).keys() <= {"notes.txt"}
     assert [path for path, exists in contents.items() if not exists()] == []
     assert not {"step-1000", "step-3"} & set(store.names())
 
