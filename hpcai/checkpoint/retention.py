@@ -68,7 +68,7 @@ class Retention:
                 best_step = naming.step_of(best) if best else None
                 manifest = manifest._replace(meta=meta | {"best_kept": best_step})
             raw = manifests.encode(manifest)
-            superseded = try_or_warn(lambda: self._superseded({name, best})) or []
+            superseded = try_or_warn(lambda: self._superseded({name, best}, meta)) or []
             # A crash may keep these removals and lose the commit. So they must leave the previous
             # best and at least one other checkpoint.
             remove_with_commit = []
@@ -142,15 +142,29 @@ class Retention:
         best = naming.name_of(step)
         return best if self.has(best) else ""
 
-    def _superseded(self, spared: set[str]) -> list[str]:
-        """List the checkpoints beyond `keep` once the next one is complete.
+    def _superseded(self, spared: set[str], meta: dict[str, Any]) -> list[str]:
+        """List the checkpoints beyond `keep` once the next one, which has this `meta`, is complete.
 
-        Broken and `spared` checkpoints are not counted, and stay.
+        Broken and `spared` checkpoints are not counted, and stay. If the next one has a NaN, the
+        newest without one stays too, lest a run that diverges remove all its usable checkpoints.
         """
         if self.keep is None:
             return []
         others = [name for name in self.store.names() if name not in spared and self.has(name)]
+        if _has_nan(meta) and (usable := list(filter(self._is_without_nan, others))):
+            others.remove(usable[-1])
         return others[: max(0, len(others) - (self.keep - 1))]
+
+    def _is_without_nan(self, name: str) -> bool:
+        try:
+            return not _has_nan(format.open_checkpoint(self.store, name).meta)
+        except CheckpointError:
+            return False
+
+
+def _has_nan(meta: dict[str, Any]) -> bool:
+    """Return whether a checkpoint has tracked state with a NaN."""
+    return bool(meta.get("state", {}).get("has_nan"))
 
 
 def _require_no_failure(failed: Sequence[tuple[int, str]]) -> None:

@@ -19,7 +19,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from hpcai.checkpoint import format, naming
+from hpcai.checkpoint import naming
 from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.image import ShardImage, written_shards
 from hpcai.checkpoint.retention import Retention, try_or_warn
@@ -60,40 +60,6 @@ class _HostCopier:
         return lambda: None
 
 
-class _RunRetention(Retention):
-    """A Retention that also keeps the newest checkpoint of tracked state without a NaN.
-
-    So a run that diverges does not remove all its usable checkpoints.
-    """
-
-    _has_nan = False
-
-    def commit_and_prune(self, manifest: Manifest, failed: Sequence[tuple[int, str]] = ()) -> None:
-        """Note whether the new checkpoint has a NaN; then commit it and remove superseded ones."""
-        self._has_nan = _has_nan(manifest.meta)
-        super().commit_and_prune(manifest, failed)
-
-    def _superseded(self, spared: set[str]) -> list[str]:
-        """List the checkpoints to remove; if the new one has a NaN, spare the newest without."""
-        if self._has_nan:
-            complete = [
-                name for name in self.store.names() if name not in spared and self.has(name)
-            ]
-            without_nan = [name for name in complete if self._is_without_nan(name)]
-            spared = spared.union(without_nan[-1:])
-        return super()._superseded(spared)
-
-    def _is_without_nan(self, name: str) -> bool:
-        try:
-            return not _has_nan(format.open_checkpoint(self.store, name).meta)
-        except CheckpointError:
-            return False
-
-
-def _has_nan(meta: dict[str, Any]) -> bool:
-    return bool(meta.get("state", {}).get("has_nan"))
-
-
 class Saver:
     """Writes a run's checkpoints into a store. Every rank makes the same calls.
 
@@ -104,7 +70,7 @@ class Saver:
     def __init__(self, comm: Communicator, store: Store, keep: int | None, votes: Array):
         self.comm = comm
         self._votes = votes
-        self._writer = CheckpointWriter(comm, _RunRetention(store, keep))
+        self._writer = CheckpointWriter(comm, Retention(store, keep))
         self._thread = WriterThread()
         self._has_begun = False
         self._votes_on_copies: bool | None = None
