@@ -112,9 +112,7 @@ def merged_model(source: CheckpointReader) -> StoredModel:
 def factors(source: CheckpointReader) -> dict[str, Array]:
     """Return the unsharded factors of a checkpoint's adapters, by name. Raises: CheckpointError."""
     layout = arena.layout(source.described.shapes)
-    flat = np.zeros(layout.size, source.dtypes["params"])
-    format.fill(flat, "params", format.full_layout(layout), [slice(0, flat.size)], source)
-    return arena.views(flat, layout)
+    return arena.views(source.read_flat("params", format.full_layout(layout)), layout)
 
 
 def merged_array(source: CheckpointReader, name: str) -> Array:
@@ -122,10 +120,17 @@ def merged_array(source: CheckpointReader, name: str) -> Array:
 
     Raises: CheckpointError.
     """
-    layout = arena.layout({name: merged_model(source).shapes[name]})
+    return merged_arrays(source, {name: merged_model(source).shapes[name]})[name]
+
+
+def merged_arrays(
+    source: CheckpointReader, shapes: Mapping[str, tuple[int, ...]]
+) -> dict[str, Array]:
+    """Return the parameters of these names and shapes, as `merged_array` does."""
+    layout = arena.layout(shapes)
     flat = np.zeros(layout.size, source.dtypes["params"])
     fill_merged(flat, format.full_layout(layout), [slice(0, flat.size)], source)
-    return arena.views(flat, layout)[name]
+    return arena.views(flat, layout)
 
 
 def fill_merged(
@@ -137,7 +142,7 @@ def fill_merged(
     """
     base = base_of(source)
     if base is None:
-        format.fill(into, "params", target, slices, source)
+        source.fill(into, "params", target, slices)
         return
     fill_merged(into, target, slices, base)
     adapter_arrays = factors(source)

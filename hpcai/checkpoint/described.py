@@ -174,13 +174,6 @@ class StoredMesh(NamedTuple):
     pp: int
 
 
-class StoredBuckets(NamedTuple):
-    """The size of a run's buckets, and the layout of its ranks on nodes, in words."""
-
-    nbytes: int
-    layout: str
-
-
 class RunMetadata(NamedTuple):
     """The run that wrote a checkpoint.
 
@@ -190,7 +183,6 @@ class RunMetadata(NamedTuple):
         parents: the checkpoints from which this one was made, each with `relation`, `digest` and
             `path`.
         cut: start and stop of the layers of each pipeline stage; empty without a pipeline.
-        buckets: how the gradient was split; None if the checkpoint does not record it.
         base_places: where the base model of a LoRA run was; see adapters.source_paths.
         provenance: all options, the versions of packages, the commit, the machine and the user.
         data: the fingerprint of the data set.
@@ -201,7 +193,6 @@ class RunMetadata(NamedTuple):
     mesh: StoredMesh
     parents: tuple[dict[str, Any], ...]
     cut: Sequence[Sequence[int]]
-    buckets: StoredBuckets | None
     base_places: tuple[str, ...]
     provenance: Mapping[str, Any]
     data: dict[str, Any] | None
@@ -211,15 +202,11 @@ class RunMetadata(NamedTuple):
     def parse(cls, meta: Mapping[str, Any]) -> RunMetadata:
         """Return the view of a manifest's `meta`."""
         ranks = meta.get("ranks", 1)
-        buckets = None
-        if "buckets" in meta:
-            buckets = StoredBuckets(meta["buckets"]["bytes"], meta["buckets"]["layout"])
         return cls(
             ranks=ranks,
             mesh=StoredMesh(**meta["mesh"]) if "mesh" in meta else StoredMesh(ranks, 1, 1),
             parents=tuple(meta.get("parents") or ()),
             cut=meta.get("cut") or (),
-            buckets=buckets,
             base_places=tuple(meta.get("base") or ()),
             provenance=meta.get("provenance") or {},
             data=meta.get("data"),

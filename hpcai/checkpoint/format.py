@@ -223,6 +223,13 @@ class CheckpointReader:
             for piece in pieces:
                 piece.copy(stored, into)
 
+    def read_flat(self, array: str, target: FlatLayout, partial: bool = False) -> Array:
+        """Return an array, or one copy of it, in the layout `target`. See `fill`."""
+        name, _ = name_and_copy(array)
+        flat = np.zeros(target.size, self.dtypes[name])
+        self.fill(flat, array, target, [slice(0, target.size)], partial)
+        return flat
+
     def same_layout(self, target: FlatLayout, like: int = 0) -> int | None:
         """Return the index of a layout that equals `target`; None if none does.
 
@@ -468,15 +475,13 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     """Return a checkpoint's arrays in the layout of one process."""
     layout = full_layout(arena.layout(reader.described.shapes))
     arrays: dict[str, Array] = {}
-    everything = [slice(0, layout.size)]
     residuals = [name for name in ("memory", "residual") if name in reader.dtypes]
-    for name, dtype in reader.dtypes.items():
+    for name in reader.dtypes:
         if name.startswith(consistency.WITHOUT_LAYOUT):
             if len(reader.layouts) == 1:
                 arrays[name] = reader.read_full(name, 0)
         elif name not in residuals and not name.startswith("replica."):
-            arrays[name] = np.zeros(layout.size, dtype)
-            fill(arrays[name], name, layout, everything, reader, partial=name == "owed")
+            arrays[name] = reader.read_flat(name, layout, partial=name == "owed")
     if residuals:
         arrays["memories"] = _residual_rows(reader, residuals, layout)
     return arrays
@@ -485,13 +490,10 @@ def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
 def _residual_rows(reader: CheckpointReader, names: Sequence[str], layout: FlatLayout) -> Array:
     """Return the residuals of compression, with one row for each rank that computes gradients."""
     rows = np.zeros((consistency.learners(reader.meta), layout.size), reader.dtypes[names[0]])
-    everything = [slice(0, layout.size)]
     for name in names:
         copies = max(reader.copies(name, i) for i in range(len(reader.layouts)))
         for copy in range(copies):
-            row = np.zeros(layout.size, reader.dtypes[name])
-            fill(row, f"{name}.{copy}", layout, everything, reader, partial=True)
-            rows[copy] += row
+            rows[copy] += reader.read_flat(f"{name}.{copy}", layout, partial=True)
     return rows
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from math import prod
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.checkpoint import adapters, bundle, consistency, finding, format
 from hpcai.checkpoint.contents import Manifest
-from hpcai.checkpoint.described import RunMetadata, StoredModel
+from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
@@ -56,7 +56,7 @@ class Weights(NamedTuple):
 
     def require_unquantized(self, action: str) -> None:
         """Raise CheckpointError for a quantized model, "which cannot be {action}"."""
-        _require_unquantized(self.path, self.described, self.parents, action)
+        require_unquantized(self.path, self._asdict(), action)
 
 
 def _require_inputs(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
@@ -99,11 +99,9 @@ def read(
 
 def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
     """Return the unsharded arrays of an opened checkpoint by name. Raises: CheckpointError."""
-    layout = arena.layout(adapters.merged_model(reader).shapes)
-    flat = np.zeros(layout.size, reader.dtypes["params"])
-    adapters.fill_merged(flat, format.full_layout(layout), [slice(0, flat.size)], reader)
+    arrays = adapters.merged_arrays(reader, adapters.merged_model(reader).shapes)
     levels = reader.read_full("levels", 0) if "levels" in reader.dtypes else np.empty(0, np.int8)
-    return arena.views(flat, layout) | levels_of(reader.meta, levels)
+    return arrays | levels_of(reader.meta, levels)
 
 
 def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
@@ -122,17 +120,11 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
 
 def require_unquantized(path: str, meta: Mapping[str, Any], action: str) -> None:
     """Raise CheckpointError if `meta` describes a quantized model, "which cannot be {action}"."""
-    model = StoredModel.parse(meta["identity"], None)
-    _require_unquantized(path, model, RunMetadata.parse(meta).parents, action)
-
-
-def _require_unquantized(
-    path: str, model: StoredModel, parents: Sequence[Mapping[str, str]], action: str
-) -> None:
-    if model.quantized:
+    if quantized := meta["identity"].get("quantized"):
+        parents = meta.get("parents")
         source = parents[-1]["path"] if parents else "the checkpoint that it was made of"
         raise CheckpointError(
-            f"{path} has a model of {model.quantized}, which cannot be {action}; give {source}"
+            f"{path} has a model of {quantized}, which cannot be {action}; give {source}"
         )
 
 

@@ -81,12 +81,11 @@ def bucket_bytes(origins: Origins, comm: Communicator) -> int | None:
     """
 
     def find() -> int | None:
-        if origins.resumed is None:
-            return None
-        stored = origins.resumed.record
-        if stored.buckets is None:
-            return OVERLAPPED_BUCKET_BYTES if stored.ranks == comm.size else None
-        return stored.buckets.nbytes if stored.buckets.layout == str(comm.layout) else None
+        meta = origins.resumed_meta
+        buckets = meta.get("buckets")
+        if buckets is None:
+            return OVERLAPPED_BUCKET_BYTES if meta.get("ranks") == comm.size else None
+        return buckets["bytes"] if buckets["layout"] == str(comm.layout) else None
 
     return comm.on_root(find) if len(comm.layout.nodes) > 1 else None
 
