@@ -6,16 +6,22 @@ Only rank 0 writes and prints.
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from hpcai.comm import Communicator
 from hpcai.core import log
+from hpcai.core.text import one_line
+from hpcai.errors import Preempted
+from hpcai.monitor import Event, Sink
 from hpcai.monitor.event import Kind
+from hpcai.monitor.journal import Journal
 from hpcai.monitor.steps import KEPT_STEPS, MetricsFile
 from hpcai.run.progress_line import ProgressLine
-from hpcai.run.sinks import Sinks
+from hpcai.run.sinks import Monitoring
 
 
 class Events:
@@ -27,11 +33,17 @@ class Events:
         line: the progress line; None on ranks other than 0, and in a quiet run.
     """
 
-    def __init__(self, metrics_path: Path | None, sinks: Sinks):
-        self.metrics_path = metrics_path
+    def __init__(
+        self, folder: Path | None, monitoring: Monitoring, comm: Callable[[], Communicator]
+    ):
+        """comm: returns the communicator of the ranks that currently train."""
         self.line: ProgressLine | None = None
         self.is_open = False
-        self._sinks = sinks
+        self._folder = folder
+        self._monitoring = monitoring
+        self._comm = comm
+        self._sinks: list[Sink] = []  # those that are open
+        self._step_sinks: list[Sink] = []  # those that receive "step" events
         self._metrics: MetricsFile | None = None
         self._backlog: deque[dict[str, Any]] = deque(maxlen=KEPT_STEPS)
 
@@ -45,12 +57,13 @@ class Events:
         """
         self.is_open = True
         self.line = line
-        if self.metrics_path is not None:
-            self._metrics = MetricsFile(
-                self.metrics_path, after_step=about["step"], backlog=self._backlog
-            )
+        if path := self._monitoring.metrics_path(self._folder):
+            self._metrics = MetricsFile(path, after_step=about["step"], backlog=self._backlog)
         self._backlog.clear()
-        self._sinks.open(about)
+        for sink in self._monitoring.all_sinks(self._folder, self._comm):
+            sink.open(copy.deepcopy(about))
+            self._sinks.append(sink)
+        self._step_sinks = [sink for sink in self._sinks if not isinstance(sink, Journal)]
         if self._metrics is not None and must_write:
             self._metrics.open()
 
@@ -64,12 +77,13 @@ class Events:
             return
         if self._metrics is not None:
             self._metrics.write(record)
-        if self._sinks.take_steps:
-            self._sinks.emit_step(record)
+        for sink in self._step_sinks:
+            sink.event(Event("step", record["step"], dict(record)))
 
     def emit(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
-        """Send an event to the sinks."""
-        self._sinks.emit(kind, step, values)
+        """Send an event to the sinks. Each gets its own copy of the values."""
+        for sink in self._sinks:
+            sink.event(Event(kind, step, copy.deepcopy(values)))
 
     def say(self, text: str) -> None:
         """Print a permanent line on stderr, where the progress line is."""
@@ -101,7 +115,10 @@ class Events:
         """Close the metrics file, the progress line and the sinks. May be called again."""
         self.close_metrics()
         self.erase_line()
-        self._sinks.close()
+        self._step_sinks = []
+        with contextlib.ExitStack() as closing:  # closes all sinks, even if one fails
+            while self._sinks:
+                closing.callback(self._sinks.pop().close)
 
     @contextlib.contextmanager
     def closing(self, step: Callable[[], int]) -> Iterator[None]:
@@ -109,5 +126,15 @@ class Events:
 
         If it raises an error, the sinks receive that first. `step()` returns the steps done.
         """
-        with contextlib.closing(self), self._sinks.reporting_failure(step):
+        try:
             yield
+        except Preempted:
+            raise
+        except Exception as error:
+            values = {"error": type(error).__name__, "message": one_line(error)}
+            for sink in self._sinks:
+                with contextlib.suppress(Exception):  # a sink that caused the error may fail again
+                    sink.event(Event("failure", step(), dict(values)))
+            raise
+        finally:
+            self.close()

@@ -39,11 +39,10 @@ class ProgressLine:
     Args:
         steps: the steps of the whole run; None if that is unknown.
         steps_per_epoch: 0 without epochs.
-        done: the steps before this start.
         unit: what the rate counts, such as "samples".
     """
 
-    def __init__(self, steps: int | None, steps_per_epoch: int, done: int, unit: str):
+    def __init__(self, steps: int | None, steps_per_epoch: int, unit: str):
         self.unit = unit
         self.steps = steps
         self.steps_per_epoch = steps_per_epoch

@@ -42,7 +42,7 @@ from hpcai.run.recovery import StepRecovery
 from hpcai.run.saving import Saver
 from hpcai.run.settings import RunSettings
 from hpcai.run.signals import no_votes
-from hpcai.run.sinks import Monitoring, Sinks
+from hpcai.run.sinks import Monitoring
 from hpcai.run.state import RecoverableState, RunState
 from hpcai.run.step_log import StepLog
 
@@ -153,13 +153,12 @@ class Run:
 
         self.votes = no_votes()
         self.locks = Locks([] if self.folder is None else self.folder.local_folders())
-        run_sinks = Sinks(self.path, monitoring, lambda: self.comm)
-        self.events = Events(monitoring.metrics_path(self.path), run_sinks)
+        self.events = Events(self.path, monitoring, lambda: self.comm)
         self.saver: Saver | None = None
         self.saved_step = 0
         self.recoveries: list[dict[str, Any]] = []
         self.options: dict[str, Any] = {}
-        self.new_line: Callable[[int], ProgressLine] = partial(ProgressLine, None, 0, unit="steps")
+        self.new_line: Callable[[], ProgressLine] = partial(ProgressLine, None, 0, unit="steps")
         # Restored names whose values the program has not taken, and whether their arrays differ.
         self._unread: dict[str, bool] = {}
         self.state: RunState | None = None  # a client's own state, in place of the tracked one
@@ -440,7 +439,7 @@ class Run:
 
         With `must_write` a metrics file that cannot be opened is an OSError, else a warning.
         """
-        line = None if self.settings.monitoring.quiet else self.new_line(self.step)
+        line = None if self.settings.monitoring.quiet else self.new_line()
         about = {
             "step": self.step,
             "ranks": self.comm.size,

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hpcai.comm import Communicator
 from hpcai.core.arguments import require_file
-from hpcai.core.text import one_line, short_repr
-from hpcai.errors import Preempted, UsageError
-from hpcai.monitor import Event, Sink
-from hpcai.monitor.event import Kind, Wait
+from hpcai.core.text import short_repr
+from hpcai.errors import UsageError
+from hpcai.monitor import Sink
+from hpcai.monitor.event import Wait
 from hpcai.monitor.journal import Journal
 
 LOOPBACK = "127.0.0.1"
@@ -78,6 +77,27 @@ class Monitoring(NamedTuple):
             if path is not None:
                 require_file(Path(os.path.realpath(path)))
 
+    def all_sinks(self, folder: Path | None, comm: Callable[[], Communicator]) -> list[Sink]:
+        """Return a new journal, Prometheus and TensorBoard if asked for, and the program's sinks.
+
+        comm: returns the communicator of the ranks that currently train.
+        """
+        sinks: list[Sink] = [] if folder is None else [Journal(folder / "events.jsonl")]
+        if self.textfile is not None or self.port is not None:
+            from hpcai.monitor.prometheus import Prometheus
+
+            textfile = None if self.textfile is None else Path(self.textfile)
+            host_and_port = None if self.port is None else address(self.port)
+            run_name = os.path.abspath(folder or ".")
+            sinks.append(
+                Prometheus(run_name, textfile, host_and_port, lambda: current_wait(comm()))
+            )
+        if self.tensorboard and folder is not None:
+            from hpcai.monitor.tensorboard import TensorBoard
+
+            sinks.append(TensorBoard(folder / "tensorboard"))
+        return [*sinks, *self.sinks]
+
 
 def address(port: int | str) -> tuple[str, int]:
     """Return host and port of PORT or HOST:PORT. Raises: UsageError."""
@@ -88,83 +108,6 @@ def address(port: int | str) -> tuple[str, int]:
             f"--metrics-port: expected a port from 0 to 65535, or HOST:PORT, got {short_repr(port)}"
         )
     return host.strip("[]") or LOOPBACK, int(number)
-
-
-class Sinks:
-    """The sinks of a run. They are created and opened on whichever rank is rank 0."""
-
-    def __init__(
-        self, folder: Path | None, monitoring: Monitoring, comm: Callable[[], Communicator]
-    ):
-        """comm: returns the communicator of the ranks that currently train."""
-        self._folder = folder
-        self._monitoring = monitoring
-        self._comm = comm
-        self._open: list[Sink] = []
-        self.take_steps: list[Sink] = []
-        """The open sinks that receive "step" events."""
-
-    def open(self, about: dict[str, Any]) -> None:
-        """Open all sinks."""
-        for sink in (*self._built_in(), *self._monitoring.sinks):
-            sink.open(copy.deepcopy(about))
-            self._open.append(sink)
-        self.take_steps = [sink for sink in self._open if not isinstance(sink, Journal)]
-
-    def emit(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
-        """Send an event to each sink. Each sink gets its own copy of the values."""
-        for sink in self._open:
-            sink.event(Event(kind, step, copy.deepcopy(values)))
-
-    def emit_step(self, record: dict[str, Any]) -> None:
-        """Send a "step" event with this line of the metrics."""
-        for sink in self.take_steps:
-            sink.event(Event("step", record["step"], dict(record)))
-
-    @contextlib.contextmanager
-    def reporting_failure(self, step: Callable[[], int]) -> Iterator[None]:
-        """Send a "failure" event if the body raises an error.
-
-        `step()` returns the number of steps done.
-        """
-        try:
-            yield
-        except Preempted:
-            raise
-        except Exception as error:
-            values = {"error": type(error).__name__, "message": one_line(error)}
-            failure = Event("failure", step(), values)
-            for sink in self._open:
-                with contextlib.suppress(Exception):  # a sink that caused the error may fail again
-                    sink.event(failure._replace(values=dict(failure.values)))
-            raise
-
-    def close(self) -> None:
-        """Close all sinks, even if one fails."""
-        self.take_steps = []
-        with contextlib.ExitStack() as closing:
-            while self._open:
-                closing.callback(self._open.pop().close)
-
-    def _built_in(self) -> list[Sink]:
-        """Return the sinks that the settings ask for: journal, Prometheus and TensorBoard."""
-        folder = self._folder
-        monitoring = self._monitoring
-        sinks: list[Sink] = [] if folder is None else [Journal(folder / "events.jsonl")]
-        if monitoring.textfile is not None or monitoring.port is not None:
-            from hpcai.monitor.prometheus import Prometheus
-
-            textfile = None if monitoring.textfile is None else Path(monitoring.textfile)
-            host_and_port = None if monitoring.port is None else address(monitoring.port)
-            run_name = os.path.abspath(folder or ".")
-            sinks.append(
-                Prometheus(run_name, textfile, host_and_port, lambda: current_wait(self._comm()))
-            )
-        if monitoring.tensorboard and folder is not None:
-            from hpcai.monitor.tensorboard import TensorBoard
-
-            sinks.append(TensorBoard(folder / "tensorboard"))
-        return sinks
 
 
 def current_wait(comm: Communicator) -> Wait:

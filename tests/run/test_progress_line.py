@@ -63,7 +63,7 @@ def rate():
 
 
 def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
-    line = ProgressLine(100, 50, 0, "samples")
+    line = ProgressLine(100, 50, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.show(26, {"loss": 0.25}, rate)
     drawn = seen(screen).split("\r")[1:]
@@ -80,7 +80,7 @@ def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
 
 
 def test_it_is_as_wide_as_the_terminal_is_now(screen):
-    line = ProgressLine(100, 50, 0, "samples")
+    line = ProgressLine(100, 50, "samples")
     for width in (200, 80, 40, 10, 1):
         resize(screen[1], width)
         line.show(50, {"loss": 0.5}, rate)
@@ -98,7 +98,7 @@ def test_parts_that_do_not_fit_are_dropped_from_the_end(done):
 
 
 def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(screen):
-    line = ProgressLine(100, 50, 0, "samples")
+    line = ProgressLine(100, 50, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.print("epoch 1")
     line.close()
@@ -116,7 +116,7 @@ def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(scree
 def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, name, value):
     monkeypatch.delenv(name, raising=False) if value is None else monkeypatch.setenv(name, value)
     monkeypatch.setattr(progress_line, "LINE_S", 0.0)
-    line = ProgressLine(100, 50, 0, "samples")
+    line = ProgressLine(100, 50, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.close()
     assert seen(screen) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
@@ -124,7 +124,7 @@ def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, na
 
 def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
     monkeypatch.setenv("TERM", "xterm")
-    line = ProgressLine(100, 50, 0, "samples")
+    line = ProgressLine(100, 50, "samples")
     for step in range(1, 100):
         line.show(step, {"loss": 0.5}, rate)
     assert capsys.readouterr().err == ""
@@ -155,13 +155,13 @@ def test_the_rate_is_computed_only_when_the_line_is_drawn(capsys):
     def never():
         raise AssertionError
 
-    ProgressLine(100, 50, 0, "samples").show(1, {"loss": 0.5}, never)
+    ProgressLine(100, 50, "samples").show(1, {"loss": 0.5}, never)
 
 
 def test_the_time_that_is_left_is_that_of_steps_since_the_start(screen, monkeypatch):
     clock = iter([0, 10, 15])
     monkeypatch.setattr(progress_line, "perf_counter", lambda: float(next(clock)))
-    line = ProgressLine(1100, 100, 1000, "samples")  # a run that was resumed after step 1,000
+    line = ProgressLine(1100, 100, "samples")  # a run that was resumed after step 1,000
     line.show(1001, {"loss": 0.5}, rate)
     line.show(1011, {"loss": 0.5}, rate)  # 10 steps in 5 s, so the other 89 take 44 s
     assert "44 s left" in seen(screen)
@@ -209,7 +209,7 @@ def test_the_bar_takes_what_the_text_and_the_last_column_leave(width, done, line
 def test_the_fields_of_a_line(monkeypatch, capsys, steps, per_epoch, step, values, per_s, text):
     monkeypatch.setattr(progress_line, "LINE_S", 0.0)
     named = dict(zip("abcde", values, strict=False))
-    ProgressLine(steps, per_epoch, 0, "rows").show(step, named, lambda: per_s)
+    ProgressLine(steps, per_epoch, "rows").show(step, named, lambda: per_s)
     assert capsys.readouterr().err.endswith(f"{text} rows/s\n")
 
 
