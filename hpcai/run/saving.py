@@ -12,11 +12,10 @@ nor communicator, so that both are freed after a failure.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import operator
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hpcai.checkpoint import naming
@@ -27,10 +26,10 @@ from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import Communicator, any_true, patience
-from hpcai.core.xp import Array, copy_into
+from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.run import signals
-from hpcai.run.state import Capture, Copier, RunState
+from hpcai.run.state import Capture, RunState
 
 NOT_ON_DISK = "checkpoints are still not on disk"
 
@@ -40,24 +39,6 @@ ABANDON_S = 2.0
 FIRST_LOOK_S = 0.25
 LONGEST_LOOK_S = 8.0
 """The pauses after which rank 0's thread looks for other nodes' shards. They double."""
-
-
-class _HostCopier:
-    """The Copier that copies synchronously."""
-
-    is_asynchronous = False
-
-    def pin(self, buffer: Array | None) -> None:
-        """Do nothing."""
-
-    @contextlib.contextmanager
-    def copying(self) -> Iterator[Callable[[Array, Array], None]]:
-        """Yield the function that copies."""
-        yield copy_into
-
-    def waiter(self) -> Callable[[], None]:
-        """Return a function that does nothing."""
-        return lambda: None
 
 
 class Saver:
@@ -128,15 +109,14 @@ class Saver:
         capture = state.capture(step)
         self._manifest = capture.manifest
         self._is_sparse = capture.sparse
-        copier = self._prepare(capture)
-        with copier.copying() as copy:
-            self._writer.copy(capture.runs, copy)
+        self._prepare(capture)
+        wait_for_copies = self._copy(capture)
         if self._votes_on_copies:
-            self._copying = self._begin_task(copier.waiter())
+            self._copying = self._begin_task(wait_for_copies)
         else:
             # This also waits until all ranks have copied.
             files = self.comm.allreduce_object(int(self._writer.image is not None), operator.add)
-            self._write(copier.waiter())
+            self._write(wait_for_copies)
             self._stop_looking = threading.Event()
             arguments = (self.retention, self._manifest, files, self._stop_looking)
             look = functools.partial(_commit_when_written, *arguments)
@@ -242,22 +222,25 @@ class Saver:
         self._cleaning = None
         return bool(self.comm.on_root(lambda: task.result))
 
-    def _prepare(self, capture: Capture) -> Copier:
-        """Let the writer allocate memory for the captured runs, and return their copier.
-
-        Collective.
-        """
-        copier = capture.copier or _HostCopier()
+    def _prepare(self, capture: Capture) -> None:
+        """Let the writer allocate memory for the captured runs. Collective."""
         self._writer.prepare(capture.runs, capture.layout)
-        copier.pin(self._writer.memory)
+        if capture.copier is not None:
+            capture.copier.pin(self._writer.memory)
         if self._votes_on_copies is None:
             # A node's shard is written only after all its GPUs have copied, which a step's votes
             # tell without a wait.
             has_shared_shards = self.comm.layout.largest > 1
-            self._votes_on_copies = has_shared_shards and any_true(
-                self.comm, copier.is_asynchronous
-            )
-        return copier
+            self._votes_on_copies = has_shared_shards and any_true(self.comm, capture.copier)
+
+    def _copy(self, capture: Capture) -> Callable[[], None]:
+        """Copy the captured runs into the shard; return a function that waits for the copies."""
+        if capture.copier is None:
+            self._writer.copy(capture.runs)
+            return lambda: None
+        with capture.copier.copying() as copy:
+            self._writer.copy(capture.runs, copy)
+        return capture.copier.waiter()
 
     def _begin_task(self, work: Callable[[], Any]) -> WriteTask:
         """Let the thread do this rank's part of the checkpoint, and then cast this rank's vote."""

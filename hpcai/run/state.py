@@ -16,11 +16,7 @@ from hpcai.core.xp import Array
 
 
 class Copier(Protocol):
-    """Copies arrays to host memory, perhaps while a GPU goes on computing."""
-
-    @property
-    def is_asynchronous(self) -> bool:
-        """Whether copies go on after `copying` has ended."""
+    """Copies arrays to host memory while a GPU goes on computing."""
 
     def pin(self, buffer: Array | None) -> None:
         """Prepare for copies into this buffer."""

@@ -24,7 +24,7 @@ def state_with(copier, comm):
 
 
 def gpu_copier():
-    return mock.Mock(is_asynchronous=True, copying=lambda: contextlib.nullcontext(np.copyto))
+    return mock.Mock(copying=lambda: contextlib.nullcontext(np.copyto))
 
 
 @pytest.mark.parametrize("hosts, gpu_rank, stages", [("aba", None, 1), ("aba", 2, 2), ("ab", 1, 1)])

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
+import numpy as np
+
 from hpcai.checkpoint.contents import FlatLayout, Manifest
+from hpcai.core.xp import namespace
 from hpcai.run.state import Capture
 from hpcai.run.tracked import unsaved
 from hpcai.train.checkpoints import identity
@@ -49,7 +52,7 @@ class ReplicaState:
             arrays.runs(replica),
             arrays.layout_index(replica),
             sparse=is_pruned,
-            copier=replica.snapshot,
+            copier=None if namespace(replica.params) is np else replica.snapshot,
         )
 
     def _gather_by_layout(self, value: T) -> list[T]:

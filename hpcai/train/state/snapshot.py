@@ -13,11 +13,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-import numpy as np
-
-from hpcai.comm import Transport, pinned
+from hpcai.comm import Transport, gpu_memory, pinned
 from hpcai.comm import gpu_streams as streams
-from hpcai.core.xp import Array, copy_into
+from hpcai.core.xp import Array
+from hpcai.run.tracked.arrays import copy_array
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.state.untrained import UntrainedState
 
@@ -26,7 +25,7 @@ COPIES_LABEL = "the copies for a checkpoint"
 
 
 class Snapshot:
-    """Copies the arrays of one replica to host memory, for each of its checkpoints.
+    """Copies the arrays of a replica on a GPU to host memory, for each of its checkpoints.
 
     Args:
         xp: the library of the arrays.
@@ -43,14 +42,9 @@ class Snapshot:
         self._arrays: list[Array] = []
         self._may_change = True
 
-    @property
-    def is_asynchronous(self) -> bool:
-        """Whether copies go on after `copying` has ended."""
-        return self._xp is not np
-
     def pin(self, buffer: Array | None) -> None:
         """Pin this buffer in place of the previous one, so that a GPU can copy into it directly."""
-        if self._xp is not np and buffer is not self._buffer:
+        if buffer is not self._buffer:
             self._buffer = buffer
             self._pinned = None if buffer is None else pinned.Pinned(self._xp.cuda.runtime, buffer)
             streams.run_cleanups()
@@ -58,9 +52,6 @@ class Snapshot:
     @contextlib.contextmanager
     def copying(self) -> Iterator[Callable[[Array, Array], None]]:
         """Yield copy(into, x), which copies a contiguous array into its part of the buffer."""
-        if self._xp is np:
-            yield copy_into
-            return
         if self._watched is None:
             self._stream = self._xp.cuda.Stream(non_blocking=True)
             self._watched = streams.WatchedWork(
@@ -72,11 +63,10 @@ class Snapshot:
         self._may_change = False
 
     def _copy(self, into: Array, x: Array) -> None:
-        cuda = self._xp.cuda.runtime
         destination, _ = into.__array_interface__["data"]  # (address, is read-only)
         source = x.data.ptr  # type: ignore[attr-defined]
         self._arrays.append(x)  # keeps the GPU from reusing its memory
-        cuda.memcpyAsync(destination, source, x.nbytes, cuda.memcpyDefault, self._stream.ptr)
+        gpu_memory.copy(self._xp, destination, source, x.nbytes, self._stream)
 
     def wait_before_change(self) -> None:
         """Make later work on the current stream wait for the copies.
@@ -129,7 +119,7 @@ class Undo:
             self._before if len(self._before) == len(early) else [(None, None)] * len(early)
         )
         self._before = [
-            (_copy_reusing(entry.array, into), entry.counter)
+            (None if entry.array is None else copy_array(entry.array, into), entry.counter)
             for entry, (into, _) in zip(early, previous_copies, strict=True)
         ]
         if self.untrained is not None:
@@ -148,13 +138,3 @@ class Undo:
                 entry.array[...] = array
             elif entry.put is not None:
                 entry.put(counter)
-
-
-def _copy_reusing(array: Array | None, into: Array | None) -> Array | None:
-    """Return a copy of the array, in `into` if that has its shape."""
-    if array is None:
-        return None
-    if into is None or into.shape != array.shape:
-        return array.copy()
-    into[...] = array
-    return into
