@@ -9,6 +9,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from hpcai.comm import (
@@ -182,7 +183,8 @@ class StepRecovery:
             """Agree on the latest step that any survivor has ended, and restore its state."""
             nonlocal step, outcome
             survivors = comm.allreduce_object([former.rank], operator.add)
-            step, outcome = comm.allreduce_object((step, outcome), _later_step)
+            later = partial(max, key=operator.itemgetter(0))
+            step, outcome = comm.allreduce_object((step, outcome), later)
             self.before_step(step)  # a rank that has not begun the next step has no copy yet
             self._state.recover(comm, survivors)
             lost = sorted(set(range(former.size)) - set(survivors))
@@ -195,10 +197,3 @@ class StepRecovery:
             require_first_stall(regrouped.comm, step, self._stalled_after, "HPCAI_TIMEOUT_S")
             self._stalled_after = step
         return regrouped
-
-
-def _later_step(a: tuple[int, T], b: tuple[int, T]) -> tuple[int, T]:
-    """Return the (step, outcome) pair with the higher step; `a` in a tie."""
-    step_a, _ = a
-    step_b, _ = b
-    return b if step_b > step_a else a

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
 import numpy as np
 
 from hpcai.comm import Communicator, votes
 from hpcai.core.text import counted
 from hpcai.run.tracked.tree import digest_of_all
+
+T = TypeVar("T")
 
 
 class StateRanks:
@@ -20,6 +22,10 @@ class StateRanks:
         self.rank = comm.rank
         self.size = comm.size
         self._messages: Any = None  # a duplicate, whose messages cannot mix with the program's
+
+    def on_all(self, work: Callable[[], T]) -> T:
+        """Return this rank's result of `work`. If it fails anywhere, all raise the same error."""
+        return votes.on_all(self.comm, work, same_error=True)
 
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return for each of these lengths its sum over the lower ranks, and over all ranks.

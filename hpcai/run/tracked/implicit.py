@@ -16,7 +16,12 @@ from hpcai.core import log
 from hpcai.run.tracked import arrays, generators, kinds, merging
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
-from hpcai.run.tracked.tree import StateNode, digest_of_all, digests, nodes, with_arrays
+from hpcai.run.tracked.tree import (
+    StateNode,
+    digest_of_tree,
+    nodes,
+    on_host,
+)
 
 NAME = "(implicit)"
 """Its name in a checkpoint."""
@@ -74,7 +79,7 @@ class ImplicitState:
         tree = kinds.describe(state | {"seeds": self._seeds}, NAME)
         self._latest_streams = tree.members["generators"]
         tree = tree._replace(members={**tree.members, "before": self._streams_before})
-        return with_arrays(tree, NAME, lambda _, x: arrays.host(x))
+        return on_host(tree)
 
     def pass_loop(self, saved: SavedState) -> None:
         """Let the code after a finished loop draw as it did before the checkpoint's. Collective.
@@ -141,7 +146,7 @@ class ImplicitState:
         pairs = set(self._seeds.items())
         if size > 1:
             streams = [pair for tree in former for pair in tree.members.items()]
-            pairs = {(str(name), digest_of_all(digests(tree, ""))) for name, tree in streams}
+            pairs = {(str(name), digest_of_tree(tree)) for name, tree in streams}
         on_root = ranks.comm.broadcast_object(dict(pairs))
         differing = {name for name, digest in pairs if digest != on_root.get(name)}
         return ranks.comm.allreduce_object(differing, operator.or_)
@@ -164,7 +169,7 @@ class ImplicitState:
 
 def digest_of(generator: Any) -> str:
     """Return a digest of a random generator's state."""
-    return digest_of_all(digests(kinds.describe(generator, ""), ""))
+    return digest_of_tree(kinds.describe(generator, ""))
 
 
 def _flag_of(holder: Any) -> str:

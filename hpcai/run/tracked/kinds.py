@@ -84,16 +84,13 @@ def _split_dict(value: dict[Hashable, Any]) -> Parts:
     return None, value
 
 
-def _join_dict(source: Any, content: None, members: Members) -> Any:
-    source.clear()
-    for key, member in members.items():  # a Counter's `update` would add
-        source[key] = member
-    return source
-
-
 def _dict_kind(cls: type) -> StateKind:
     def join(source: Any, content: None, members: Members) -> Any:
-        return _join_dict(cls() if source is None else source, content, members)
+        target = cls() if source is None else source
+        target.clear()
+        for key, member in members.items():  # a Counter's `update` would add
+            target[key] = member
+        return target
 
     return StateKind(lambda other: issubclass(other, cls), _split_dict, join)
 

@@ -5,12 +5,12 @@ Merged trees have numpy's arrays, and no sources.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import votes
 from hpcai.core.text import short_repr
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import arrays
@@ -130,7 +130,7 @@ def allreduce_trees(
     def merge_pair(a: StateNode | None, b: StateNode | None) -> StateNode | None:
         return _merge_all([tree for tree in (a, b) if tree is not None], rule, name)
 
-    local = votes.on_all(ranks.comm, merge_local, same_error=True)
+    local = ranks.on_all(merge_local)
     total = ranks.comm.allreduce_object(local, merge_pair)
     assert total is not None
     return _finish_merge(total, like)
@@ -140,7 +140,7 @@ def broadcast_first(ranks: StateRanks, tree: StateNode) -> StateNode:
     """Return rank 0's tree, but with this rank's generators. Collective."""
     root_tree = ranks.comm.broadcast_object(_without_sources(tree) if ranks.rank == 0 else None)
     assert root_tree is not None
-    return votes.on_all(ranks.comm, lambda: _finish_merge(root_tree, tree), same_error=True)
+    return ranks.on_all(lambda: _finish_merge(root_tree, tree))
 
 
 def _without_sources(node: StateNode) -> StateNode:
@@ -156,10 +156,7 @@ def _merge_all(trees: Sequence[StateNode], rule: str, name: str) -> StateNode | 
     """Merge trees of PartialMerges from first to last; None if there are none."""
     if not trees:
         return None
-    total = trees[0]
-    for tree in trees[1:]:
-        total = _merge_nodes(total, tree, rule, name)
-    return total
+    return functools.reduce(lambda a, b: _merge_nodes(a, b, rule, name), trees)
 
 
 def _begin_merge(node: StateNode, path: str, common: Collection[str]) -> StateNode:

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
-from hpcai.comm import WorkGroup, votes
+from hpcai.comm import WorkGroup
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import format_bytes, one_line
 from hpcai.core.xp import Array
@@ -229,14 +229,14 @@ class SavedState:
                 for location in locations:
                     _require_within(self._parts, location.start, location.stop)
 
-        votes.on_all(group.comm, check_locations, same_error=True)
+        group.on_all(check_locations)
         contents = self._parts.fetch([(location.start, location.stop) for location in locations])
 
         def decode_records() -> list[SavedTree]:
             pairs = zip(locations, contents, strict=True)
             return [self._decode_record(location, content, shared) for location, content in pairs]
 
-        local_records = votes.on_all(group.comm, decode_records, same_error=True)
+        local_records = group.on_all(decode_records)
         if self.ranks == group.size:
             return local_records[0], local_records
 

@@ -11,7 +11,7 @@ from hpcai.errors import CheckpointError, DataError, RanksLost
 from hpcai.run.tracked import arrays, generators, kinds, merging
 from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.group import StateRanks
-from hpcai.run.tracked.tree import ARRAY, StateNode, digests, nodes, with_arrays
+from hpcai.run.tracked.tree import ARRAY, StateNode, digests, nodes, on_host
 
 _RESUME = "start the job again to resume from its last checkpoint"
 
@@ -61,7 +61,7 @@ class StateCopy:
             )
         try:
             trees = {name: self._for_survivors(name, ranks) for name in sorted(self._trees)}
-            votes.on_all(ranks.comm, lambda: self._rebind_loaders(ranks), same_error=True)
+            ranks.on_all(lambda: self._rebind_loaders(ranks))
         except (CheckpointError, DataError) as error:
             raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
         for reducer in self._reducers.values():
@@ -116,9 +116,9 @@ class StateCopy:
             return tree
         if rule == "first":
             return merging.broadcast_first(ranks, tree)
-        on_host = with_arrays(tree, name, lambda _, x: arrays.host(x))
-        common = ranks.common(digests(on_host, name))
-        return merging.allreduce_trees(ranks, rule, [on_host], on_host, name, common)
+        tree = on_host(tree)
+        common = ranks.common(digests(tree, name))
+        return merging.allreduce_trees(ranks, rule, [tree], tree, name, common)
 
 
 def loader_within(value: Any) -> Any:

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.core.text import counted, name_list
 from hpcai.errors import CheckpointError
@@ -82,10 +81,8 @@ class Resumption:
         # A program that makes a new pytree in each step may still use its first one, as a reference
         # model.
         in_place = not (self.was_rebound(name) and _is_of_jax(current, name))
-        target = votes.on_all(
-            self._ranks.comm,
-            lambda: self._check.target(current, fitted.tree, name, in_place),
-            same_error=True,
+        target = self._ranks.on_all(
+            lambda: self._check.target(current, fitted.tree, name, in_place)
         )
         return Restoration(
             partial(kinds.restore, target, fitted.tree, in_place), fitted.initial_digests
@@ -161,16 +158,14 @@ class Resumption:
                 current_structure, saved_structure, saved.initial_digests, self.saved.path
             )
 
-        votes.on_all(self._ranks.comm, check, same_error=True)
+        self._ranks.on_all(check)
 
     def _prepare_reducer(self, name: str, reducer: Any) -> Restoration:
         """Read a GradientReducer's saved state, and return how to load it into `reducer`."""
         reference, records = self.saved.records(name)
         trees = [record.tree for record in records]
-        loaded = votes.on_all(
-            self._ranks.comm,
-            lambda: reducers.read(reducer, self._ranks, reference.tree, trees),
-            same_error=True,
+        loaded = self._ranks.on_all(
+            lambda: reducers.read(reducer, self._ranks, reference.tree, trees)
         )
 
         def apply() -> Any:
@@ -192,11 +187,7 @@ class Resumption:
         )
         self._require_fitting(name, current, saved._replace(tree=without_values), axis)
         current_arrays = array_leaves(current, name)
-        lengths = votes.on_all(
-            self._ranks.comm,
-            lambda: self._shard_lengths(addresses, current_arrays, axis),
-            same_error=True,
-        )
+        lengths = self._ranks.on_all(lambda: self._shard_lengths(addresses, current_arrays, axis))
         contents = self.saved.parts(self._shard_byte_ranges(addresses, lengths, axis))
 
         parts = {}
@@ -261,9 +252,7 @@ class Resumption:
         elif rule == "first" or (rule is None and merging.is_only_random(reference.tree)):
             merged = reference.tree
         elif rule == "sum":
-            merged = votes.on_all(
-                ranks.comm, lambda: merging.sum_trees(trees, reference.tree, name), same_error=True
-            )
+            merged = ranks.on_all(lambda: merging.sum_trees(trees, reference.tree, name))
         elif rule is not None:
             stored_once = set(map(id, reference.common))
             common = {

@@ -18,7 +18,7 @@ from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce import GradientReducer
 from hpcai.run.state import Capture
-from hpcai.run.tracked import arrays, implicit, kinds, merging, reducers, structure, unsaved
+from hpcai.run.tracked import implicit, kinds, merging, reducers, structure, unsaved
 from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
@@ -30,9 +30,10 @@ from hpcai.run.tracked.tree import (
     StateNode,
     array_leaves,
     digest_of_all,
+    digest_of_tree,
     digests,
     nodes,
-    with_arrays,
+    on_host,
 )
 from hpcai.run.tracked.writing import StateLayout
 
@@ -117,7 +118,7 @@ class TrackedState:
                 for name, declared in new_state.items()
             }
 
-        trees = votes.on_all(ranks.comm, describe_all, same_error=True)
+        trees = ranks.on_all(describe_all)
 
         # A fresh run must start with equal replicas; a resumed one must fit its checkpoint.
         resumption = self.resumption()
@@ -169,7 +170,7 @@ class TrackedState:
             self._restored[name] = _Restored(trees[name], [digest])
         return {
             name: bool(array_leaves(trees[name], name))
-            and _digest(trees[name]) != self._restored[name].digests[0]
+            and digest_of_tree(trees[name]) != self._restored[name].digests[0]
             for name, value in restored.items()
             if value is not new_state[name].value
         }
@@ -204,11 +205,7 @@ class TrackedState:
         for name, digest in self._digests_of(unseen, variables).items():
             self._restored[name].digests.append(digest)
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
-        trees = votes.on_all(
-            self._ranks.comm,
-            lambda: {name: self._tree(name) for name in sorted(names)},
-            same_error=True,
-        )
+        trees = self._ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
         self._implicit.watch(trees)
         if is_finished and self._resumption is not None:
             self._implicit.pass_loop(self._resumption.saved)
@@ -369,9 +366,7 @@ class TrackedState:
         """
         names = sorted(self.values)
         declarations = self._declarations
-        trees = votes.on_all(
-            self._ranks.comm, lambda: {name: self._on_host(name) for name in names}, same_error=True
-        )
+        trees = self._ranks.on_all(lambda: {name: self._on_host(name) for name in names})
         path_digests = {name: digests(trees[name], name, declarations[name].axis) for name in names}
         compared = {
             name: path_digests[name] | dict.fromkeys(structure.buffer_paths(trees[name], name), "")
@@ -443,7 +438,7 @@ class TrackedState:
         """Return the checked tree of a name's present value, with numpy arrays."""
         tree = self._tree(name)
         structure.require_restorable(tree, name, self._initial[name].structure)
-        return with_arrays(tree, name, lambda _, x: arrays.host(x))
+        return on_host(tree)
 
     def _tree(self, name: str) -> StateNode:
         return self._describe(name, self.values[name], self._declarations[name])
@@ -461,16 +456,12 @@ class TrackedState:
             variable = variables.get(name, value)
             if variable is not value and type(variable) is type(value):
                 with contextlib.suppress(UsageError):
-                    digest = _digest(kinds.describe(variable, name))
-                    if digest != _digest(self._restored[name].tree):
+                    digest = digest_of_tree(kinds.describe(variable, name))
+                    if digest != digest_of_tree(self._restored[name].tree):
                         return digest
-            return _digest(self._tree(name))
+            return digest_of_tree(self._tree(name))
 
-        return votes.on_all(
-            self._ranks.comm,
-            lambda: {name: digest_of(name) for name in sorted(names)},
-            same_error=True,
-        )
+        return self._ranks.on_all(lambda: {name: digest_of(name) for name in sorted(names)})
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
@@ -571,10 +562,6 @@ class TrackedState:
             by_path = digests(tree, name)
         paths = _watched_paths(tree, name)
         return digest_of_all({path: by_path[path] for path in paths}) if paths else ""
-
-
-def _digest(tree: StateNode) -> str:
-    return digest_of_all(digests(tree, ""))
 
 
 def _has_same_ranks(a: Communicator, b: Communicator) -> bool:

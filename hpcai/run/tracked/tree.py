@@ -70,6 +70,11 @@ def with_arrays(tree: StateNode, path: str, change: Callable[[str, Any], Any]) -
     return tree._replace(members=members)
 
 
+def on_host(tree: StateNode) -> StateNode:
+    """Return a tree with numpy arrays."""
+    return with_arrays(tree, "", lambda _, x: arrays.host(x))
+
+
 def is_shard(array: Any, axis: int | None) -> bool:
     """Return whether an array is a rank's part. `axis` is None unless the state is sharded."""
     return axis is not None and len(array.shape) > 0
@@ -114,3 +119,8 @@ def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, st
 def digest_of_all(by_path: Mapping[str, str]) -> str:
     """Return one digest of many, whatever their order."""
     return digest_of_text(repr(sorted(by_path.items())))
+
+
+def digest_of_tree(tree: StateNode) -> str:
+    """Return one digest of all nodes of a tree."""
+    return digest_of_all(digests(tree, ""))
