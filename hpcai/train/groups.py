@@ -20,7 +20,6 @@ from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.parallel.mesh import Sizes
 from hpcai.run.sinks import Monitoring
 from hpcai.strategies import named as strategies
-from hpcai.train.options.own_name import OwnObject
 
 
 class LoaderSettings(NamedTuple):
@@ -45,7 +44,7 @@ class DataSettings(NamedTuple):
     """
 
     source: str
-    own: OwnObject | None
+    own: str | None
     folder: str | None
     tokenizer: str | None
     reading: DataOptions
@@ -74,7 +73,7 @@ class ModelSettings(NamedTuple):
 
     name: str
     builtin: ModelSpec | None
-    own: OwnObject | None
+    own: str | None
     seed: int
     has_class_weights: bool
     is_private: bool
@@ -151,7 +150,7 @@ class OptimizerSettings(NamedTuple):
     """
 
     name: str
-    own: OwnObject | None
+    own: str | None
     values: Mapping[str, Any]
     clip_norm: float
     tracks_movement: bool

@@ -34,7 +34,7 @@ from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, i
 from hpcai.nn.models import Model, caches, forward, per_layer
 from hpcai.ops.signature import is_array
 from hpcai.optim.optimizers import Optimizer
-from hpcai.train.options.own_name import NAME, OwnObject, short_name
+from hpcai.train.options.own_name import NAME, short_name, value_of
 
 _ALIAS = "hpcai_own_"
 """The prefix of the names of modules that are read from a file."""
@@ -58,10 +58,10 @@ STATE_NAME = re.compile("[a-z][a-z0-9_]{0,99}")
 """Valid names of optimizer state in checkpoints (see manifest.schema.json)."""
 
 
-def model(own: OwnObject, data: Dataset) -> Model:
+def model(name: str, data: Dataset) -> Model:
     """Return the user's model, for this data. Raises: UsageError."""
-    flag = f"--model {own.name}"
-    built = _build(flag, own, data)
+    flag = f"--model {name}"
+    built = _build(flag, name, data)
     if is_module(built):
         from hpcai.torch import modules  # needs PyTorch, which the user's module has imported
 
@@ -322,10 +322,9 @@ def _describe_slot(slot: tuple[str, tuple[int, ...]] | None) -> str:
     return f"{name} of shape {shape}"
 
 
-def optimizer(own: OwnObject, model: Model, xp: Any = np) -> Optimizer:
+def optimizer(name: str, model: Model, xp: Any = np) -> Optimizer:
     """Return the user's optimizer, for arrays of the library `xp`. Raises: UsageError."""
-    name = own.name
-    built = _build(f"--optimizer {name}", own, model)
+    built = _build(f"--optimizer {name}", name, model)
     if not isinstance(built, Optimizer):
         raise UsageError(
             f"--optimizer {name} gave {type(built).__name__}; expected an hpcai.optim.Optimizer"
@@ -367,7 +366,7 @@ def _require_state(name: str, state: Any, xp: Any) -> None:
 
 
 def data(
-    own: OwnObject, validation: Validation | None = None, options: DataOptions | None = None
+    name: str, validation: Validation | None = None, options: DataOptions | None = None
 ) -> Dataset:
     """Return the user's data set, with samples held out if `validation` asks for it.
 
@@ -375,8 +374,7 @@ def data(
         options: how to read a DataFrame.
     Raises: UsageError, DataError.
     """
-    name = own.name
-    built = build_data(own)
+    built = build_data(name)
     options = (options or DataOptions())._replace(validation=validation)
     if is_table(built, options):
         from hpcai.data.table.reader import read_frames  # here, since it imports Arrow
@@ -418,14 +416,14 @@ def data(
     )
 
 
-def build_data(own: OwnObject) -> Any:
+def build_data(name: str) -> Any:
     """Return the user's data as they are. Raises: UsageError."""
-    return _build(f"--data {own.name}", own, None)
+    return _build(f"--data {name}", name, None)
 
 
 def build_codec(name: str) -> Any:
     """Return the user's codec of that name as it is. Raises: UsageError."""
-    return _build(f"--compress {name}", OwnObject(name), None)
+    return _build(f"--compress {name}", name, None)
 
 
 def _are_samples(parts: Any) -> bool:
@@ -446,12 +444,14 @@ def _require_single_validation(
         )
 
 
-def _build(flag: str, own: OwnObject, argument: Any) -> Any:
+def _build(flag: str, name: str, argument: Any) -> Any:
     """Return the user's object; if it is a function, call it, with `argument` if it takes one.
 
     Raises: UsageError.
     """
-    value = _import_object(flag, own.name) if own.value is None else own.value
+    value = value_of(name)
+    if value is None:
+        value = _import_object(flag, name)
     argument_name = "data set" if isinstance(argument, Dataset) else "model"
     return called_with(flag, value, argument, argument_name)
 

@@ -1,12 +1,11 @@
 """Names of a user's own models, data, optimizers and codecs.
 
-A name is package.module:function or file.py:function. The fields of Options are strings, so there
-an object is attached to its name (`UserObject`). The plan holds an `OwnObject`.
+A name is package.module:function or file.py:function. The fields of Options are strings, so an
+object is attached to its name (`UserObject`).
 """
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import re
 import sys
@@ -40,33 +39,14 @@ class UserObject(str):
         return str, (str(self),)
 
 
-@dataclasses.dataclass(frozen=True)
-class OwnObject:
-    """A user's own model, data or optimizer.
-
-    Pickle keeps only the name, by which another process imports the object.
-
-    name: package.module:function or file.py:function; a text for display if the object has no such
-        name.
-    value: the object, if this process was given it; None if it is imported.
-    """
-
-    name: str
-    value: Any = dataclasses.field(default=None, compare=False, repr=False)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return OwnObject, (self.name,)
+def own_object(option: str) -> str | None:
+    """Return the value of --model, --data or --optimizer if it is the user's own; else None."""
+    return option if is_own(option) else None
 
 
-def own_object(option: str) -> OwnObject | None:
-    """Return the user's object behind --model, --data or --optimizer; None for a built-in name.
-
-    >>> own_object("mine:model"), own_object("mlp"), own_object(as_option([1, 2], "data")).value
-    (OwnObject(name='mine:model'), None, [1, 2])
-    """
-    if isinstance(option, UserObject):
-        return OwnObject(str(option), option.value)
-    return OwnObject(option) if is_name(option) else None
+def value_of(name: str | None) -> Any:
+    """Return the object that this process was given with a name; None if it has only the name."""
+    return getattr(name, "value", None)
 
 
 def is_own(name: str) -> bool:

@@ -38,7 +38,7 @@ def load(settings: DataSettings, data_options: DataOptions) -> Dataset:
         built = user_objects.build_data(settings.own)
         if type(built) in (tuple, list) and len(built) == 4:
             built = dict(zip(npz.SPLIT, built, strict=True))
-        parts = _split_arrays(settings.own.name, built)
+        parts = _split_arrays(settings.own, built)
         name = own_name.short_name(settings.source)
         dataset = _dataset_from_arrays(name, parts, settings, data_options)
     elif settings.source.startswith("npz:"):

@@ -66,7 +66,7 @@ def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Datase
 
 def function_of(settings: DataSettings) -> str:
     """Return the name in messages of the user's data function or objects; else empty."""
-    return "" if settings.own is None else f"--data {settings.own.name}"
+    return "" if settings.own is None else f"--data {settings.own}"
 
 
 def load_local(settings: DataSettings, origins: Origins, fits_scales: bool = True) -> Dataset:

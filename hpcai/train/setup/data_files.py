@@ -74,7 +74,7 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
 
 def is_read_together(settings: DataSettings) -> bool:
     """Return whether the data are read through loaders. Raises: UsageError, as `loaders_in`."""
-    loaders = loaders_in(settings.own and settings.own.value)
+    loaders = loaders_in(own_name.value_of(settings.own))
     return bool(loaders) or sources.uses_loader(settings.source)
 
 
@@ -91,7 +91,7 @@ def dataset(
     from hpcai.data.loading import fitting, listing, training
     from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
 
-    loaders = loaders_in(settings.own and settings.own.value)
+    loaders = loaders_in(own_name.value_of(settings.own))
     tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
     vocabulary = 0
     if tokenizer:

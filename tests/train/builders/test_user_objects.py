@@ -188,13 +188,13 @@ def test_a_failing_import_inside_a_module_is_not_reported_as_a_missing_module(
     (tmp_path / "lacking.py").write_text("import not_there_at_all\n")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ModuleNotFoundError, match="not_there_at_all"):
-        user_objects.data(own_name.OwnObject("lacking:points"))
+        user_objects.data("lacking:points")
 
 
 def test_a_file_that_trains_when_it_is_imported_is_refused(tmp_path):
     (tmp_path / "script.py").write_text("import hpcai\nhpcai.fit(steps=1)\n")
     with pytest.raises(UsageError, match="put the call of fit below"):
-        user_objects.data(own_name.OwnObject(f"{tmp_path / 'script.py'}:points"))
+        user_objects.data(f"{tmp_path / 'script.py'}:points")
     assert not [
         name for name in sys.modules if name.startswith("hpcai_own_") and name.endswith("script_py")
     ]
@@ -228,11 +228,11 @@ def test_run_folders_are_named_after_data_and_model(tmp_path):
 def test_data_may_be_given_in_some_forms(form):
     x, y = mine.points()
     value = {"x": x, "y": y} if form is dict else form((x, y))
-    dataset = user_objects.data(own_name.OwnObject("points", value))
+    dataset = user_objects.data(own_name.UserObject("points", value))
     assert (dataset.name, dataset.train_samples) == ("points", 240)
     four = {"x_train": x[:200], "y_train": y[:200], "x_test": x[200:], "y_test": y[200:]}
     dataset = user_objects.data(
-        own_name.OwnObject("points", four if form is dict else form(four.values()))
+        own_name.UserObject("points", four if form is dict else form(four.values()))
     )
     assert (dataset.train_samples, dataset.test_samples) == (200, 100)
 
@@ -254,7 +254,7 @@ def test_arrays_with_a_method_take_are_arrays():
             raise AssertionError("rows are not asked for by numbers")
 
     x, y = mine.points()
-    dataset = user_objects.data(own_name.OwnObject("points", (Frame(x), Frame(y))))
+    dataset = user_objects.data(own_name.UserObject("points", (Frame(x), Frame(y))))
     assert (dataset.train_samples, dataset.classes) == (240, 3)
 
 
@@ -302,13 +302,14 @@ def test_a_user_model_trains_on_text(tmp_path):
 
 def test_data_sets_are_taken_as_they_are():
     dataset = data.from_arrays(*mine.points())
-    assert user_objects.data(own_name.OwnObject("points", dataset)) is dataset
+    assert user_objects.data(own_name.UserObject("points", dataset)) is dataset
 
 
 def test_an_own_object_reaches_other_processes_by_its_name_alone():
     named = own_name.own_object(own_name.as_option(mine.model, "model"))
-    assert (type(named.name), named.value) == (str, mine.model)
-    assert pickle.loads(pickle.dumps(named)).value is None
+    assert own_name.value_of(named) is mine.model
+    sent = pickle.loads(pickle.dumps(named))
+    assert (type(sent), sent, own_name.value_of(sent)) == (str, named, None)
     nameless = own_name.own_object(own_name.as_option(np.zeros(3), "data"))
     with pytest.raises(UsageError, match="--data own-data is an object of another process"):
         user_objects.data(pickle.loads(pickle.dumps(nameless)))
