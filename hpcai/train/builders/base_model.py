@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import prod
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,6 +25,7 @@ from hpcai.nn.models import Model
 from hpcai.nn.split import Split
 from hpcai.parallel.mesh import Mesh
 from hpcai.train.builders import new_tokens
+from hpcai.train.builders.parts import count_parameters
 from hpcai.train.checkpoints import source_model
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.groups import LoraSettings
@@ -114,14 +114,11 @@ def load(
     flat: Any = mesh.world.on_all(read)
     if node is not None and node.size > 1:
         flat = broadcast_to_nodes(node, flat, (layout.size,), dtype)
-    elements = sum(
-        prod(parameter.full_shape or parameter.shape)
-        for parameter in models.parameters(full_model).values()
-    )
     # A rank that has its base model has come this far only for the collectives.
     if previous is not None:
         return previous
     flat = to_library(flat, xp)
+    elements = count_parameters(full_model)
     return BaseModel(
         models.per_layer(model, flat), identity, adapters.source_paths(source, path), elements
     )

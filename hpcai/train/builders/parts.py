@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatch
 from functools import cache
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -137,6 +138,19 @@ def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Mod
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
     assert settings.own is not None
     return models.with_seed(user_objects.model(settings.own, dataset), settings.seed)
+
+
+def full_shapes(model: Model) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each parameter before tensor parallelism splits it."""
+    return {
+        name: tuple(parameter.full_shape or parameter.shape)
+        for name, parameter in models.parameters(model).items()
+    }
+
+
+def count_parameters(model: Model) -> int:
+    """Return the elements of all parameters before tensor parallelism splits them."""
+    return sum(map(prod, full_shapes(model).values()))
 
 
 def build_optimizer(settings: OptimizerSettings, model: Model, xp: Any = np) -> Optimizer:

@@ -11,8 +11,8 @@ from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.data.spec import DataSpec, require_match
 from hpcai.errors import CheckpointError, DataError
-from hpcai.nn import models
 from hpcai.nn.models import Model
+from hpcai.train.builders.parts import full_shapes
 
 
 def download(path: str | None, comm: Communicator) -> None:
@@ -33,10 +33,7 @@ def open_for(path: str, full_model: Model, fetch: bool = True) -> CheckpointRead
     checkpoint.require_kind("training", "model")
     weights.require_unquantized(checkpoint.path, checkpoint.meta, "trained further")
     stored = adapters.merged_model(checkpoint).shapes
-    expected = {
-        name: tuple(parameter.full_shape or parameter.shape)
-        for name, parameter in models.parameters(full_model).items()
-    }
+    expected = full_shapes(full_model)
     for name in expected | stored:
         if expected.get(name) != stored.get(name):
             raise CheckpointError(

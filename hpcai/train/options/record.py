@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
 from typing import Any
 
+from hpcai.data import sharding
+from hpcai.data.dataset import Dataset
+from hpcai.nn.models import Model
 from hpcai.parallel.mesh import Sizes
 from hpcai.train.options import rank_limits, remarks
 from hpcai.train.options.options import Options
@@ -40,14 +42,11 @@ class OptionsRecord:
         """Warn of the options that may be slow on `dp` data-parallel ranks."""
         rank_limits.warn(self.options, dp)
 
-    def remarks(
-        self,
-        axes: Sizes,
-        samples: int,
-        per_epoch: int,
-        total: int,
-        validates: bool,
-        arrays: Sequence[str],
-    ) -> list[str]:
-        """Return the lines of `remarks.at_start`."""
-        return remarks.at_start(self.options, axes, samples, per_epoch, total, validates, arrays)
+    def remarks(self, axes: Sizes, model: Model, dataset: Dataset, total: int) -> list[str]:
+        """Return the lines of `remarks.at_start` for a run of `total` steps."""
+        samples = dataset.train_samples
+        per_epoch = sharding.steps_per_epoch(samples, self.options.batch)
+        arrays = [slot.name for slot in model.layout.slots]
+        return remarks.at_start(
+            self.options, axes, samples, per_epoch, total, dataset.validates, arrays
+        )

@@ -5,9 +5,9 @@ A trial run does not write, lock or change any part of a real run.
 
 from __future__ import annotations
 
+import itertools
 import statistics
 from collections.abc import Iterator
-from itertools import islice
 from time import perf_counter
 from typing import NamedTuple
 
@@ -103,7 +103,9 @@ def _rehearse(options: Options, comm: Communicator) -> None:
         if origins.weights:
             initial_weights.initialize(origins.weights, replica, comm)
         tried = _range_test(plan.batching, dataset, replica)
-        lr_finder.report(tried, plan.optimizer.name, plan.batching.size, plan.outputs, comm)
+        comm.on_root(
+            lambda: lr_finder.report(tried, plan.optimizer.name, plan.batching.size, plan.outputs)
+        )
     else:
         _describe(plan, dataset, replica, comm, layers, activation_bytes)
 
@@ -158,11 +160,8 @@ def _steps(
     max_samples = min(batching.size, dataset.train_samples)
     dataset = placement.to_device(dataset, namespace(replica.params))
     buffer = sample_buffer(dataset, max_samples, replica)
-    step = 0
-    while True:
-        x, target, samples = load_batch(dataset, batching, replica, step, buffer)
-        yield x, target, samples, step
-        step += 1
+    for step in itertools.count():
+        yield *load_batch(dataset, batching, replica, step, buffer), step
 
 
 def _range_test(
@@ -200,19 +199,16 @@ def _describe(
         comm.on_root(plan.origins.folder.require_free)
         replica.strategy.restored(replica.state)
     steps_done = 0 if progress is None else progress.step
-    total_steps = plan.total_steps
     bytes_by_use = comm.allreduce_object(persistent_bytes(replica), _max_by_use)
     bytes_by_use[memory_check.ACTIVATIONS] = activation_bytes
-    comm.on_root(
-        lambda: _print_plan(plan, dataset, replica, layers, bytes_by_use, steps_done, total_steps)
-    )
+    comm.on_root(lambda: _print_plan(plan, dataset, replica, layers, bytes_by_use, steps_done))
     step_times_s = [
         _step_seconds(replica, *inputs)
-        for inputs in islice(_steps(plan.batching, dataset, replica), TIMED_STEPS)
+        for inputs in itertools.islice(_steps(plan.batching, dataset, replica), TIMED_STEPS)
     ]
     with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(step_times_s[1:])]), "max")[0])
-        comm.on_root(lambda: _print_time(step_s, max(0, total_steps - steps_done)))
+        comm.on_root(lambda: _print_time(step_s, max(0, plan.total_steps - steps_done)))
 
 
 def _max_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
@@ -254,15 +250,12 @@ def _print_plan(
     layers: list[LayerSummary],
     bytes_by_use: dict[str, int],
     steps_done: int,
-    total_steps: int,
 ) -> None:
     """Print the remarks on options, the layers, the memory and the steps. Call it on rank 0."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
-    arrays = [slot.name for slot in replica.full_model.layout.slots]
-    remarks = plan.record.remarks(
-        replica.mesh.sizes, dataset.train_samples, per_epoch, total_steps, dataset.validates, arrays
-    )
-    for remark in remarks:
+    for remark in plan.record.remarks(
+        replica.mesh.sizes, replica.full_model, dataset, plan.total_steps
+    ):
         log.notice(remark)
     print("\n".join(_table(layers)))
     for name, text in _facts(plan, dataset, replica, bytes_by_use):
@@ -272,7 +265,7 @@ def _print_plan(
     if steps_done:
         source = folder.run_dir if folder.resume == "auto" else folder.resume
         resumed = f", {steps_done:,} of them done, by {source}"
-    _print_fact("steps", f"{total_steps:,} ({per_epoch:,} an epoch{resumed})")
+    _print_fact("steps", f"{plan.total_steps:,} ({per_epoch:,} an epoch{resumed})")
 
 
 def _print_prediction(model: str, dtype: str, need: memory_check.MemoryNeed) -> None:
@@ -359,9 +352,7 @@ def _facts(
     plan: TrainingPlan, dataset: Dataset, replica: Replica, by_use: dict[str, int]
 ) -> Iterator[tuple[str, str]]:
     """Yield the names and texts of the facts about model, data and ranks."""
-    parameters = models.parameters(replica.full_model).values()
-    count = sum(int(np.prod(parameter.full_shape or parameter.shape)) for parameter in parameters)
-    model = f"{replica.full_model.name}, {count:,} parameters"
+    model = f"{replica.full_model.name}, {parts.count_parameters(replica.full_model):,} parameters"
     if replica.base is not None:
         model += f" in adapters and {replica.base.elements:,} frozen ones"
     yield "model", f"{model}, {plan.compute.dtype}"

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import Communicator
 from hpcai.core import strict_json
 from hpcai.errors import UsageError
 from hpcai.train.groups import Outputs
@@ -97,18 +96,8 @@ def suggested(tried: list[RateTrial]) -> float | None:
     return None
 
 
-def report(
-    tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs, comm: Communicator
-) -> None:
-    """Print the rates and the suggestion.
-
-    Write find-lr.json, and with --plot find-lr.png. Collective.
-    """
-    comm.on_root(lambda: _report(tried, optimizer, batch, outputs))
-
-
-def _report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs) -> None:
-    """Print the trials and the suggested rate, and write their files. Call it on rank 0.
+def report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs) -> None:
+    """Print the rates and the suggestion; write find-lr.json, and any plot. On rank 0.
 
     Raises: UsageError if not even the first step had a finite loss.
     """

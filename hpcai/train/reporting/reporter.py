@@ -29,6 +29,7 @@ from hpcai.run.step_log import common_fields, read_summary, write_summary
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
+from hpcai.train.builders.parts import count_parameters
 from hpcai.train.groups import Outputs, ReportSettings
 from hpcai.train.history import Progress
 from hpcai.train.options.record import OptionsRecord
@@ -38,7 +39,6 @@ from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
 from hpcai.train.reporting.rank_stats import RankStats
 from hpcai.train.reporting.stragglers import WaitTimer
-from hpcai.train.state.arrays import full_layout
 
 RECENT_STEPS = 10
 """A run from --weights watches the mean loss of this many steps."""
@@ -109,15 +109,8 @@ class Reporter:
         Raises: OSError.
         """
         self.run.open_events(changes)
-        axes = self.replica.mesh.sizes
-        arrays = [slot.name for slot in self.replica.full_model.layout.slots]
         remarks = self.record.remarks(
-            axes,
-            self.dataset.train_samples,
-            self.per_epoch,
-            self.total,
-            self.dataset.validates,
-            arrays,
+            self.replica.mesh.sizes, self.replica.full_model, self.dataset, self.total
         )
         for remark in remarks:
             self.advise(remark)
@@ -342,9 +335,7 @@ class Reporter:
             "seed": self.settings.seed,
             "mesh": self.replica.mesh.sizes._asdict(),
             "memory": memory_bytes(self.replica.buffers),
-            "parameters": sum(
-                slot.stop - slot.start for slot in full_layout(self.replica.full_model).slots
-            ),
+            "parameters": count_parameters(self.replica.full_model),
             "epoch_losses": [record["loss"] for record in self.progress.history],
             "epoch_test_accuracies": [record["test_accuracy"] for record in self.progress.history],
             "test_loss": last_epoch["test_loss"],

@@ -119,8 +119,7 @@ def _parallelism_rows(summary: dict[str, Any]) -> list[Row]:
         theory = summary["bubble_in_theory"]
         text = f"{summary['bubble']:.1%} idle in the last step, {theory:.1%} in theory"
         rows.append(("pipeline", text))
-    has_several_ranks = any(count > 1 for count in summary["mesh"].values())
-    if has_several_ranks and (summary["options"]["zero"] or not _only_dp(summary["mesh"])):
+    if summary["ranks"] > 1 and (summary["options"]["zero"] or not _only_dp(summary["mesh"])):
         uses = [f"{name} {_format_bytes(size)}" for name, size in summary["memory"].items() if size]
         rows.append(("memory of a rank", ", ".join(uses)))
     return rows
@@ -199,8 +198,8 @@ def _compression_rows(summary: dict[str, Any]) -> list[Row]:
     return rows
 
 
-def _format_metric(value: float | None, form: str = ".4f") -> str:
-    return "not finite" if value is None else f"{value:{form}}"
+def _format_metric(value: float | None) -> str:
+    return "not finite" if value is None else f"{value:.4f}"
 
 
 def _frozen_suffix(summary: dict[str, Any]) -> str:

@@ -19,6 +19,7 @@ from hpcai.core.arena import Layout
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.strategies.strategy import PersistentArray
+from hpcai.train.builders.parts import full_shapes
 from hpcai.train.replica import Replica
 
 SMALLEST_SHARD_BYTES = 1 << 20
@@ -30,11 +31,7 @@ Fewer ranks write if chunks would be smaller than this.
 
 def full_layout(model: Model) -> Layout:
     """Return the layout of the full model on a single rank, however `model` is divided."""
-    parameters = models.parameters(model)
-    shapes = {
-        name: parameter.full_shape or parameter.shape for name, parameter in parameters.items()
-    }
-    return arena.layout(shapes)
+    return arena.layout(full_shapes(model))
 
 
 def flat_layout(replica: Replica) -> FlatLayout:

@@ -364,14 +364,14 @@ def test_the_range_test_begins_with_the_given_weights(tmp_path, monkeypatch):
         ),
     )
     trials = []
-    monkeypatch.setattr(lr_finder, "_report", lambda tried, *more: trials.extend(tried))
+    monkeypatch.setattr(lr_finder, "report", lambda tried, *more: trials.extend(tried))
     rehearse(1, options(tmp_path, *flags, "--find-lr", "--weights", str(tmp_path / "base")))
     assert trials[0].loss < 2  # log(256) = 5.5 without training
 
 
 def test_a_range_test_without_a_finite_loss_is_refused(tmp_path):
     with pytest.raises(UsageError, match="the loss is not finite even at --lr"):
-        lr_finder._report([], "adam", 8, from_options.outputs(options(tmp_path, "--find-lr")))
+        lr_finder.report([], "adam", 8, from_options.outputs(options(tmp_path, "--find-lr")))
 
 
 def test_a_range_test_is_plotted_without_a_suggestion(tmp_path):
