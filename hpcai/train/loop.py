@@ -26,7 +26,7 @@ from hpcai.errors import (
 from hpcai.monitor import Sink
 from hpcai.run import recovery, signals
 from hpcai.run.run import Run
-from hpcai.train import step_functions
+from hpcai.train import guard, step_functions
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.undo import FolderUndo
@@ -355,8 +355,14 @@ def _train(training: Training) -> None:
 
 def _step(training: Training) -> None:
     """Make one step, or a strategy's steps up to a sync point."""
-    step_function = step_functions.choose(training)
-    step_function(training)
+    if training.privacy is not None:
+        budget.make_step(training)
+    elif training.guard is not None:
+        step_functions.plain_step(training, partial(guard.decide, training))
+    elif training.queued is not None:
+        step_functions.queued_step(training)
+    else:
+        step_functions.plain_step(training)
 
 
 @contextlib.contextmanager

@@ -2,26 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from time import perf_counter
 
 from hpcai.errors import DataError
-from hpcai.train import guard
-from hpcai.train.private import budget
 from hpcai.train.step import StepUpToUpdate, train_step
 from hpcai.train.training import RunTrainer, Training, load_batch
-
-
-def choose(training: Training) -> Callable[[Training], None]:
-    """Return the step function of this training."""
-    if training.privacy is not None:
-        return budget.make_step
-    if training.guard is not None:
-        return guarded_step
-    if training.queued is not None:
-        return queued_step
-    return plain_step
 
 
 def plain_step(training: Training, run_up_to_update: StepUpToUpdate | None = None) -> None:
@@ -45,11 +30,6 @@ def plain_step(training: Training, run_up_to_update: StepUpToUpdate | None = Non
             replica, x, target, samples, step, training.schedule(step), run_up_to_update
         )
     training.complete_step(report)
-
-
-def guarded_step(training: Training) -> None:
-    """Make one step with the checks of --guard."""
-    plain_step(training, partial(guard.decide, training))
 
 
 def queued_step(training: Training) -> None:

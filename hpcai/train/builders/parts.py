@@ -79,9 +79,8 @@ def build_stages(
     ranks = mesh.pp.size
     chunks = parallelism.chunks
     if ranks > 1:
-        # These calls only raise, before any layer is timed, if the stages are impossible.
+        # This call only raises, before any layer is timed, if the stages are impossible.
         cuts.balanced_cut([1.0] * len(cuts.groups(full_model)), ranks * chunks)
-        plans.plan(parallelism.pipeline_schedule, ranks, parallelism.micro_batches, chunks)
     batch = min(batch, dataset.train_samples)
     # A micro-batch of zeros on which layers are timed; without a pipeline nothing is timed.
     samples = max(1, batch // (mesh.dp.size * parallelism.micro_batches)) if ranks > 1 else 0

@@ -52,15 +52,11 @@ class Origins:
         except (CheckpointError, OSError):
             return {}
 
-    @property
-    def parent(self) -> str | None:
-        """The place of --weights, else of --teacher."""
-        return self.weights or self.teacher
-
     def readable_parent_meta(self) -> dict[str, Any]:
-        """Return the metadata of `parent`; empty if there is none, or after an error, as above."""
+        """Return the metadata of --weights, else of --teacher; empty without, or after an error."""
+        parent = self.weights or self.teacher
         try:
-            return finding.newest(self.parent).meta if self.parent else {}
+            return finding.newest(parent).meta if parent else {}
         except (CheckpointError, OSError):
             return {}
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
 
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.format import CheckpointReader
@@ -137,7 +136,7 @@ def restored(
 
     def read(source: CheckpointReader) -> _Loaded:
         comm.on_root(lambda: identity.check(source, record, replica))
-        return _Loaded(source, restoring.read(replica, source))
+        return source, restoring.read(replica, source)
 
     loaded = origins.folder.read(comm, read) if search is None else search(read)
     if loaded is None:
@@ -161,12 +160,8 @@ def restored(
     return progress
 
 
-class _Loaded(NamedTuple):
-    """A checkpoint, and the arrays that this rank has read from it."""
-
-    source: CheckpointReader
-    read: restoring.LoadedState
-
+_Loaded = tuple[CheckpointReader, restoring.LoadedState]
+"""A checkpoint, and the arrays that this rank has read from it."""
 
 Search = Callable[[Callable[[CheckpointReader], _Loaded]], _Loaded | None]
 """search(read) tries `read` on the checkpoints, newest first, until one can be loaded."""

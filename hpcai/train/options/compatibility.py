@@ -258,15 +258,14 @@ RULES: list[tuple[Requirements, Requirements]] = [
         },
     ),
     # ranks that compute wrongly
-    ({"guard": ON}, {"strategy": because("sync", "replicas must be equal after each step")}),
-    ({"guard": ON}, {"zero": because(0, "a shard has no copy to compare it with")}),
     (
         {"guard": ON},
-        {"device": because("cpu", "replays on GPUs are not known to give the same bits")},
-    ),
-    (
-        {"guard": ON},
-        {"compress": because(other_than("reproducible"), "the guard compares bits without it")},
+        {
+            "strategy": because("sync", "replicas must be equal after each step"),
+            "zero": because(0, "a shard has no copy to compare it with"),
+            "device": because("cpu", "replays on GPUs are not known to give the same bits"),
+            "compress": because(other_than("reproducible"), "the guard compares bits without it"),
+        },
     ),
     ({"guard": ON, "guard_action": "drop"}, {"balance": "equal", **NO_MODEL_PARALLELISM}),
     (
@@ -279,17 +278,12 @@ RULES: list[tuple[Requirements, Requirements]] = [
             "strategy": "sync",
             "compress": because("none", "a rule needs each rank's gradient"),
             **NO_MODEL_PARALLELISM,
-        },
-    ),
-    (
-        {"robust": ON},
-        {
             "zero": because((0, 1), "a rule needs each rank's whole gradient"),
             "dtype": ("f32", "f64"),
+            "balance": because("equal", "a rule gives all ranks the same weight"),
+            "device": because("cpu", "the rules have no GPU kernels"),
         },
     ),
-    ({"robust": ON}, {"balance": because("equal", "a rule gives all ranks the same weight")}),
-    ({"robust": ON}, {"device": because("cpu", "the rules have no GPU kernels")}),
     # strategies
     # Tensor- and pipeline-parallel ranks communicate during steps, which is when --delay sends.
     ({"strategy": _ROUNDS, "delay": ON}, NO_MODEL_PARALLELISM),
