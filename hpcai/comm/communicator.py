@@ -149,10 +149,10 @@ class Communicator:
     def mpi(self) -> Any:
         """The mpi4py communicator of these ranks, for the program's own MPI calls.
 
-        Those calls never interfere with hpcai's messages. It is the communicator that was passed to
-        `hpcai.init`, MPI_COMM_WORLD after `hpcai.init()`, or that of the program's ranks. On a
-        communicator from `split` or `group` the first use is collective, and the program may free
-        the result.
+        Those calls never match hpcai's messages, nor advance an `irecv` of more than 8 KiB. It is
+        the communicator that was passed to `hpcai.init`, MPI_COMM_WORLD after `hpcai.init()`, or
+        that of the program's ranks. On a communicator from `split` or `group` the first use is
+        collective, and the program may free the result.
 
         Raises: UsageError if the ranks are threads, or if the job encrypts.
         """
@@ -475,7 +475,8 @@ class Communicator:
         if status:
             if type(x) in (float, int):
                 return scalars.collective(self, "allreduce", x, op, 0)
-            if isinstance(x, np.ndarray) and x.ndim == 1 and checks.needs_c_order("allreduce", x):
+            is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
+            if is_vector and checks.needs_c_order("allreduce", x):
                 # Programs catch this error.
                 self.dispatch.refuse("allreduce", ValueError(checks.STRIDED_VECTOR))
             return self._checked(status, "allreduce", x, op, 0, algorithm, out)
@@ -662,7 +663,7 @@ class Communicator:
             x, op: as for `allreduce`; an array may have any strides.
             root: the rank that gets the result; equal on all ranks.
             out: on the root, an array of the shape and dtype of `x` for the result, which may be
-                `x`; ignored elsewhere.
+                `x`; ignored elsewhere. With a number, all ranks pass one, or none.
         Returns: on the root `out`, a new array in the library of `x`, or a number; None on the
             other ranks.
         Raises: as `allreduce`; ValueError (root is not a rank, `out` does not fit).
@@ -691,7 +692,8 @@ class Communicator:
             x: array of any strides and any dtype without Python objects; equal shape and dtype on
                 all ranks. Or a number.
             root: the rank that gets the result; equal on all ranks.
-            out: on the root, an array (size, *x.shape) for the result; ignored elsewhere.
+            out: on the root, an array (size, *x.shape) for the result; ignored elsewhere. With a
+                number, all ranks pass one, or none.
         Returns: on the root `out`, a new array in the library of `x`, or a list of numbers; None on
             the other ranks.
         Raises: as `reduce`.

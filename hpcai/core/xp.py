@@ -124,6 +124,8 @@ def copy_into(out: Array, x: Array) -> None:
         is_direct = xp is np and out.flags.c_contiguous
         with gpu_of(x):
             x = x.get(out=out if is_direct else None)  # type: ignore[attr-defined]
+    if xp is np and out.ndim == 1 and out.strides != x.strides and np.may_share_memory(out, x):
+        x = x.copy()  # numpy's assignment would overwrite elements before it reads them
     if x is not out:
         with gpu_of(out):
             out[...] = to_library(x, xp)

@@ -579,6 +579,7 @@ def _checked(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> Ar
         type(x) is np.ndarray
         and x.flags.forc
         and not x.dtype.hasobject
+        and x.dtype.names is None
         and x.nbytes <= MESSAGE_BYTES
     )
     if usual_peer and usual_lane and usual_array:
@@ -586,8 +587,9 @@ def _checked(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> Ar
     if problem := checks.type_problem(kind, x):
         raise problem
     is_strided = not (x.flags.c_contiguous or x.flags.f_contiguous)
-    if is_strided and (kind in ("send", "isend") or checks.needs_c_order(kind, x)):
-        x = x.copy()
+    needs_copy = is_strided if kind in ("send", "isend") else checks.needs_c_order(kind, x)
+    if needs_copy:
+        x = x.copy("A")
     problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size)
     if is_strided:
         problem = problem or checks.memory_problem(kind, x)

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.calls import operands
+from hpcai.comm.checking import checks
 from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.core.xp import Array
 
@@ -46,12 +47,12 @@ def result_for(
         return np.empty(shape, dtype)
     view = out
     is_match = type(out) is np.ndarray and out.shape == shape and out.dtype == dtype
-    if not (is_match and out.flags.writeable):
+    if not (is_match and out.flags.carray):
         try:
             view = operands.checked_out(kind, out, shape, dtype)
         except operands.PROBLEMS as problem:
             dispatch.check(kind, problem)
-    if type(view) is np.ndarray and view.flags.carray:
+    if type(view) is np.ndarray and view.flags.carray and not checks.hides_fields(view):
         # This test takes a tenth of the time of `may_share_memory`.
         are_apart = view.base is None and source.base is None and view is not source
         if are_apart or not np.may_share_memory(view, source):

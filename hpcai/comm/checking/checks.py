@@ -230,11 +230,26 @@ STRIDED_VECTOR = (
 
 def needs_c_order(kind: str, x: Any) -> bool:
     """Return whether a call writes to a copy of `x` in C order, which is then copied back."""
-    if type(x) not in (namespace(x).ndarray, np.memmap) or x.flags.c_contiguous:
+    if type(x) not in (namespace(x).ndarray, np.memmap):
         return False
-    if x.flags.f_contiguous and kind not in POSITIONAL:
+    is_contiguous = x.flags.c_contiguous or (x.flags.f_contiguous and kind not in POSITIONAL)
+    if is_contiguous and not hides_fields(x):
         return False
     return getattr(x.flags, "writeable", True) and not may_overlap_itself(x)
+
+
+def hides_fields(x: Array) -> bool:
+    """Return whether `x` may be a view of some fields of records, whose gaps hold the others.
+
+    numpy calls such a view contiguous.
+
+    >>> records = np.zeros(2, [("x", "f8"), ("id", "i8"), ("v", "f8")])
+    >>> hides_fields(records[["x", "v"]]), hides_fields(records[1:])
+    (True, False)
+    """
+    if x.dtype.names is None or x.base is None:
+        return False
+    return sum(x.dtype[name].itemsize for name in x.dtype.names) < x.itemsize
 
 
 def may_overlap_itself(x: Array) -> bool:

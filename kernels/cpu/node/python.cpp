@@ -209,6 +209,7 @@ bool takes_rows(PyObject* object, PyObject* source, std::int64_t rows) {
     auto* out = reinterpret_cast<PyArrayObject*>(object);
     auto* x = reinterpret_cast<PyArrayObject*>(source);
     if (Py_TYPE(object) != &PyArray_Type || !PyArray_ISCARRAY(out)) return false;
+    if (PyArray_TYPE(out) == NPY_VOID) return false;  // a view of records may hide fields
     if (PyArray_DESCR(out) != PyArray_DESCR(x) || PyArray_NDIM(out) != PyArray_NDIM(x))
         return false;
     const npy_intp* const shape = PyArray_DIMS(out);
