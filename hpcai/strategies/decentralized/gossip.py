@@ -67,7 +67,7 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
                 # Among few replicas other topologies are complete too.
                 use_allreduce = len(terms) == replica.across.size
             if use_allreduce:
-                replica.average(params)
+                replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
             else:
                 mix_into(params, replica.across, peers(terms, replica.across.rank))
         inner.publish(state)
@@ -164,7 +164,7 @@ def choco(
                 add_decoded(codec, copy, tuple(received), 1.0)
                 params += rate * other.weight * (copy - state.public)
             if _is_global(replica.local_steps, global_every):
-                replica.average(params)
+                replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
         inner.publish(state.inner)
 
     def restored(state: Choco) -> None:

@@ -37,7 +37,7 @@ from hpcai.strategies.strategy import (
     get_state,
     wrap_strategy,
 )
-from hpcai.strategies.wrappers.compressed import CompressionState, with_reducers
+from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
 
 
 class ExchangePlan(NamedTuple):
@@ -147,10 +147,15 @@ def _start_exchange(state: Outer, plan: ExchangePlan, i: int) -> None:
     state.in_flight[i] = True
     compression = find_state(state.inner, CompressionState)
     if compression is None:
-        replica.executor.start(replica.average, change)
+        replica.executor.start(_mean_into, replica, change)
     else:
-        reduce = compression.reducers[i].reduce_and_record
-        replica.executor.start(reduce, change, replica.across, replica.algorithm)
+        replica.executor.start(
+            reduce_into, compression, i, change, replica.across, replica.algorithm
+        )
+
+
+def _mean_into(replica: DivergedReplicas, change: Array) -> None:
+    replica.across.allreduce(change, "mean", algorithm=replica.algorithm)
 
 
 def _outer_step(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: float) -> None:

@@ -107,7 +107,7 @@ class PushSum(Wrapped):
         # The weights add up to the number of replicas, so this is the weighted mean.
         params = self.buffers.params
         params *= self.channel.weight
-        self.replicas.average(params)
+        self.replicas.across.allreduce(params, "mean", algorithm=self.replicas.algorithm)
         self.channel.weight = 1.0
 
     def resume_messages(self) -> None:

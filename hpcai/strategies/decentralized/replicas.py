@@ -94,10 +94,6 @@ class DivergedReplicas(Wrapped):
             lockstep=False,
         )
 
-    def average(self, x: Array) -> None:
-        """Replace x by its mean over the replicas. Collective."""
-        self.across.allreduce(x, "mean", algorithm=self.algorithm)
-
     def together(self) -> AbstractContextManager[None]:
         """See Strategy.together."""
         return all_or_none(self.world.transport) if self.elastic else contextlib.nullcontext()
@@ -156,7 +152,7 @@ def diverging(
         state.executor.wait()
         params = state.buffers.params
         state.local_params = params.copy()
-        state.average(params)
+        state.across.allreduce(params, "mean", algorithm=state.algorithm)
         inner.restored(state.inner)
         try:
             yield
