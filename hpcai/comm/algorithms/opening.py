@@ -149,7 +149,7 @@ def reduce(builder: Builder, place: Place, call: Call) -> None:
     else:
         wanted = split(call.length, place.layout.size, place.rank)
     result = call.array.elements(wanted, call.itemsize)
-    builder.copy(result, sums.elements(wanted, call.fold_itemsize))
+    builder.move(result, sums.elements(wanted, call.fold_itemsize))
 
 
 def broadcast(builder: Builder, place: Place, call: Call) -> None:

@@ -456,6 +456,17 @@ class Builder:
             self._before_writing(out)
             self._steps.append(Copy(out, source))
 
+    def move(self, out: Span, source: Span) -> None:
+        """As `copy`, for a source that no later step reads.
+
+        If it was folded right before the `Check`, that fold follows the `Check` and writes `out`.
+        """
+        match self._steps[-2:]:
+            case [Fold() as fold, Check()] if fold.out == source and out.nbytes == source.nbytes:
+                self._steps[-2:] = [Check(), fold._replace(out=out)]
+            case _:
+                self.copy(out, source)
+
     def code(self, step: Code) -> None:
         """Add a `Code`. No message touches its values."""
         for term in step.terms:

@@ -149,7 +149,7 @@ def build(
 
     >>> steps = build(NodeLayout.of_sizes([1, 1]), 0, Call("allreduce", 2, 4), SHORT).steps
     >>> [type(step).__name__ for step in steps]
-    ['Copy', 'Receive', 'Send', 'Await', 'Await', 'Compare', 'Fold', 'Check', 'Copy']
+    ['Copy', 'Receive', 'Send', 'Await', 'Await', 'Compare', 'Check', 'Fold']
     """
     builder = Builder(pacing, opens)
     place = Place(layout, rank)

@@ -4,7 +4,19 @@ import pytest
 
 from hpcai.comm.algorithms import opening, table
 from hpcai.comm.algorithms.hierarchical import Place
-from hpcai.comm.algorithms.schedule import FABRIC, NO_PIECES, Builder, Call, OnNode, Pacing, Span
+from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    FABRIC,
+    NO_PIECES,
+    Builder,
+    Call,
+    Check,
+    Copy,
+    Fold,
+    OnNode,
+    Pacing,
+    Span,
+)
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.gpu.executor import DEVICE_PACING, STAGED_PACING
 from tests.comm.algorithms.steps import KIB, MIB, initials, lengths_of, steps_of
@@ -50,6 +62,23 @@ def test_the_layout_of_a_shape_keeps_the_smallest_node(sizes, evened):
 )
 def test_messages_run_ahead_of_folds_and_nothing_is_done_twice(hosts, rank, call, algorithm, order):
     assert initials(steps_of(hosts, rank, call, algorithm, FINE)) == order.replace(" ", "")
+
+
+@pytest.mark.parametrize(
+    "hosts, call, ending",
+    [
+        ("ab", Call("allreduce", 4, 4), [Check, Fold]),
+        ("abc", Call("allreduce", 4, 4), [Check, Copy]),
+        ("abcd", Call("allreduce", 4, 4), [Check, Fold]),
+        ("abcd", Call("allreduce", 4, 2, widens=True), [Check, Copy]),
+        ("abcd", Call("reduce_scatter", 4, 4), [Check, Copy]),
+        ("aabb", Call("allreduce", 4, 4), [Check, Copy]),
+    ],
+)
+def test_a_short_sum_is_folded_into_the_array_where_no_copy_is_needed(hosts, call, ending):
+    steps = table.build(NodeLayout(hosts), 0, call, table.SHORT).steps
+    assert list(map(type, steps[-2:])) == ending
+    assert steps[-1].out.buffer == ARRAY
 
 
 def test_a_round_of_doubling_begins_when_the_shorter_one_has_ended():
