@@ -254,11 +254,19 @@ def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[fl
 
 
 def warm_up(comm: Communicator) -> None:
-    """Send messages until MPI has touched its shared buffers, whose first use is slow."""
+    """Send messages until MPI has touched its shared buffers, whose first use is slow.
+
+    Messages in one direction take other buffers than exchanges.
+    """
     for nbytes in (64, 64 << 10, 256 << 10, 512 << 10):
         sides = messages(comm, comm.mpi, nbytes // 4)
         for _ in range(WARM_UP_CALLS):
             sides.mpi()
+        for _ in range(WARM_UP_CALLS):
+            if comm.rank == 0:
+                comm.mpi.Recv(sides.out, comm.size - 1)
+            elif comm.rank == comm.size - 1:
+                comm.mpi.Send(sides.x, 0)
 
 
 def main() -> None:
@@ -275,7 +283,8 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     bind_to_core(comm)
-    warm_up(comm)
+    if comm.size > 1:
+        warm_up(comm)
     print_on_root(comm, f"{comm.layout}. {machine(comm)}\n")
     print_on_root(comm, table_header("", *map(format_size, SHOWN), "mean", "lowest"))
     records = []
