@@ -481,6 +481,7 @@ class Channel:
         """Start a new group by `command`, in up to MAX_STARTS attempts. Raises: RanksLost."""
         for _ in range(MAX_STARTS):
             link = None
+            time.sleep(ulfm.QUIET_S)  # the failed group's other ranks have only just ended
             try:
                 link = self._spawn(group)
                 link.handshake(self.limit)

@@ -6,6 +6,7 @@ import contextlib
 import mmap
 import os
 import secrets
+import select
 import signal
 import struct
 import time
@@ -28,6 +29,9 @@ LAST_POLLS = 100
 
 An answer may have been waiting while the learner was busy.
 """
+
+KILL_S = 5.0
+"""The longest wait for the end of a killed rank, which first frees its memory."""
 
 _unfinished: list[Any] = []
 """Requests with failed groups that MPI has not completed. They keep their buffers alive."""
@@ -245,9 +249,7 @@ class Link:
     def abandon(self) -> None:
         """End a failed group's other ranks: kill those on this node, and tell the rest to quit."""
         self.ended = True
-        for pidfd in self._pidfds:
-            with contextlib.suppress(OSError):
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        _kill(self._pidfds)
         self._close_pidfds()
         quit_command = np.array([protocol.QUIT, 0], np.int64).view(np.uint8)
         for rank in self._peers:
@@ -264,6 +266,16 @@ class Link:
     def _close_pidfds(self) -> None:
         while self._pidfds:
             os.close(self._pidfds.pop())
+
+
+def _kill(pidfds: list[int]) -> None:
+    """Kill processes, and wait for their end, which must not fall into the start of a new group."""
+    endings = select.poll()
+    for pidfd in pidfds:
+        endings.register(pidfd, select.POLLIN)
+        with contextlib.suppress(OSError):
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    protocol.wait_until(lambda: len(endings.poll(0)) == len(pidfds), KILL_S)
 
 
 def _message(blocks: list[Array], parts: Parts) -> Array:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.comm import Communicator, WorkGroup, run_and_agree
+from hpcai.comm import Communicator, WorkGroup, run_and_agree, ulfm
 from hpcai.comm.launch import host
 from hpcai.core import commands
 from hpcai.core.text import one_line
@@ -27,13 +27,6 @@ from hpcai.train.replica import Decided, Replica
 from hpcai.train.setup.data import broadcast_dataset, load_local
 from hpcai.train.state import transfer
 from hpcai.train.training import RankState, Training
-
-QUIET_S = 0.25
-"""New ranks are started after this long without a failure.
-
-Ranks often fail within moments of one another. If a rank fails while Open MPI starts others, Open
-MPI and its launcher hang.
-"""
 
 
 def use_spares(training: Training) -> bool:
@@ -73,7 +66,7 @@ def spawn_ranks(training: Training) -> bool:
     transport = training.membership.world
     grown = None
     failure = "a new one failed"
-    time.sleep(QUIET_S)
+    time.sleep(ulfm.QUIET_S)
     if not transport.all_agree(True):  # false only if a rank has failed
         return False
     try:

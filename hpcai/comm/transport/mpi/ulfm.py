@@ -33,6 +33,13 @@ PR_SET_PDEATHSIG = 1
 LAST_RANK_POLLS = 30
 """How often a rank that ends the job checks, every 0.01 s, whether it is the last survivor."""
 
+QUIET_S = 0.25
+"""New ranks are started after this long without a failure.
+
+Ranks often fail within moments of one another. If a rank fails while Open MPI starts others, Open
+MPI and its launcher hang.
+"""
+
 RECOVERABLE = "state_base_recoverable"
 """The launcher's parameter without which the end of a spawned rank fails the job."""
 
