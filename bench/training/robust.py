@@ -29,7 +29,7 @@ from hpcai.data.dataset import Dataset, take
 from hpcai.nn import models
 from hpcai.ops import blas
 from hpcai.reduce.reducers import robust
-from hpcai.train import replica, step_functions
+from hpcai.train import step_functions
 
 RANKS = 10
 HONEST = 8
@@ -126,7 +126,7 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     with (
         tempfile.TemporaryDirectory() as folder,
         silenced(),
-        mock.patch.object(replica, "robust_rule", return_value=reducer._replace(reduce=attacked)),
+        mock.patch.object(robust, "by_name", return_value=reducer._replace(reduce=attacked)),
         mock.patch.object(step_functions, "load_batch", flipped),
     ):
         options |= {
