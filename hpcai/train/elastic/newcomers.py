@@ -28,6 +28,9 @@ from hpcai.train.setup.data import broadcast_dataset, load_local
 from hpcai.train.state import transfer
 from hpcai.train.training import RankState, Training
 
+QUIET_S = ulfm.QUIET_S
+"""The seconds without a failure after which new ranks are started."""
+
 
 def use_spares(training: Training) -> bool:
     """Replace failed ranks by spare ranks, if there are any.
@@ -66,7 +69,7 @@ def spawn_ranks(training: Training) -> bool:
     transport = training.membership.world
     grown = None
     failure = "a new one failed"
-    time.sleep(ulfm.QUIET_S)
+    time.sleep(QUIET_S)
     if not transport.all_agree(True):  # false only if a rank has failed
         return False
     try:
