@@ -204,11 +204,11 @@ def reporting_damage(path: Path | str) -> Iterator[None]:
     """Turn errors within the `with` into DataError.
 
     For damaged data, decompressors raise almost any exception, including struct.error, ValueError
-    and UnicodeDecodeError.
+    and UnicodeDecodeError. A library's deprecation, which `python -W error` raises, is no damage.
     """
     try:
         yield
-    except (DataError, MemoryError):
+    except (DataError, MemoryError, DeprecationWarning, FutureWarning):
         raise
     except Exception as error:
         reason = printable(" ".join(str(error).split())[:100]) or type(error).__name__

@@ -7,6 +7,7 @@ import os
 import socket
 import struct
 import sys
+import warnings
 import zipfile
 import zlib
 
@@ -203,3 +204,9 @@ def test_a_python_without_a_decompressor_says_so(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "lzma", None)
     with pytest.raises(DataError, match="which this Python was built without; decompress it first"):
         files.read_bytes(tmp_path / "a.xz")
+
+
+@pytest.mark.parametrize("category", [DeprecationWarning, FutureWarning])
+def test_a_librarys_deprecation_is_not_called_damage(category):
+    with pytest.raises(category, match="will change"), files.reporting_damage("t.xlsx"):
+        warnings.warn("the default will change", category, stacklevel=1)
