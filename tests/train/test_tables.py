@@ -22,7 +22,11 @@ pd = pytest.importorskip("pandas")
 pytest.importorskip("python_calamine")
 pytest.importorskip("xlsxwriter")
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("clean_environment"),
+    pytest.mark.filterwarnings("ignore:The default load_merged_cells:DeprecationWarning:pandas"),
+]
 
 ROWS = 120
 

@@ -607,10 +607,14 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
     _require("python_calamine", path)
     import python_calamine
 
+    # python-calamine 0.12 warns without this argument, and earlier versions refuse it.
+    is_recent = hasattr(python_calamine, "MergedCellsNotLoaded")
+    options = {"load_merged_cells": False} if is_recent else {}
     with files.open_regular(path) as file, files.reporting_damage(path):
         book = python_calamine.CalamineWorkbook.from_filelike(file)
-        sheets = (_read_sheet(book, name, reading) for name in book.sheet_names)
-        best = max(sheets, key=lambda sheet: sheet.score, default=None)
+        sheets = (book.get_sheet_by_name(name, **options) for name in book.sheet_names)
+        tables = (_read_sheet(sheet, reading) for sheet in sheets)
+        best = max(tables, key=lambda table: table.score, default=None)
     if best is None:
         raise DataError(f"{path} has no sheet; expected a workbook with a table")
     header = best.header
@@ -624,9 +628,8 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
     return _in_memory(str(path), header.names, columns, best.first_row)._replace(header=header)
 
 
-def _read_sheet(book: Any, name: str, reading: TableReading) -> _SheetTable:
+def _read_sheet(sheet: Any, reading: TableReading) -> _SheetTable:
     """Read a workbook's sheet, find its header, and score how well that fits the expected names."""
-    sheet = book.get_sheet_by_name(name)
     rows = sheet.to_python()
     top = [[str(_sheet_cell(cell, empty="")) for cell in row] for row in rows[: layout.TOP_ROWS]]
     positions = [i for i, row in enumerate(top) if not layout.is_blank_row(row)]
@@ -636,7 +639,8 @@ def _read_sheet(book: Any, name: str, reading: TableReading) -> _SheetTable:
     rows_above_data = positions[header.rows - 1] + 1 if header.rows else 0
     start_row, _ = sheet.start or (0, 0)
     score = (header_scorer(reading.expected)(header.names), len(top_rows) > 1)
-    return _SheetTable(name, header, rows[rows_above_data:], start_row + rows_above_data + 1, score)
+    first_row = start_row + rows_above_data + 1
+    return _SheetTable(sheet.name, header, rows[rows_above_data:], first_row, score)
 
 
 def _sheet_cell(cell: Any, empty: Any) -> Any:
