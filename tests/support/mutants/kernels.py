@@ -110,7 +110,7 @@ FAULTS = (
     Fault(RING, "<= kRing ? begin : 0", "<= kRing ? 0 : 0", "a segment over the one that others read"),
     Fault(RING, "if (kept < end) copy(mine + end", "if (false) copy(mine + end", "what lies behind a rank's own share"),
     Fault(RING, "+ (work.scatters() ? rank_ * bytes_per_rank : 0)", "+ (work.scatters() ? 0 : 0)", "each rank folds what is for rank 0"),
-    Fault(FAST_PATH, "= !PyArray_ISCARRAY(x);", "= false;", "any memory takes the fast path"),
+    Fault(FAST_PATH, "= !out && !PyArray_ISCARRAY(x);", "= false;", "any memory takes the fast path"),
     Fault(FAST_PATH, "operation == kMean ? size : 1", "1", "a mean is a sum"),
     Fault(FAST_PATH, "PyArray_DIM(x, 0) != size", "false", "rows for other ranks than there are"),
     Fault(SIGNATURE, "if ((PyArray_FLAGS(array) & required) != required) return false;", "", "the native check accepts any memory"),
