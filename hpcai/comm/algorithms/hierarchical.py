@@ -126,13 +126,12 @@ class Place:
         """Add a `Fetch`, or its copies if the rank is alone on its node.
 
         Args:
-            offer, pieces, longest: as for `Fetch`.
+            offer, pieces, longest, has_one_reader: as for `Fetch`.
             parts: the number of pieces into which an offer is cut.
-            has_one_reader: then offers are staged, since the other ranks would only wait.
         """
         if self.local_size > 1:
-            is_short = has_one_reader or longest <= short_offer_bytes(parts)
-            builder.fetch(Fetch(offer, pieces, longest, is_short))
+            is_short = longest <= short_offer_bytes(parts)
+            builder.fetch(Fetch(offer, pieces, longest, is_short, has_one_reader))
             return
         for _local_rank, offset, buffer, start, nbytes in pieces.tolist():
             builder.copy(Span(buffer, start, start + nbytes), offer.at(offset, nbytes))

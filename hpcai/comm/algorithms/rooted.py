@@ -136,7 +136,7 @@ def gather(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, roo
             place.fetch(builder, part, NO_PIECES, part_bytes, has_one_reader=True)
         else:
             _gather_on_other_node(builder, place, table, root)
-    if rank == root:  # last, so that it overlaps the receives
+    if rank == root and place.local_size == 1:  # last, so that it overlaps the receives
         builder.copy(Span(ARRAY, 0, 0).at(root * part_bytes, part_bytes), part)
 
 
@@ -145,10 +145,10 @@ def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
     layout = place.layout
     part = Span(SOURCE, 0, table.part_bytes)
     array = Span(ARRAY, 0, layout.size * part.nbytes)
-    starts = rank_lists.as_array(layout.nodes[place.node]).astype(np.int64) * part.nbytes
-    pieces = piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes)
-    of_others = pieces[pieces[:, 0] != place.local_rank]
-    place.fetch(builder, part.at(0, 0), of_others, part.nbytes, has_one_reader=True)
+    if place.local_size > 1:
+        starts = rank_lists.as_array(layout.nodes[place.node]).astype(np.int64) * part.nbytes
+        pieces = piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes)
+        place.fetch(builder, part, pieces, part.nbytes, has_one_reader=True)
     held = table.of_root(builder, array)
     _receive_from_children(builder, table, table.route(place.node, place.rank), held)
     table.sort(builder, array, held, place.node, unpacks=True)

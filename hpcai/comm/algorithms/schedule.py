@@ -277,12 +277,15 @@ class Fetch(NamedTuple):
         longest: an upper bound on the bytes of an offer; equal on all ranks.
         is_short: whether the offers must pass through shared segments, as when the pieces are too
             short for a system call each; equal on all ranks.
+        has_one_reader: whether only one rank has pieces, which are all ranks' whole offers. Each
+            rank may then write its own offer there. Equal on all ranks.
     """
 
     offer: Span
     pieces: Array
     longest: int
     is_short: bool
+    has_one_reader: bool = False
 
     @property
     def nbytes(self) -> int:

@@ -80,7 +80,7 @@ class Row(NamedTuple):
 
     ON_NODE: `peer` is the root. If `slot` is 1, `left` is the place of `out`.
     FETCH: it has `owners` of the routine's pieces, from `slot` on. `right` is the longest offer,
-    and `kind` is 1 if it is short.
+    `kind` is 1 if it is short, and `peer` is 1 if it has one reader.
     ENCODE, DECODE: its table begins at `slot`, `kind` is the format, and `left` is `out`.
     """
 
@@ -263,6 +263,7 @@ def _tables(routine: Routine) -> tuple[bytes, bytes, bytes, bytes]:
                 right=step.longest,
                 nbytes=step.offer.nbytes,
                 slot=piece_count,
+                peer=step.has_one_reader,
                 kind=step.is_short,
                 owners=len(step.pieces),
             )

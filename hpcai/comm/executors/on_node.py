@@ -26,9 +26,9 @@ def in_memory(
     key = [digest - (digest >> 63 << 64)]  # as a signed integer
     if isinstance(step, Fetch):
         pieces = native.address(step.pieces), len(step.pieces)
-        addresses = [native.address(buffer) for buffer in buffers]
+        offer = native.address(x), x.nbytes
         status = node.native.fetch(
-            native.address(x), x.nbytes, step.longest, step.is_short, *pieces, addresses, key
+            *offer, step.longest, step.is_short, step.has_one_reader, *pieces, buffers, key
         )
     else:
         kind = checks.NATIVE_KINDS.index(step.kind)

@@ -73,15 +73,28 @@ bool Attach::run(const Fetch& fetch, int announcement) {
     for (const Piece& piece : fetch) {
         const auto bytes = std::size_t(piece.nbytes);
         const int r = int(piece.rank);
-        if (r == rank_) {
+        if (r == rank_)
             copy(fetch.target(piece), fetch.offer + piece.offset, bytes);
-            continue;
-        }
-        for (std::size_t at = 0; at < bytes; at += kMaxCopyBytes)
-            if (!copy_piece(READ, r, array_of(r) + piece.offset + at, fetch.target(piece) + at,
-                            std::min(kMaxCopyBytes, bytes - at)))
-                return false;
+        else if (!copy_long(READ, r, array_of(r) + piece.offset, fetch.target(piece), bytes))
+            return false;
     }
+    return true;
+}
+
+void Attach::ask_for_deliveries(const Fetch& fetch) {
+    for (const Piece& piece : fetch) {
+        Delivery& delivery = slots_[piece.rank].delivery;
+        delivery.reader = rank_;
+        delivery.address = reinterpret_cast<std::uintptr_t>(fetch.target(piece));
+    }
+}
+
+bool Attach::deliver(const Fetch& fetch) {
+    const int reader = slots_[rank_].delivery.reader;
+    const std::uint64_t address = slots_[rank_].delivery.address;
+    auto* const offer = const_cast<unsigned char*>(fetch.offer);
+    if (reader != rank_) return copy_long(WRITE, reader, address, offer, fetch.offer_bytes);
+    copy_past_cache(reinterpret_cast<void*>(address), offer, fetch.offer_bytes);
     return true;
 }
 
@@ -128,9 +141,15 @@ unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
 
 // Copy between the same bytes of x and of another rank's array.
 bool Attach::copy_range(Direction direction, int other, Range bytes, unsigned char* x) {
-    for (std::size_t at = bytes.first; at < bytes.second; at += kMaxCopyBytes)
-        if (!copy_piece(direction, other, array_of(other) + at, x + at,
-                        std::min(kMaxCopyBytes, bytes.second - at)))
+    const auto [from, to] = bytes;
+    return copy_long(direction, other, array_of(other) + from, x + from, to - from);
+}
+
+bool Attach::copy_long(Direction direction, int other, std::uint64_t remote, unsigned char* local,
+                       std::size_t bytes) {
+    for (std::size_t at = 0; at < bytes; at += kMaxCopyBytes)
+        if (!copy_piece(direction, other, remote + at, local + at,
+                        std::min(kMaxCopyBytes, bytes - at)))
             return false;
     return true;
 }

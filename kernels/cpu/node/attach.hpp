@@ -23,6 +23,9 @@ public:
     // a copy was denied or canceled.
     bool run(const Work& work, int announcement);
     bool run(const Fetch& fetch, int announcement);
+    // A fetch with one reader: it asks before the opening barrier, and all deliver after it.
+    void ask_for_deliveries(const Fetch& fetch);
+    bool deliver(const Fetch& fetch);
     // After this rank has left: empty the copies that other ranks have prepared, so that a rank
     // that is frozen before its system call copies nothing when it thaws.
     void cancel_copies();
@@ -34,6 +37,8 @@ private:
     bool swap_rows(const Work& work, int other);
     unsigned char* scratch_for(int index, std::uint64_t source) const;
     bool copy_range(Direction direction, int other, Range bytes, unsigned char* x);
+    bool copy_long(Direction direction, int other, std::uint64_t remote, unsigned char* local,
+                   std::size_t bytes);
     bool copy_piece(Direction direction, int other, std::uint64_t remote, void* local,
                     std::size_t bytes);
     std::uint64_t array_of(int other) const {

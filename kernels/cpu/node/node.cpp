@@ -19,7 +19,8 @@
 // (b) 2 in an all-reduce of more than 3 ranks.
 // (c) All-gather and broadcast: 1 per peer and 16 MiB.
 //
-// A Fetch takes STAGE if its pieces are short or a broadcast of its longest offer would, else ATTACH.
+// A Fetch takes STAGE if its pieces are short or a broadcast of its longest offer would (with one
+// reader: of all offers), else ATTACH.
 // Waits beyond a microsecond make system calls on every path. All paths fold in the order of the
 // ranks, and so give the same bytes.
 #include "node.hpp"
@@ -107,10 +108,13 @@ Status Node::run(const Work& work, const std::int64_t* key) {
 }
 
 // A rank that leaves need not protect its offer: the others only read it, and then fail at the
-// closing barrier.
+// closing barrier. But a reader stops the deliveries to its array.
 Status Node::run(const Fetch& fetch, const std::int64_t* key) {
-    const bool is_staged = fetch.is_short || !attaches || fetch.longest <= staged_bytes[BROADCAST];
+    const std::size_t bytes = fetch.longest * unsigned(fetch.has_one_reader ? size : 1);
+    const bool is_staged = fetch.is_short || !attaches || bytes <= staged_bytes[BROADCAST];
+    const bool awaits_deliveries = !is_staged && fetch.is_the_reader();
     if (is_staged) ring.put(fetch, 0);
+    if (awaits_deliveries) attach.ask_for_deliveries(fetch);
     const std::uint64_t digest = checks ? digest_of(key) : 0;
     ++calls_;
     Announcement& mine = announced(rank);
@@ -119,12 +123,19 @@ Status Node::run(const Fetch& fetch, const std::int64_t* key) {
     mine.address = reinterpret_cast<std::uintptr_t>(fetch.offer);
 
     Release& release = slots_[barrier.gathers() ? barrier.leader : rank].release;
-    if (!barrier.pass(turn(), [&] { release.agreement = compare(); })) return barrier.failure();
+    const bool opened = barrier.pass(turn(), [&] { release.agreement = compare(); });
+    const std::uint32_t opening = barrier.epoch();
+    const auto leave = [&] {
+        if (awaits_deliveries && all_announced(opening) && compare().same_call)
+            stop_copies(opening + 1);
+        return barrier.failure();
+    };
+    if (!opened) return leave();
     const Agreement agreement = barrier.gathers() ? release.agreement : compare();
     if (!agreement.same_call) return MISMATCH;
     if (is_staged) return ring.run(fetch) ? DONE : barrier.failure();
-    mine.denied = !attach.run(fetch, turn());
-    return barrier.pass() ? close_attach() : barrier.failure();
+    mine.denied = !(fetch.has_one_reader ? attach.deliver(fetch) : attach.run(fetch, turn()));
+    return barrier.pass() ? close_attach() : leave();
 }
 
 // After the closing barrier of cross-memory copies.
@@ -178,19 +189,27 @@ Status Node::work_in_others(const Work& work, Path path) {
 // This rank has left, and its program may now reuse the array. Ranks that pass the opening barrier
 // from now on leave too; those that have passed it are stopped, awaited or cut off.
 Status Node::protect_array(const Work& work, std::uint32_t opening) {
-    bool all_announced = true;
-    for (int r = 0; r < size; ++r)
-        all_announced &= announced(r).arrivals.load(std::memory_order_acquire) == opening;
-    const Path path = all_announced ? choose(work, compare()) : NOTHING;
+    const Path path = all_announced(opening) ? choose(work, compare()) : NOTHING;
     const std::uint32_t closing = opening + 1;
     if (path == ATTACH) {
-        attach.cancel_copies();
-        must_keep_array = !barrier.await_quiet(closing, grace_s);
+        stop_copies(closing);
     } else if (path == WORK_IN_PLACE && !barrier.await_quiet(closing, grace_s) &&
                !heap.unshare(work, announced(rank).place)) {
         must_keep_array = !barrier.await_quiet(closing, barrier.timeout_s);
     }
     return barrier.failure();
+}
+
+bool Node::all_announced(std::uint32_t opening) const {
+    for (int r = 0; r < size; ++r)
+        if (announced(r).arrivals.load(std::memory_order_acquire) != opening) return false;
+    return true;
+}
+
+// Cancel the cross-memory copies that have not begun, and wait for the others.
+void Node::stop_copies(std::uint32_t closing) {
+    attach.cancel_copies();
+    must_keep_array = !barrier.await_quiet(closing, grace_s);
 }
 
 }  // namespace hpcai::cpu

@@ -52,6 +52,8 @@ private:
     void fold_inline(const Work& work, void* out);
     Status work_in_others(const Work& work, Path path);
     Status protect_array(const Work& work, std::uint32_t opening);
+    bool all_announced(std::uint32_t opening) const;
+    void stop_copies(std::uint32_t closing);
 
     Slot* const slots_;
     unsigned calls_ = 0;

@@ -10,6 +10,8 @@
 #include <algorithm>
 #include <cstring>
 
+#include "../signature.hpp"
+
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
 #include <numpy/arrayobject.h>
 
@@ -133,25 +135,35 @@ int collective(PythonNode& node, int kind, int type, int op, long divisor, int r
     return run(node, work, key.data(), array.ptr());
 }
 
-// Run the fetch without the GIL.
-Status run(PythonNode& node, const Fetch& fetch, const std::int64_t* key) {
+// Run the fetch without the GIL. owner: keeps its buffers alive.
+Status run(PythonNode& node, const Fetch& fetch, const std::int64_t* key, PyObject* owner) {
     PyThreadState* state = PyEval_SaveThread();
     const Status status = node.fetch(fetch, key);
     PyEval_RestoreThread(state);
+    if (std::exchange(node.must_keep_array, false)) Py_INCREF(owner);
     if (status == INTERRUPTED) throw nb::python_error();
     return status;
 }
 
-// pieces: the address of `count` of them. The caller keeps all memory alive.
+// pieces: the address of `count` of them. arrays: the buffers. The caller keeps the rest alive.
 int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t longest,
-          bool is_short, Address pieces, std::size_t count,
-          const std::array<Address, kBuffers>& addresses, std::vector<std::int64_t> key) {
+          bool is_short, bool has_one_reader, Address pieces, std::size_t count,
+          nb::sequence arrays, std::vector<std::int64_t> key) {
     unsigned char* buffers[kBuffers];
-    for (int i = 0; i < kBuffers; ++i) buffers[i] = reinterpret_cast<unsigned char*>(addresses[i]);
-    const Fetch work{reinterpret_cast<unsigned char*>(offer), offer_bytes, longest, is_short,
-                     reinterpret_cast<Piece*>(pieces),        count,       buffers};
+    for (int i = 0; i < kBuffers; ++i) {
+        buffers[i] = static_cast<unsigned char*>(address_of(arrays[i].ptr()));
+        if (!buffers[i] && PyErr_Occurred()) throw nb::python_error();
+    }
+    const Fetch work{reinterpret_cast<unsigned char*>(offer),
+                     offer_bytes,
+                     longest,
+                     is_short,
+                     has_one_reader,
+                     reinterpret_cast<Piece*>(pieces),
+                     count,
+                     buffers};
     key.resize(kKey);
-    return run(node, work, key.data());
+    return run(node, work, key.data(), arrays.ptr());
 }
 
 int agree(PythonNode& node, std::vector<std::int64_t> key) {

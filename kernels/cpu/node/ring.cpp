@@ -95,7 +95,7 @@ Range Ring::window(const Fetch& fetch, int rank, std::size_t round) const {
 
 void Ring::put(const Fetch& fetch, std::size_t round) {
     const auto [from, to] = window(fetch, rank_, round);
-    if (from < fetch.offer_bytes)
+    if (from < fetch.offer_bytes && !fetch.is_the_reader())
         copy(segment(rank_, step(fetch)), fetch.offer + from,
              std::min(to, fetch.offer_bytes) - from);
 }

@@ -41,6 +41,13 @@ struct alignas(2 * kLine) Release {
     alignas(8) unsigned char result[kInline];
 };
 
+// Where a rank delivers its offer. The reader writes it before the opening barrier; ranks that
+// disagree on the reader may write at the same time.
+struct Delivery {
+    std::atomic<int> reader;
+    std::atomic<std::uint64_t> address;  // in the reader's own memory
+};
+
 struct Slot {
     alignas(kLine) Word arrivals;  // barriers that this rank has reached
     alignas(kLine) Word sleepers;  // ranks that sleep until this rank arrives
@@ -52,6 +59,7 @@ struct Slot {
     std::uint64_t probe_address, probe;  // a word in the rank's own memory, and its value
     // the argument of this rank's cross-memory copy, where other ranks can cancel it
     alignas(2 * kLine) iovec remote;
+    Delivery delivery;
     Announcement announcements[2];
     Release release;  // of a leader
     alignas(4096) unsigned char unused[kRingOffset];

@@ -139,17 +139,20 @@ struct Piece {
     HPCAI_PIECE(HPCAI_INTEGER)
 };
 
-// A collective in which every rank offers bytes, and copies the pieces that it wants. It never
-// writes to another rank.
+// A collective in which every rank offers bytes, and copies the pieces that it wants.
 struct Fetch {
     const unsigned char* offer;
     std::size_t offer_bytes;
     std::size_t longest;  // no rank's offer has more bytes; equal on all ranks
     bool is_short;        // the pieces are too short for a system call each; equal on all ranks
+    // Only one rank has pieces: each rank's whole offer. The others may then *deliver* their
+    // offers, all at the same time. Equal on all ranks.
+    bool has_one_reader;
     const Piece* pieces;
     std::size_t count;
     unsigned char* const* buffers;
 
+    bool is_the_reader() const { return has_one_reader && count > 0; }
     const Piece* begin() const { return pieces; }
     const Piece* end() const { return pieces + count; }
     unsigned char* target(const Piece& piece) const { return buffers[piece.buffer] + piece.start; }

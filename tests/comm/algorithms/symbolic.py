@@ -184,8 +184,13 @@ class Simulation:
             )
 
     def fetch(self, steps):
-        assert len({(step.longest, step.is_short) for step in steps.values()}) == 1
+        common = {(step.longest, step.is_short, step.has_one_reader) for step in steps.values()}
+        ((longest, _, has_one_reader),) = common
         offers = [self.memory(rank, step.offer) for rank, step in steps.items()]
+        if has_one_reader and longest:
+            (pieces,) = [step.pieces for step in steps.values() if len(step.pieces)]
+            whole_offers = [[owner, 0, len(offer)] for owner, offer in enumerate(offers)]
+            assert pieces[:, [0, 1, 4]].tolist() == whole_offers
         for rank, step in steps.items():
             assert step.offer.nbytes <= step.longest
             for owner, offset, buffer, start, nbytes in step.pieces.tolist():

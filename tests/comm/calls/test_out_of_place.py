@@ -191,6 +191,26 @@ def test_processes_equal_mpi4py(comm, monkeypatch, per_node, executor):
         group.mpi.Free()
 
 
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("per_node, executor", [("", "auto"), ("", "python"), ("2", "auto")])
+def test_ranks_deliver_long_parts_to_each_root_in_turn(comm, monkeypatch, per_node, executor):
+    if per_node:
+        monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
+    monkeypatch.setenv("HPCAI_EXECUTOR", executor)
+    monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
+    group = comm.split(0, comm.rank % 2)
+    parts = np.arange(group.size * 50_001).reshape(group.size, -1)
+    for root in [*range(group.size)] * 2:
+        guarded = np.full(parts.size + 2, -1)
+        group.gather(parts[group.rank], root, out=guarded[1:-1].reshape(parts.shape))
+        expected = parts.ravel() if group.rank == root else np.full(parts.size, -1)
+        assert_same(guarded, np.r_[-1, expected, -1])
+    out = np.zeros_like(parts)
+    with pytest.raises(RankMismatch):
+        group.gather(parts[group.rank], root=group.rank, out=out)
+    assert not out.any()
+
+
 @pytest.mark.mpi
 def test_mpi4pys_operations_on_arrays_and_numbers(comm):
     from mpi4py import MPI

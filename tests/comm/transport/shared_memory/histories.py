@@ -20,7 +20,7 @@ import traceback
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import split
+from hpcai.comm.algorithms.schedule import ARRAY, piece_table, split
 from hpcai.comm.checking import checks
 from hpcai.comm.transport.shared_memory import node
 from hpcai.core.xp import CODES
@@ -66,6 +66,8 @@ def values(rank, n):
 def is_right(kind, x, rank, size, root):
     chunks = [split(x.size, size, owner) for owner in range(size)]
     inputs = [values(owner, x.size) for owner in range(size)]
+    if kind == "gather":
+        return is_right("allgather" if rank == root else "broadcast", x, rank, size, rank)
     if kind in ("allgather", "alltoall"):
         return (
             x
@@ -75,6 +77,17 @@ def is_right(kind, x, rank, size, root):
         ).all()
     defined = chunks[rank] if kind == "reduce_scatter" else slice(None)
     return (x == (inputs[root] if kind == "broadcast" else sum(inputs)))[defined].all()
+
+
+def gather(kernels, rank, size, x, root, key):
+    """Copy each rank's chunk of x to the root's x."""
+    offer = x[split(x.size, size, rank)].copy()
+    ranks = np.arange(size if rank == root else 0)
+    pieces = piece_table(ranks, 0, ARRAY, ranks * offer.nbytes, offer.nbytes)
+    sizes = offer.nbytes, offer.nbytes
+    return kernels.fetch(
+        offer.ctypes.data, *sizes, False, True, pieces.ctypes.data, len(pieces), (x, x, x), key
+    )
 
 
 class History:
@@ -148,7 +161,7 @@ class History:
             memory[:] = UNTOUCHED
         kernels = self.connect(rank)
         for number in range(CALLS):
-            kind = rng.choice(KINDS)
+            kind = rng.choice([*KINDS, "gather"])
             root = rng.randrange(self.size)
             start = rng.randrange(2000)
             n = rng.choice([2, 300, 20_000, 130_000, 130_000]) * self.size
@@ -199,6 +212,8 @@ class History:
                     1 + int(chance**2 * (x.size + 5e4)),
                 )
         try:
+            if kind == "gather":
+                return gather(kernels, rank, self.size, x, root, [number])
             return kernels.collective(
                 checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number], self.size
             )

@@ -55,6 +55,24 @@ def test_a_rank_that_comes_after_the_time_limit_fails_and_changes_nothing(
     assert [np.unique(x).tolist() for x in threads.run(2, program)] == [[1], [7]]
 
 
+def test_a_late_rank_delivers_nothing_to_a_root_that_has_left(monkeypatch):
+    monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
+    has_left = threading.Event()
+
+    def program(comm):
+        out = np.zeros((2, 100_000))
+        if comm.rank == 0:
+            comm.limit_waits(0.01)
+        else:
+            has_left.wait(300)
+        with pytest.raises(StallError):
+            comm.gather(np.ones(100_000), out=out)
+        has_left.set()
+        return out
+
+    assert not np.any(threads.run(2, program))
+
+
 FREEZING = """
 #include <signal.h>
 #include <sys/syscall.h>
