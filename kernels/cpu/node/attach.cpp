@@ -84,14 +84,17 @@ bool Attach::run(const Fetch& fetch, int announcement) {
 void Attach::ask_for_deliveries(const Fetch& fetch) {
     for (const Piece& piece : fetch) {
         Delivery& delivery = slots_[piece.rank].delivery;
+        delivery.opening = barrier_.epoch() + 1;
         delivery.reader = rank_;
         delivery.address = reinterpret_cast<std::uintptr_t>(fetch.target(piece));
     }
 }
 
 bool Attach::deliver(const Fetch& fetch) {
-    const int reader = slots_[rank_].delivery.reader;
-    const std::uint64_t address = slots_[rank_].delivery.address;
+    const Delivery& delivery = slots_[rank_].delivery;
+    if (delivery.opening != barrier_.epoch()) return false;  // an earlier call's array may be freed
+    const int reader = delivery.reader;
+    const std::uint64_t address = delivery.address;
     auto* const offer = const_cast<unsigned char*>(fetch.offer);
     if (reader != rank_) return copy_long(WRITE, reader, address, offer, fetch.offer_bytes);
     copy_past_cache(reinterpret_cast<void*>(address), offer, fetch.offer_bytes);

@@ -44,6 +44,7 @@ struct alignas(2 * kLine) Release {
 // Where a rank delivers its offer. The reader writes it before the opening barrier; ranks that
 // disagree on the reader may write at the same time.
 struct Delivery {
+    Word opening;  // the number of that barrier
     std::atomic<int> reader;
     std::atomic<std::uint64_t> address;  // in the reader's own memory
 };

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -71,6 +72,21 @@ def test_a_late_rank_delivers_nothing_to_a_root_that_has_left(monkeypatch):
         return out
 
     assert not np.any(threads.run(2, program))
+
+
+def test_a_rank_with_other_limits_delivers_nothing_to_an_earlier_array(monkeypatch):
+    monkeypatch.setattr(node, "ENDING_S", 0)
+    earlier = np.zeros((2, 50_000))
+
+    def program(comm):
+        with comm.staged_up_to(0):
+            comm.gather(np.zeros(50_000), out=earlier)
+        comm.limit_waits(0.01)
+        with comm.staged_up_to(0 if comm.rank else 1 << 30), suppress(HpcaiError):
+            comm.gather(np.ones(50_000))
+
+    threads.run(2, program)
+    assert not earlier.any()
 
 
 FREEZING = """
