@@ -224,7 +224,7 @@ def _require(package: str, path: Path) -> None:
         name = package.replace("_", "-")
         raise DataError(
             f"{path} needs the package {name}: pip install {name}, or save the table as CSV or "
-            "Parquet, not as an Excel, Stata or SAS file"
+            "Parquet"
         )
 
 

@@ -108,7 +108,7 @@ def find_labels(table: OpenTable, options: DataOptions) -> tuple[list[str], tupl
     except UsageError:
         raise DataError(
             f"{table.name} needs --label-column COLUMN, the column to predict; "
-            f"{_describe_columns(table.names)}"
+            f"{_describe_columns(table)}"
         ) from None
     return [chosen.name], chosen.notes
 
@@ -122,7 +122,7 @@ def _find(table: OpenTable, parts: Iterable[str]) -> list[str]:
         hint = f" (is {printable(near)} meant?)" if near else did_you_mean(unknown[0], names[:1000])
         raise DataError(
             f"{table.name} has no column {printable(unknown[0])!r}{hint}; "
-            f"{_describe_columns(names)}"
+            f"{_describe_columns(table)}"
         )
     return columns
 
@@ -220,8 +220,10 @@ def _listed_classes(table: OpenTable, labels: Sequence[str], options: DataOption
     return table.classes.get(table.names.index(labels[0]), ())
 
 
-def _describe_columns(names: Sequence[str]) -> str:
-    return f"its columns are {list_columns(names) or '(none: the file is empty)'}"
+def _describe_columns(table: OpenTable) -> str:
+    """List the columns, and say where they were found, such as in which sheet."""
+    columns = list_columns(table.names) or "(none: the file is empty)"
+    return "; ".join([f"its columns are {columns}", *table.header.notes])
 
 
 def _followed_encoding(

@@ -169,6 +169,12 @@ def test_the_first_sheet_with_the_label_is_read(tmp_path, expected):
     assert "its sheet 'data' is read, not empty, about, copy" in data.notes
 
 
+def test_the_error_about_a_missing_label_names_the_other_sheets(tmp_path):
+    path = workbook(tmp_path / "t.xlsx", rents=[["area"], [1]], sales=[["price"], [2]])
+    with pytest.raises(DataError, match="columns are area; its sheet 'rents' is read, not sales"):
+        read_table(path, OPTIONS)
+
+
 def test_a_sheet_gives_integers_and_days_beside_times(tmp_path):
     noon = datetime.datetime(2020, 1, 2, 12)
     path = workbook(
