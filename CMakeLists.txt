@@ -13,8 +13,8 @@ option(HPCAI_SANITIZE "AddressSanitizer and UBSan in the module, for make asan" 
 option(HPCAI_HARNESS "Build the tests' program for the node's collectives instead of the module, for make tsan" OFF)
 
 # Files for newer processors come last: of inline functions that several files have, the linker keeps the first.
-set(COLLECTIVES ${CPU}/copy.cpp ${CPU}/fold.cpp ${CPU}/simd.cpp ${CPU}/node/attach.cpp ${CPU}/node/barrier.cpp ${CPU}/node/heap.cpp
-                ${CPU}/node/node.cpp ${CPU}/node/ring.cpp)
+set(COLLECTIVES ${CPU}/copy.cpp ${CPU}/fold.cpp ${CPU}/simd.cpp ${CPU}/node/attach.cpp ${CPU}/node/barrier.cpp ${CPU}/node/chain.cpp
+                ${CPU}/node/heap.cpp ${CPU}/node/node.cpp ${CPU}/node/ring.cpp ${CPU}/node/work.cpp)
 if(HPCAI_HARNESS)
     set(BUILT harness)
     add_executable(harness kernels/models/harness.cpp ${COLLECTIVES})

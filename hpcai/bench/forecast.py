@@ -209,7 +209,8 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
         plan = draft
         if not options.weights:
             plan = draft.for_ranks(shape.ranks)._replace(batching=from_options.batching(options))
-        rows.append(_row(plan, dataset, shape, request.speed, machine, comm))
+        with_domains = shape._replace(domains=machine.domains)
+        rows.append(_row(plan, dataset, with_domains, request.speed, machine, comm))
     model = parts.build_model(plan.model, dataset)
     return StepForecast(
         model=model.name,

@@ -12,8 +12,9 @@ from hpcai.bench.forecast_rank import RecordedCall
 from hpcai.bench.forecast_step import StepTrace
 from hpcai.comm.algorithms import compressed, counter, table
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.algorithms.schedule import Call, OnNode, Schedule
 from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.environment import host_algorithm
@@ -82,18 +83,9 @@ def count(recorded: RecordedCall, chosen_by: Constants) -> CallCount:
 @lru_cache(maxsize=1024)
 def _count(call: Call | CompressedCall, shape: WorldShape, algorithm: str) -> CallCount:
     """Count rank 0's schedule of a call, or its work in shared memory."""
-    if isinstance(call, Call) and algorithm == "node":
-        node_bytes = counter.bytes_on_node(call.kind, call.array.nbytes)
-        work = counter.Work(
-            rounds=0,
-            sent_bytes=0,
-            folded_bytes=0,
-            node_calls=1,
-            node_bytes=node_bytes,
-            opening_bytes=0,
-        )
-        return CallCount(work, link_bytes=0, scratch_bytes=0)
     layout = shape.layout()
+    if isinstance(call, Call) and algorithm == "node":
+        return CallCount(_on_node(call, layout), link_bytes=0, scratch_bytes=0)
     if isinstance(call, CompressedCall):
         schedule = compressed.build(layout, 0, call, cost_model.UNSEGMENTED)
         senders = compressed.place_of(layout, 0, call).rails
@@ -102,9 +94,20 @@ def _count(call: Call | CompressedCall, shape: WorldShape, algorithm: str) -> Ca
         senders = (
             shape.per_node if call.kind == "alltoall" else table.rails(layout, call, algorithm)
         )
-    work = counter.work_of(schedule)
+    work = counter.work_of(schedule, layout.domains)
     link_bytes = work.opening_bytes + senders * (work.sent_bytes - work.opening_bytes)
     return CallCount(work, link_bytes if shape.nodes > 1 else 0, schedule.scratch_bytes)
+
+
+def _on_node(call: Call, layout: NodeLayout) -> counter.Work:
+    step = OnNode(call.kind, call.array, call.itemsize, range(layout.size), call.root)
+    return counter.work_of(Schedule([step], scratch_bytes=0, widens=False), layout.domains)
+
+
+def node_allreduce_s(nbytes: int, ranks: int, domains: int, constants: Constants) -> float:
+    """Return the seconds of an all-reduce of f32 among the ranks of one node."""
+    shape = WorldShape(1, ranks, ranks, domains=domains)
+    return call_time(_count(Call("allreduce", nbytes // 4, 4), shape, "node"), constants).seconds
 
 
 def call_time(counted: CallCount, constants: Constants) -> CallTime:

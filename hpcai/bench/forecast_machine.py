@@ -9,10 +9,11 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms import counter
-from hpcai.comm.base import tuning_cache
+from hpcai.comm.base import domains, tuning_cache
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
+from hpcai.comm.launch import topology
 from hpcai.core import arguments
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
@@ -43,6 +44,7 @@ class TargetMachine(NamedTuple):
         chosen_by: the constants by which a run there would choose algorithms, buckets and overlap.
             Such a run knows only the tuning file.
         bandwidth_source, latency_source, node_source: where `constants` come from, in words.
+        domains: the NUMA domains of a node.
     """
 
     constants: Constants
@@ -51,6 +53,7 @@ class TargetMachine(NamedTuple):
     bandwidth_source: str = ASSUMED
     latency_source: str = ASSUMED
     node_source: str = ASSUMED
+    domains: int = 1
 
     def with_link(
         self, bytes_per_s: float | None, latency_s: float | None, source: str
@@ -74,7 +77,9 @@ def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMac
 
     Raises: UsageError if the file has no link.
     """
-    machine = comm.on_root(_tuned)
+    machine = comm.on_root(
+        lambda: _tuned(ranks_per_node)._replace(domains=_domains(ranks_per_node))
+    )
     if comm.layout.largest == ranks_per_node > 1:
         machine = _with_measured_node(machine, comm)
     if given.file is not None:
@@ -87,9 +92,17 @@ def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMac
     return machine.with_link(given.bytes_per_s, given.latency_s, "given")
 
 
-def _tuned() -> TargetMachine:
+def _domains(ranks: int) -> int:
+    """Return the NUMA domains that so many bound ranks would follow on this machine."""
+    if topology.pretended_domain(0) is not None:
+        return len(domains.named([topology.pretended_domain(rank) for rank in range(ranks)]))
+    numa_nodes = len(topology.numa_nodes())
+    return numa_nodes if 0 < numa_nodes < ranks else 1
+
+
+def _tuned(ranks_per_node: int) -> TargetMachine:
     """Return the machine of the nearest entry in the tuning file, else the default machine."""
-    entry = cost_model.load_nearest()
+    entry = cost_model.load_nearest(ranks_per_node)
     if entry is None:
         return TargetMachine(Constants(), Constants())
     key, tuned = entry
@@ -134,6 +147,7 @@ def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMac
     byte_s = long_s / counter.bytes_on_node("allreduce", NODE_BYTES)
     constants = machine.constants._replace(node_call_s=short_s, node_byte_s=byte_s)
     return machine._replace(
-        constants=constants,
+        constants=cost_model.with_measured_node(constants),
+        domains=len(comm.layout.domains),
         node_source=f"measured with {counted(comm.layout.largest, 'rank')} a node",
     )

@@ -92,7 +92,9 @@ class RecordingRank(SilentRank):
     def split_by_node(self) -> RecordingRank:
         """As Communicator.split_by_node."""
         per_node = self.shape.per_node
-        return RecordingRank(WorldShape(1, per_node, per_node), self._constants, self.log)
+        return RecordingRank(
+            self.shape._replace(nodes=1, ranks=per_node), self._constants, self.log
+        )
 
     def group(self, ranks: Sequence[int]) -> Communicator:
         """Return the communicator of a mesh's axis that has only this rank."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 from typing import Any, NamedTuple
 
+from hpcai.bench import forecast_cost
 from hpcai.bench.forecast_machine import ASSUMED, TargetMachine
 from hpcai.bench.forecast_step import RankSpeed
 from hpcai.comm.executors.links import FAST_BYTES_PER_S, SLOW_BYTES_PER_S
@@ -167,9 +168,12 @@ def _node_assumptions(forecast: StepForecast) -> list[str]:
     if forecast.ranks_per_node == 1:
         return []
     machine = forecast.machine
-    gigabyte_s = 2e9 * machine.constants.node_byte_s  # an all-reduce counts each byte twice
+    gigabyte_s = forecast_cost.node_allreduce_s(
+        10**9, forecast.ranks_per_node, machine.domains, machine.constants
+    )
+    domains = f" with {machine.domains} NUMA domains" if machine.domains > 1 else ""
     text = (
-        f"shared memory: an all-reduce on a node takes {gigabyte_s:.2g} s for 1 GB, "
+        f"shared memory: an all-reduce on a node{domains} takes {gigabyte_s:.2g} s for 1 GB, "
         f"{machine.node_source}"
     )
     if machine.node_source == ASSUMED:

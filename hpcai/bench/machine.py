@@ -42,6 +42,7 @@ SETTINGS = (
     "LOSSLESS",
     "NODE",
     "RANKS_PER_NODE",
+    "RANKS_PER_NUMA",
     "REACH",
     "ZERO_COPY",
 )

@@ -25,9 +25,9 @@ ALGORITHMS = ("auto", "node", "hierarchical", "ring", "halving_doubling", "mpi",
 """The all-reduce algorithms. nccl is only for arrays on GPUs."""
 
 BARRIERS = ("flat", "cache", "numa", "one")
-"""The values of HPCAI_BARRIER, which selects the leaders at the barrier of a node.
+"""The values of HPCAI_BARRIER, which selects the tree of a node's barrier.
 
-They mean no leaders, one per last-level cache, one per NUMA node, and a single one.
+They mean no tree, one by last-level caches and NUMA domains, one by domains, and one of all ranks.
 """
 
 LANES = ("v3", "none")
@@ -101,6 +101,7 @@ VARIABLES: dict[str, Variable] = {
         "the number of ranks of each program, such as 1,10",
     ),
     "RANKS_PER_NODE": _integer(1),
+    "RANKS_PER_NUMA": _integer(1),
     "REACH": _one_of("0", "1"),
     "RESTARTS": _integer(0),
     "SITE": _TEXT,

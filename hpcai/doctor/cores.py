@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 
 from hpcai.comm.base import votes
+from hpcai.comm.base.domains import Domains
 from hpcai.comm.base.timing import seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import topology
@@ -21,7 +22,7 @@ from hpcai.doctor import tuning
 from hpcai.doctor.verdicts import Finding
 
 FEW = 4
-"""Up to this many ranks there is nothing to tune: a flat barrier reads three cache lines."""
+"""So many ranks of one domain need no tuning: a flat barrier reads three cache lines."""
 
 GROUP_SIZES = (8, 1 << 10, 1 << 16)
 """Bytes of the all-reduces that time the barrier's groups."""
@@ -57,10 +58,12 @@ def _node_findings(node: Communicator) -> list[Finding]:
         return []
     locations, homes = zip(*gathered, strict=True)
     lines = [("placement", placement(locations, homes, len(topology.numa_nodes())), True)]
+    if len(memory.domains) > 1:
+        lines.append(("domains", describe_domains(memory.domains), True))
     is_untuned = memory.planned_by == "untuned"
     if node.size > FEW or not is_untuned:
         hint = ": --tune on one node measures" if is_untuned else ""
-        text = f"{describe(memory.plan, locations)} ({memory.planned_by}{hint})"
+        text = f"{describe(memory.plan, memory.domains)} ({memory.planned_by}{hint})"
         lines.append(("barrier", text, True))
     return lines
 
@@ -97,15 +100,26 @@ def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: i
     return f"{text}; each rank's shared segments lie on its own NUMA node"
 
 
-def describe(plan: BarrierPlan, locations: Sequence[Location]) -> str:
-    """Describe a plan as it works on ranks with these locations."""
-    leaders = set(barriers.leaders(plan.groups, locations))
-    if barriers.NO_LEADER in leaders:
-        groups = "flat"
-    else:
-        groups = f"{counted(len(leaders), 'group')} with a leader"
+def describe_domains(domains: Domains) -> str:
+    """Describe the domains that a node's collectives follow.
+
+    >>> describe_domains(((0, 1, 2), (3, 4)))
+    'collectives follow 2 domains of 3 + 2 ranks'
+    """
+    sizes = " + ".join(str(len(ranks)) for ranks in domains)
+    text = f"collectives follow {len(domains)} domains of {sizes} ranks"
+    if all(ranks[-1] - ranks[0] < len(ranks) for ranks in domains):
+        return text
+    return f"{text}; the ranks are interleaved, so sums round differently than in blocks"
+
+
+def describe(plan: BarrierPlan, domains: Domains) -> str:
+    """Describe a plan as it works on these domains."""
+    leaders = len(barriers.tree(plan.groups, domains, caches=()).groups)
+    groups = f"a tree with {counted(leaders, 'leader')}" if leaders else "flat"
+    by_cache = ", by caches" if plan.groups == "cache" else ""
     limit = format_size(plan.unshared_bytes)
-    return f"{groups}; every rank folds arrays up to {limit} whole"
+    return f"{groups}{by_cache}; every rank folds arrays up to {limit} whole"
 
 
 def tune(comm: Communicator) -> int:
@@ -113,14 +127,15 @@ def tune(comm: Communicator) -> int:
 
     Returns: the number of failures: 1 if the cache cannot be written, else 0.
     """
-    if comm.dispatch.memory is None or comm.size <= FEW:
+    domains = comm.layout.domains
+    if comm.dispatch.memory is None or (comm.size <= FEW and len(domains) == 1):
         return 0
-    locations = comm.allgather_object(topology.location())
-    default = barriers.untuned(comm.size)
+    caches = comm.allgather_object(topology.location().cache)
+    default = barriers.untuned(domains)
     distinct: dict[tuple[int, ...], BarrierPlan] = {}
     for groups in (default.groups, *BARRIERS):
-        leaders = tuple(barriers.leaders(groups, locations))
-        distinct.setdefault(leaders, default._replace(groups=groups))
+        parents = tuple(barriers.tree(groups, domains, caches).parents)
+        distinct.setdefault(parents, default._replace(groups=groups))
     plans = list(distinct.values())
     times = [plan_times(comm, plans, nbytes) for nbytes in GROUP_SIZES]
     # Each plan's time relative to that of the default plan, which is the first.
@@ -139,10 +154,8 @@ def tune(comm: Communicator) -> int:
     if comm.rank == 0:
         _print_table("the barrier's groups", [plan.groups for plan in plans], GROUP_SIZES, times)
         _print_table("what a rank folds", ["the whole array", "one part"], FOLD_SIZES, fold_times)
-        print(f"\nbarrier: {describe(best, locations)}")
-    return tuning.save_to_cache(
-        comm, lambda: barriers.save(best, comm.size), staging.key(comm.size)
-    )
+        print(f"\nbarrier: {describe(best, domains)}")
+    return tuning.save_to_cache(comm, lambda: barriers.save(best, domains), barriers.key(domains))
 
 
 def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) -> list[float]:

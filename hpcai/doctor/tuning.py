@@ -257,7 +257,9 @@ def show(
         timed_as = "ring" if choice == "hierarchical" and choice not in row else choice
         slower = "" if choice == SHORT else f"{row[timed_as] / min(row.values()) - 1:.0%}"
         print_row(nbytes, *microseconds(row.values()), choice, slower)
-    fitted = ", ".join(f"{name} {value:.3g}" for name, value in constants._asdict().items())
+    fitted = ", ".join(
+        f"{name} {value:.3g}" for name, value in cost_model.fitted(constants).items()
+    )
     print(f"\n{fitted}")
 
 

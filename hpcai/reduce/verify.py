@@ -454,11 +454,12 @@ class Verified:
                 self.allreduce(x)
             elif step.kind == "broadcast":
                 self.broadcast(x, step.root)
-            elif step.owners == self.size:
+            elif len(step.owners) == self.size:
                 self.allgather(x.view(np.float32))
             else:
-                for owner in range(step.owners):
-                    self.broadcast(x.view(np.float32)[split(x.size, step.owners, owner)], owner)
+                for index, owner in enumerate(step.owners):
+                    chunk = split(x.size, len(step.owners), index)
+                    self.broadcast(x.view(np.float32)[chunk], owner)
         return True
 
     def _require_same_call(self, method: str, description: str) -> None:

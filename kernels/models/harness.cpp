@@ -72,16 +72,26 @@ void* zeroed(std::size_t bytes) {
     return mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 }
 
-// with_linux: use cross-memory attach and membarrier, if the machine has them. group: the ranks of
-// each leader; 0: as by default.
-void run_ranks(int size, bool with_linux, int calls, int group = 0) {
+// with_linux: use cross-memory attach and membarrier, if the machine has them. per_domain: the ranks
+// of each domain, which then meet in a tree; 0: one domain, and a flat barrier.
+void run_ranks(int size, bool with_linux, int calls, int per_domain = 0) {
+    std::vector<Ranks> domains;
+    Ranks parents;
+    for (int rank = 0; per_domain && rank < size; ++rank) {
+        const int position = rank % per_domain;
+        if (position == 0) domains.emplace_back();
+        domains.back().push_back(rank);
+        const int root = (size - 1) / per_domain * per_domain;
+        const int in_domain = rank - position + (position - 1) / 2;
+        parents.push_back(position ? in_domain : rank == root ? Barrier::kNobody : root);
+    }
     auto* slots = static_cast<Slot*>(zeroed(sizeof(Slot) * size));
     auto* heap = static_cast<std::uint32_t*>(zeroed(kHeap * size));
     std::vector<std::unique_ptr<Node>> nodes;
     for (int rank = 0; rank < size; ++rank) {
         Slot& slot = slots[rank];  // the counters wrap soon
-        slot.arrivals = slot.release.arrivals = slot.announcements[0].arrivals =
-            slot.announcements[1].arrivals = -20u;
+        slot.arrivals = slot.report.arrivals = slot.verdict.arrivals = -20u;
+        slot.announcements[0].arrivals = slot.announcements[1].arrivals = -20u;
         nodes.push_back(std::make_unique<Node>(rank, size, slots, 600, true));
     }
     for (auto& node : nodes) {
@@ -90,9 +100,9 @@ void run_ranks(int size, bool with_linux, int calls, int group = 0) {
         node->attaches = with_linux && node->attach.probe();
         node->barrier.uses_membarrier = with_linux && Barrier::register_membarrier();
         node->ring.both_ways = !with_linux;
-        if (group) {
-            node->barrier.leader = node->rank / group * group;
-            node->ring.unshared_bytes = 512;
+        if (per_domain) {
+            node->arrange(domains, parents, domains);
+            node->unshared_bytes = with_linux ? 0 : 2048;
         }
     }
     std::vector<std::thread> threads;
@@ -105,9 +115,10 @@ void run_ranks(int size, bool with_linux, int calls, int group = 0) {
 
 int main(int argc, char** argv) {
     const int calls = argc > 1 ? std::atoi(argv[1]) : 200;
-    for (int size : {2, 3, 5, Barrier::kMaxUngathered + 1})
+    for (int size : {2, 3, 5})
         for (bool with_linux : {false, true}) run_ranks(size, with_linux, calls);
-    run_ranks(8, false, calls, 3);
+    run_ranks(7, false, calls, 3);
+    run_ranks(33, true, calls, 33);
     run_ranks(16, true, calls, 4);
     std::printf("all results are right (%s)\n", simd_name());
 }

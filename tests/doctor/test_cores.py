@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.base import domains
 from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import barriers
@@ -59,9 +60,20 @@ def test_only_a_clearly_faster_plan_is_kept(factor, expected, monkeypatch, tmp_p
     monkeypatch.setattr(cores, "seconds_of", seconds)
     monkeypatch.setattr(cores, "TURNS", 1)
     monkeypatch.setattr(cores, "BARRIERS", ("flat", "cache", "one"))
-    assert threads.run(6, program) == [(0, barriers.untuned(6))] * 6
-    assert barriers.plan(6) == (expected, "tuned")
+    assert threads.run(6, program) == [(0, BarrierPlan("flat", 8192))] * 6
+    assert barriers.plan(domains.in_blocks(6)) == (expected, "tuned")
     assert capsys.readouterr().out.count("| bytes | flat | cache | one |") == 1
     assert threads.run(6, lambda comm: list(cores.findings(comm)))[5][1][1].endswith("(tuned)")
     assert threads.run(4, cores.tune) == [0] * 4
-    assert barriers.plan(4)[1] == "untuned"
+    assert barriers.plan(domains.in_blocks(4))[1] == "untuned"
+
+
+@pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+@pytest.mark.parametrize("names, ending", [("aaabb", "ranks"), ("ababa", "than in blocks")])
+def test_the_doctor_names_the_domains(names, ending, monkeypatch):
+    monkeypatch.setattr(topology, "domain", names.__getitem__)
+    findings = threads.run(5, lambda comm: list(cores.findings(comm)))[0]
+    texts = {name: text for name, text, _ in findings}
+    assert texts["domains"].startswith("collectives follow 2 domains of 3 + 2 ranks")
+    assert texts["domains"].endswith(ending)
+    assert texts["barrier"].startswith("a tree with 2 leaders")

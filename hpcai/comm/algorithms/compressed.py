@@ -173,7 +173,7 @@ def encoded_pieces(layout: NodeLayout, rank: int, call: CompressedCall) -> Array
     if call.kind == "allreduce":
         shares = [_share(place, spans) for spans in _cut_stages(place, call)]
     else:
-        shares = [_chunks(place, call, ranks, place.local_rank) for ranks in place.layout.nodes]
+        shares = [_chunks(place, call, ranks, place.rail_index) for ranks in place.layout.nodes]
     return call.pieces(itertools.chain(*shares))
 
 
@@ -181,7 +181,7 @@ def encoded_pieces(layout: NodeLayout, rank: int, call: CompressedCall) -> Array
 def payload_bytes(layout: NodeLayout, call: CompressedCall) -> int:
     """Return the bytes of the records that a node encodes."""
     place = place_of(layout, 0, call)
-    senders = place.layout.nodes[0][: place.rails]
+    senders = [place.layout.nodes[0][local_rank] for local_rank in place.rail_ranks]
     pieces = np.concatenate([encoded_pieces(layout, rank, call) for rank in senders])
     return int(_block_counts(pieces).sum()) * wire.record_bytes(call.form)
 
@@ -214,7 +214,7 @@ def _cut_stages(place: Place, call: CompressedCall) -> list[list[Span]]:
 
 def _share(place: Place, spans: Sequence[Span]) -> list[Span]:
     """Return the parts of these spans that this rank's rail handles."""
-    return [place.rail_part(span, F32_BYTES) for span in spans if place.local_rank < place.rails]
+    return [place.rail_part(span, F32_BYTES) for span in spans if place.rail_index is not None]
 
 
 def _block_counts(pieces: Array) -> Array:
@@ -245,7 +245,7 @@ def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Ite
         blocks = np.concatenate(tables)
         owners = np.concatenate([np.arange(len(table)) * nodes // len(table) for table in tables])
         # With fewer blocks than nodes, the rails take turns, so that no node owns many.
-        owners = (owners + place.local_rank) % nodes
+        owners = (owners + (place.rail_index or 0)) % nodes
         if not pacing.is_for_gpu and place.layout.size <= 2:
             count = ceil_div(len(blocks), SEGMENT_BLOCKS)
             for segment in (split(len(blocks), count, index) for index in range(count)):
@@ -254,8 +254,12 @@ def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Ite
             yield _Stage(list(itertools.chain(*group)), blocks, owners)
 
 
-def _chunks(place: Place, call: CompressedCall, ranks: Sequence[int], rail: int) -> list[Span]:
+def _chunks(
+    place: Place, call: CompressedCall, ranks: Sequence[int], rail: int | None
+) -> list[Span]:
     """Return the chunks of a reduce-scatter that a rail delivers to the node of these ranks."""
+    if rail is None:
+        return []
     (length,) = call.lengths
     spans: list[Span] = []
     for rank in ranks[split(len(ranks), place.rails, rail)]:
@@ -273,7 +277,7 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
     nodes = place.layout.nodes
     place.on_node(builder, "allreduce", Span(FIRST_RUN, 0, F32_BYTES * length), F32_BYTES)
     by_node = [
-        _blocks(call.pieces(_chunks(place, call, ranks, place.local_rank))) for ranks in nodes
+        _blocks(call.pieces(_chunks(place, call, ranks, place.rail_index))) for ranks in nodes
     ]
     count = ceil_div(length, place.rails * min(MAX_SHARE, len(nodes) * SHARE_PER_NODE))
 
@@ -284,9 +288,9 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
 
     _pipeline(builder, place, call, map(stage, range(count)))
     if place.local_size > place.rails:
-        for rail in range(place.rails):
+        for rail, local_rank in enumerate(place.rail_ranks):
             for span in _chunks(place, call, nodes[place.node], rail):
-                place.on_node(builder, "broadcast", span, root=rail)
+                place.on_node(builder, "broadcast", span, root=local_rank)
 
 
 # The steps.

@@ -10,6 +10,8 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+from hpcai.comm.algorithms import node_counter
+from hpcai.comm.algorithms.node_counter import NodeWork
 from hpcai.comm.algorithms.schedule import (
     Await,
     Check,
@@ -23,6 +25,7 @@ from hpcai.comm.algorithms.schedule import (
     Schedule,
     Send,
 )
+from hpcai.comm.base.domains import Domains
 from hpcai.comm.base.layout import NodeLayout
 
 
@@ -38,6 +41,7 @@ class Work(NamedTuple):
         opening_bytes: the part of `sent_bytes` that belongs to the opening, which only a node's
             first rank sends.
         encoded_bytes: the bytes of the f32 values that it encodes in a wire format.
+        node: what all ranks of its node do in their `OnNode` steps.
     """
 
     rounds: int
@@ -47,16 +51,18 @@ class Work(NamedTuple):
     node_bytes: int
     opening_bytes: int
     encoded_bytes: int = 0
+    node: NodeWork = NodeWork()
 
 
-def work_of(schedule: Schedule) -> Work:
-    """Count a rank's work."""
+def work_of(schedule: Schedule, domains: Domains = ()) -> Work:
+    """Count a rank's work. domains: of its node; without them `Work.node` stays empty."""
     steps = schedule.steps
     on_node = [step for step in steps if isinstance(step, OnNode)]
     fetches = [step for step in steps if isinstance(step, Fetch)]
     opening = itertools.takewhile(lambda step: not isinstance(step, Check), steps)
     collective_bytes = sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node)
     fetched_bytes = sum(step.nbytes for step in fetches)
+    node_counts = [node_counter.count(step, domains) for step in on_node if domains]
     return Work(
         rounds=_count_rounds(schedule),
         sent_bytes=sum(step.span.nbytes for step in steps if isinstance(step, Send)),
@@ -65,6 +71,7 @@ def work_of(schedule: Schedule) -> Work:
         node_bytes=collective_bytes + fetched_bytes,
         opening_bytes=sum(step.span.nbytes for step in opening if isinstance(step, Send)),
         encoded_bytes=sum(step.nbytes for step in steps if isinstance(step, Code) and step.out),
+        node=NodeWork(*map(sum, zip(*node_counts, strict=True))),
     )
 
 

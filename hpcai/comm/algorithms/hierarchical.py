@@ -1,10 +1,10 @@
 """Long collectives in two levels: shared memory on each node, messages along *rails* between them.
 
-Rail j consists of local rank j of every node. Each of R rails handles 1/R of the data, so an
+A rail consists of the same local rank of every node. Each of R rails handles 1/R of the data, so an
 element crosses a node's link about twice in an all-reduce and once in the other collectives,
 whatever the number of ranks on a node. There are at most as many rails as the smallest node has
-ranks, and fewer if their messages would be short. With one rank on every node only the rail is
-left.
+ranks. If their messages would be short there are fewer, spread over the NUMA domains. With one rank
+on every node only the rail is left.
 
 Source: the two-level scheme of Jia et al., arXiv:1807.11205, with reduce-scatter and all-gather in
     place of its master rank.
@@ -38,12 +38,6 @@ BLOCK_BYTES = 32 << 20
 
 SLOT_MULTIPLE = 8
 """Slots of joined blocks have a multiple of this many elements, which aligns them for a GPU."""
-
-RANKS_PER_OWNER = 8
-"""A rail's rank folds for at most this many ranks of its node.
-
-With fewer rails all ranks share the folds, by an all-reduce.
-"""
 
 # Up to both sizes, two copies through shared segments are faster than a system call for each piece
 # of a `Fetch`.
@@ -82,7 +76,12 @@ def short_offer_bytes(parts: int) -> int:
 
 
 class Place:
-    """A rank in a layout, and the number of rails that a call uses."""
+    """A rank in a layout, and the number of rails that a call uses.
+
+    Attributes:
+        rail_ranks: the local rank of each rail.
+        rail_index: the number of this rank's rail; None if it is on none.
+    """
 
     def __init__(self, layout: NodeLayout, rank: int, rails: int = 1):
         self.layout = layout
@@ -90,11 +89,14 @@ class Place:
         self.rails = rails
         self.node, self.local_rank = layout.locate(rank)
         self.local_size = len(layout.nodes[self.node])
+        self.rail_ranks = layout.rail_ranks(rails)
+        is_on_rail = self.local_rank in self.rail_ranks
+        self.rail_index = self.rail_ranks.index(self.local_rank) if is_on_rail else None
 
     @property
     def rail(self) -> Rail | None:
         """This rank's rail; None if it is on none."""
-        if self.local_rank >= self.rails:
+        if self.rail_index is None:
             return None
         return Rail([ranks[self.local_rank] for ranks in self.layout.nodes], self.node)
 
@@ -104,15 +106,15 @@ class Place:
         kind: str,
         span: Span,
         itemsize: int = 1,
-        owners: int = 0,
+        owners: Sequence[int] = (),
         root: int = 0,
     ) -> None:
         """Add a collective among the node's ranks, if it has several.
 
-        owners: how many of the first local ranks own a chunk; 0 means all.
+        owners: the local ranks that own a chunk; by default all.
         """
         if self.local_size > 1:
-            builder.on_node(kind, span, itemsize, owners or self.local_size, root)
+            builder.on_node(kind, span, itemsize, owners or range(self.local_size), root)
 
     def fetch(
         self,
@@ -138,18 +140,17 @@ class Place:
 
     def reduce_to_rails(self, builder: Builder, span: Span, itemsize: int) -> None:
         """Leave the rank of each rail with its part of the span, folded over the node."""
-        if self.local_size > RANKS_PER_OWNER * self.rails:
-            self.on_node(builder, "allreduce", span, itemsize)
-        else:
-            self.on_node(builder, "reduce_scatter", span, itemsize, self.rails)
+        self.on_node(builder, "reduce_scatter", span, itemsize, self.rail_ranks)
 
     def spread(self, builder: Builder, span: Span, itemsize: int) -> None:
         """Copy each rail's part of the span to all ranks of the node."""
-        self.on_node(builder, "allgather", span, itemsize, self.rails)
+        self.on_node(builder, "allgather", span, itemsize, self.rail_ranks)
 
     def rail_part(self, span: Span, itemsize: int) -> Span:
-        """Return the part of the span that this rank's rail handles."""
-        part = split(span.nbytes // itemsize, self.rails, self.local_rank)
+        """Return the part of the span that this rank's rail handles; empty without a rail."""
+        if self.rail_index is None:
+            return span.at(0, 0)
+        part = split(span.nbytes // itemsize, self.rails, self.rail_index)
         return span.elements(part, itemsize)
 
 

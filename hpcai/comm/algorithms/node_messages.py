@@ -38,13 +38,14 @@ def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
 
 def _add(builder: Builder, node: Rail, step: OnNode) -> None:
     """Add the messages of a step, in rounds that each move one segment of every owner's chunk."""
-    chunks = step.span.cut(step.owners, step.itemsize)
+    chunks = step.span.cut(len(step.owners), step.itemsize)
     longest = max(chunk.nbytes for chunk in chunks)
     round_count = ceil_div(longest, builder.pacing.segment_bytes)
     nothing = [step.span.at(0, 0)] * node.size
     segments_by_owner = [chunk.cut(round_count, step.itemsize) for chunk in chunks]
     for owned in zip(*segments_by_owner, strict=True):
-        segments = [*owned, *nothing[step.owners :]]
+        by_owner = dict(zip(step.owners, owned, strict=True))
+        segments = [by_owner.get(rank, empty) for rank, empty in enumerate(nothing)]
         local = segments[node.position]
         if step.kind == "broadcast":
             _broadcast(builder, node, segments, nothing, step.root)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms import opening
-from hpcai.comm.algorithms.hierarchical import BYTES_PER_PEER, RANKS_PER_OWNER, Place
+from hpcai.comm.algorithms.hierarchical import BYTES_PER_PEER, Place
 from hpcai.comm.algorithms.schedule import (
     ARRAY,
     NO_PIECES,
@@ -26,7 +26,6 @@ from hpcai.comm.algorithms.schedule import (
     Slots,
     Span,
     piece_table,
-    split,
 )
 from hpcai.comm.base import rank_lists, tree
 from hpcai.comm.base.layout import NodeLayout
@@ -297,43 +296,31 @@ def _reduce_block(
     """
     root_node, local_root = place.layout.locate(call.root)
     rail = place.rail
-    part = block.at(0, 0) if rail is None else place.rail_part(block, call.itemsize)
+    owners = place.rail_ranks
+    part = place.rail_part(block, call.itemsize)
     is_root = place.rank == call.root
     sums = part if is_root else builder.scratch(("sums", buffer_index), part.nbytes)
     source = block._replace(buffer=SOURCE)
     if len(place.layout.nodes) == 1:
-        builder.on_node("reduce_scatter", source, call.itemsize, place.rails, 0, sums, call.divisor)
+        builder.on_node("reduce_scatter", source, call.itemsize, owners, 0, sums, call.divisor)
     else:
-        node_sums = _fold_on_node(builder, place, source, call.itemsize, part.nbytes)
+        node_sums = source
+        if place.local_size > 1:
+            node_sums = builder.scratch("node", part.nbytes)
+            builder.on_node("reduce_scatter", source, call.itemsize, owners, 0, node_sums)
         if rail is not None:
             _fold_up_tree(builder, rail.ranks, place.node, root_node, call, node_sums, sums)
     if place.node != root_node or (place.rails == 1 and local_root == 0):
         return
     # The root collects the parts that the other rails' ranks have folded.
     length = block.nbytes // call.itemsize
-    others = [owner for owner in range(place.rails) if is_root and owner != local_root]
-    parts = [block.elements(split(length, place.rails, owner), call.itemsize) for owner in others]
-    starts = [span.start for span in parts]
-    lengths = [span.nbytes for span in parts]
+    parts = dict(zip(owners, block.cut(place.rails, call.itemsize), strict=True))
+    others = [owner for owner in owners if is_root and owner != local_root]
+    starts = [parts[owner].start for owner in others]
+    lengths = [parts[owner].nbytes for owner in others]
     pieces = piece_table(others, 0, ARRAY, starts, lengths)
     offer = sums.at(0, 0) if is_root else sums
     place.fetch(builder, offer, pieces, longest=ceil_div(length, place.rails) * call.itemsize)
-
-
-def _fold_on_node(
-    builder: Builder, place: Place, source: Span, itemsize: int, part_bytes: int
-) -> Span:
-    """Fold the node's sources, and return where this rank's rail has its part."""
-    if place.local_size == 1:
-        return source
-    if place.local_size <= RANKS_PER_OWNER * place.rails:
-        node_sums = builder.scratch("node", part_bytes)
-        builder.on_node("reduce_scatter", source, itemsize, place.rails, 0, node_sums)
-        return node_sums
-    copy = builder.scratch("node", source.nbytes)
-    builder.copy(copy, source)
-    place.on_node(builder, "allreduce", copy, itemsize)
-    return place.rail_part(copy, itemsize)
 
 
 def _fold_up_tree(

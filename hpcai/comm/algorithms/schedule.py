@@ -223,14 +223,14 @@ class Pack(NamedTuple):
 
 
 class OnNode(NamedTuple):
-    """A collective among the ranks of this node, which folds in their order.
+    """A collective among the ranks of this node, which folds in the order of base/domains.py.
 
     If the ranks of the node turn out to make different calls, DIGEST becomes 0 and later such steps
     do nothing.
 
     Attributes:
         kind: one of checks.NATIVE_KINDS.
-        owners: the first `owners` local ranks own the chunks of a reduce-scatter or an all-gather.
+        owners: the local ranks that own the chunks of a reduce-scatter or an all-gather, ascending.
         root: a local rank.
         out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk
             there, divided by `divisor`.
@@ -239,7 +239,7 @@ class OnNode(NamedTuple):
     kind: str
     span: Span
     itemsize: int
-    owners: int
+    owners: Sequence[int]
     root: int
     out: Span | None = None
     divisor: int = 1
@@ -498,7 +498,7 @@ class Builder:
         kind: str,
         span: Span,
         itemsize: int,
-        owners: int,
+        owners: Sequence[int],
         root: int,
         out: Span | None = None,
         divisor: int = 1,

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
 from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
 from hpcai.comm.algorithms.schedule import FABRIC, FIRST_RUN, Builder, Call, Pacing, Schedule
+from hpcai.comm.base import domains
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.core.integers import ceil_div
 
@@ -29,19 +30,22 @@ class WorldShape(NamedTuple):
         per_node: the ranks on each node; 0 if nodes differ.
         ranks: the number of all ranks.
         smallest: if nodes differ, the ranks on the smallest.
+        domains: the NUMA domains of a node.
     """
 
     nodes: int
     per_node: int
     ranks: int
     smallest: int = 1
+    domains: int = 1
 
     @classmethod
     def of(cls, layout: NodeLayout) -> WorldShape:
         """Return the shape of a layout."""
+        shape = cls(len(layout.nodes), layout.smallest, layout.size, domains=len(layout.domains))
         if layout.smallest == layout.largest:
-            return cls(len(layout.nodes), layout.smallest, layout.size)
-        return cls(len(layout.nodes), 0, layout.size, layout.smallest)
+            return shape
+        return shape._replace(per_node=0, smallest=layout.smallest)
 
     @property
     def rails(self) -> int:
@@ -53,7 +57,10 @@ class WorldShape(NamedTuple):
         others = self.nodes - 1
         rest = self.ranks - self.rails
         sizes = [ceil_div(rest - node, others) for node in range(others)]
-        return NodeLayout.of_sizes([*sizes, self.rails])
+        layout = NodeLayout.of_sizes([*sizes, self.rails])
+        if self.domains < layout.largest:
+            layout.domains = domains.in_blocks(layout.largest, self.domains)
+        return layout
 
 
 class Algorithm(NamedTuple):

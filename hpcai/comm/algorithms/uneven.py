@@ -5,7 +5,7 @@ They read SOURCE, and write their result to ARRAY.
 In an all-gather the nodes' first ranks collect their nodes' parts, exchange them, and broadcast the
 result. In an all-to-all a rank *serves* the ranks with its local rank on every node, as in
 pairwise.py: it collects what its node sends to each of them. So a rank gets at most one message
-from each node. Empty parts are never sent. On a single node both are one `Fetch`.
+from each node. Empty parts are never sent. In a single NUMA domain both are one `Fetch`.
 """
 
 from __future__ import annotations
@@ -146,9 +146,11 @@ def exchange(builder: Builder, layout: NodeLayout, rank: int, counts: Counts) ->
 def _has_leaders(layout: NodeLayout, counts: Counts) -> bool:
     """Return whether only the nodes' first ranks send.
 
-    Two ranks send their sources, which is faster than a copy that was just written.
+    Two ranks send their sources, which is faster than a copy that was just written. On one node the
+    leader's broadcast takes each part only once to each NUMA domain.
     """
-    return counts.is_allgather and len(layout.nodes) > 1 and layout.size > 2
+    has_levels = len(layout.nodes) > 1 or len(layout.domains) > 1
+    return counts.is_allgather and has_levels and layout.size > 2
 
 
 def _held(place: Place, counts: Counts) -> tuple[Array, Array]:

@@ -9,7 +9,7 @@ from functools import cached_property
 
 import numpy as np
 
-from hpcai.comm.base import rank_lists
+from hpcai.comm.base import domains, rank_lists
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 
@@ -26,6 +26,8 @@ class NodeLayout:
         size: the number of ranks.
         smallest, largest: the fewest and the most ranks on a node.
         is_in_blocks: whether every node has consecutive ranks.
+        domains: the NUMA domains of the first node. Other nodes usually have the same, and only
+            speed depends on that.
 
     >>> cyclic = NodeLayout("ababa")
     >>> [list(ranks) for ranks in cyclic.nodes], cyclic.locate(3), str(cyclic)
@@ -45,6 +47,7 @@ class NodeLayout:
         self.size = sum(map(len, self.nodes))
         self.smallest = min(map(len, self.nodes))
         self.largest = max(map(len, self.nodes))
+        self.domains = domains.in_blocks(len(self.nodes[0]))
         self._first_ranks = [ranks[0] for ranks in self.nodes]
         self.is_in_blocks = all(ranks[-1] - ranks[0] == len(ranks) - 1 for ranks in self.nodes)
         self._is_cyclic = all(
@@ -82,6 +85,21 @@ class NodeLayout:
         """Return a rank's node and its local rank."""
         node = self.node_of(rank)
         return node, self.nodes[node].index(int(rank))
+
+    def rail_ranks(self, rails: int) -> Sequence[int]:
+        """Return the local ranks that carry so many rails, ascending and beginning with 0.
+
+        They are spread over the domains, each of which may have its own network adapter.
+
+        >>> layout = NodeLayout.of_sizes([8, 8])
+        >>> layout.domains = domains.in_blocks(8, 2)
+        >>> layout.rail_ranks(2)
+        (0, 4)
+        """
+        if len(self.domains) == 1 or rails == self.smallest:
+            return range(rails)
+        ranks = [rank for rank in domains.order(self.domains) if rank < self.smallest]
+        return tuple(sorted(ranks[rail * len(ranks) // rails] for rail in range(rails)))
 
     @cached_property
     def _node_table(self) -> Array:

@@ -78,7 +78,7 @@ class CountsHeader:
         if self.kind == "allgatherv":
             return ordinary(Call("allgather", layout.size, COUNT_BYTES))(runner)
         rows = Span(ARRAY, layout.size * COUNT_BYTES, self.array.nbytes)
-        on_node = OnNode("alltoall", rows, COUNT_BYTES, self.place.local_size, 0)
+        on_node = OnNode("alltoall", rows, COUNT_BYTES, range(self.place.local_size), 0)
         if len(layout.nodes) == 1:
             return Schedule([on_node, Check()], DIGEST.stop, widens=False)
         between = ordinary(Call("alltoall", layout.size, COUNT_BYTES))(runner)

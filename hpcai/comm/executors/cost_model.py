@@ -61,6 +61,9 @@ class Constants(NamedTuple):
         fold_byte_s: a folded byte.
         node_call_s, node_byte_s: a collective on a node, and each byte in it.
         library_call_s, library_byte_s: MPI_Allreduce, and each byte in it; 0 if not measured.
+        flag_s, system_call_s, memory_byte_s, crossing_byte_s: what a node's size adds to its
+            collectives, as counted in `NodeWork`. They are assumptions, and 0 if `node_call_s` and
+            `node_byte_s` were measured on a node of that size.
     """
 
     message_s: float = 2e-6
@@ -70,6 +73,19 @@ class Constants(NamedTuple):
     node_byte_s: float = 0.2e-9
     library_call_s: float = 0.0
     library_byte_s: float = 0.0
+    flag_s: float = 0.1e-6
+    system_call_s: float = 1e-6
+    memory_byte_s: float = 1 / 400e9
+    crossing_byte_s: float = 1 / 100e9
+
+
+ASSUMED = ("flag_s", "system_call_s", "memory_byte_s", "crossing_byte_s")
+"""The constants that are neither fitted nor stored: one size of node cannot tell them apart."""
+
+
+def with_measured_node(constants: Constants) -> Constants:
+    """Return the constants for the size of node on which they were measured."""
+    return constants._replace(**dict.fromkeys(ASSUMED, 0.0))
 
 
 def _without_library(constants: Constants) -> Constants:
@@ -86,21 +102,34 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     """Return the factor of each field of `Constants` in the time of an all-reduce of `nbytes`.
 
     >>> terms("ring", 1000, WorldShape(nodes=2, per_node=1, ranks=2))
-    [3, 1008, 500, 0, 0, 0, 0]
+    [3, 1008, 500, 0, 0, 0, 0, 0, 0, 0, 0]
     """
     if algorithm == "mpi":
-        return [0, 0, 0, 0, 0, 1, nbytes]  # only library_call_s and library_byte_s count
+        return _factors(library_call_s=1, library_byte_s=nbytes)
     layout = shape.layout()
     call = _f32_allreduce(nbytes)
-    work = counter.work_of(table.build(layout, 0, call, algorithm, UNSEGMENTED))
+    work = counter.work_of(table.build(layout, 0, call, algorithm, UNSEGMENTED), layout.domains)
     rails = table.rails(layout, call, algorithm)  # they share the node's link
     return terms_of(work, rails * work.sent_bytes)
 
 
 def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
     """Return the factors of `Constants` for a rank's work, while its node sends `link_bytes`."""
-    # In the order of the fields of `Constants`; the library's two do not count.
-    return [work.rounds, link_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
+    return _factors(
+        message_s=work.rounds,
+        network_byte_s=link_bytes,
+        fold_byte_s=work.folded_bytes,
+        node_call_s=work.node_calls,
+        node_byte_s=work.node_bytes,
+        flag_s=work.node.flags,
+        system_call_s=work.node.system_calls,
+        memory_byte_s=work.node.memory_bytes,
+        crossing_byte_s=work.node.crossing_bytes,
+    )
+
+
+def _factors(**by_constant: float) -> list[float]:
+    return [by_constant.get(name, 0) for name in Constants._fields]
 
 
 def predict(algorithm: str, nbytes: int, shape: WorldShape, constants: Constants) -> float:
@@ -194,10 +223,10 @@ def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Consta
     seconds = np.array([time_s for _, _, time_s in measured])
     # Each row is divided by its time, so that the target is 1 and the errors are relative.
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
-    is_measured = rows.any(0)
+    is_measured = rows.any(0) & ~np.isin(Constants._fields, ASSUMED)
     values = np.where(is_measured, 0.0, Constants())
     values[is_measured] = _nonnegative_lstsq(rows[:, is_measured])
-    return Constants(*values.tolist())
+    return with_measured_node(Constants(*values.tolist()))
 
 
 def _nonnegative_lstsq(rows: Array) -> Array:
@@ -253,33 +282,45 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
     cache_key = key(library, shape)
     tuned = _read()
     if cache_key in tuned:
-        return tuned[cache_key], "tuned"
+        return with_measured_node(tuned[cache_key]), "tuned"
     machine = cache_key.split(" on ", 1)[1]  # the processor and the MPI library; see `key`
     for name in sorted(tuned):
         if name.split(" on ", 1)[-1] == machine:
-            return _without_library(tuned[name]), "tuned for another shape"
+            return _for_other_job(name, tuned[name], shape.per_node), "tuned for another shape"
     return Constants(), "untuned"
 
 
-def load_nearest() -> tuple[str, Constants] | None:
-    """Return a cache key and constants for a job of any size; None if nothing is tuned.
+def load_nearest(per_node: int) -> tuple[str, Constants] | None:
+    """Return a cache key and constants for nodes of `per_node` ranks; None if nothing is tuned.
 
     It needs no running job. Entries of this machine come first, then those with more nodes: a login
     node may have another processor than the job.
     """
-    # A key reads "8 ranks, 2 nodes on MACHINE; LIBRARY".
     here = f" on {tuning_cache.machine()};"
 
     def preference(name: str) -> tuple[bool, int]:
-        nodes = re.search("([0-9]+) nodes on ", name)
-        return here in name, int(nodes[1]) if nodes else 0
+        _, nodes = _ranks_and_nodes(name)
+        return here in name, nodes
 
     tuned = _read()
     if not tuned:
         return None
     name = max(sorted(tuned), key=preference)
-    # The times of MPI_Allreduce hold only for the ranks and nodes on which they were measured.
-    return name, _without_library(tuned[name])
+    return name, _for_other_job(name, tuned[name], per_node)
+
+
+def _ranks_and_nodes(cache_key: str) -> tuple[int, int]:
+    """Return the numbers of a key such as "8 ranks, 2 nodes on MACHINE; LIBRARY"; else zeros."""
+    numbers = re.match("([0-9]+) ranks, ([0-9]+) nodes on ", cache_key)
+    return (int(numbers[1]), int(numbers[2])) if numbers else (0, 0)
+
+
+def _for_other_job(cache_key: str, constants: Constants, per_node: int) -> Constants:
+    """Return an entry's constants for any number of nodes of `per_node` ranks."""
+    ranks, nodes = _ranks_and_nodes(cache_key)
+    if ranks == nodes * per_node:
+        constants = with_measured_node(constants)
+    return _without_library(constants)
 
 
 def save(constants: Constants, library: str, shape: WorldShape) -> Path:
@@ -287,8 +328,13 @@ def save(constants: Constants, library: str, shape: WorldShape) -> Path:
 
     Raises: OSError.
     """
-    entries = {name: entry._asdict() for name, entry in _read().items()}
-    return tuning_cache.write(FILE, entries | {key(library, shape): constants._asdict()})
+    entries = _read() | {key(library, shape): constants}
+    return tuning_cache.write(FILE, {name: fitted(entry) for name, entry in entries.items()})
+
+
+def fitted(constants: Constants) -> dict[str, float]:
+    """Return the constants that tuning finds, by name."""
+    return {name: value for name, value in constants._asdict().items() if name not in ASSUMED}
 
 
 def _read() -> dict[str, Constants]:

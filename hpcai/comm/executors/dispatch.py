@@ -89,7 +89,7 @@ class Dispatch:
         """Find the nodes, and attach their memory. Collective; the watchdog may look meanwhile."""
         self.layout = splitting.find_layout(self.transport)
         if len(self.layout.nodes) == 1:
-            self.memory = node.attach(self.transport)
+            self.memory = node.attach(self.transport, self.layout.domains)
         if self.memory is not None:
             self.native = self.memory.native
         elif self.size > 1:

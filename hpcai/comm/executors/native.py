@@ -78,7 +78,8 @@ OFFSET_BITS = 44
 class Row(NamedTuple):
     """A step for the kernels (kernels/cpu/network/executor.hpp).
 
-    ON_NODE: `peer` is the root. If `slot` is 1, `left` is the place of `out`.
+    ON_NODE: `peer` is the root. If `slot` is 1, `left` is the place of `out`. The table of its
+    owners begins at `right`, which is -1 if they are the first ranks.
     FETCH: it has `owners` of the routine's pieces, from `slot` on. `right` is the longest offer,
     `kind` is 1 if it is short, and `peer` is 1 if it has one reader.
     ENCODE, DECODE: its table begins at `slot`, `kind` is the format, and `left` is `out`.
@@ -277,6 +278,9 @@ def _tables(routine: Routine) -> tuple[bytes, bytes, bytes, bytes]:
             )
             rows.append(row._replace(action=ENCODE, left=_place(step.out)) if step.out else row)
             tables.frombytes(step.table().tobytes())
+        elif isinstance(step, OnNode) and step.owners != range(len(step.owners)):
+            rows.append(_row(step)._replace(right=len(tables)))
+            tables.extend(step.owners)
         else:
             rows.append(_row(step))
     return _as_integers(rows), _as_integers(rules), b"".join(pieces), tables.tobytes()
@@ -336,11 +340,12 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
             row = Row(
                 ON_NODE,
                 _place(span),
+                right=-1,
                 nbytes=span.nbytes,
                 peer=root,
                 kind=kind_code,
                 itemsize=itemsize,
-                owners=owners,
+                owners=len(owners),
             )
             if out_span is None:
                 return row

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from hpcai.comm.algorithms.schedule import Fetch, OnNode, split
 from hpcai.comm.base import tree
+from hpcai.comm.base.domains import Domains, order
 from hpcai.comm.base.protocols import Pending, Transport
 from hpcai.comm.checking import checks
 from hpcai.comm.executors.python import LANE, fold
@@ -34,8 +35,10 @@ def in_memory(
         kind = checks.NATIVE_KINDS.index(step.kind)
         dtype = FOLD_CODES.get(x.dtype, checks.BYTES)
         out = 0 if step.out is None else native.address(buffers[step.out.buffer]) + step.out.start
+        fold_number = checks.FOLD_NUMBERS[op]
+        owners = step.owners
         status = node.native.collective(
-            kind, dtype, checks.FOLD_NUMBERS[op], step.divisor, step.root, x, key, step.owners, out
+            kind, dtype, fold_number, step.divisor, step.root, x, key, len(owners), out, owners
         )
     if status not in (DONE, MISMATCH):
         node.raise_failure(status, "a collective")
@@ -43,7 +46,13 @@ def in_memory(
 
 
 def by_messages(
-    node: Transport, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]
+    node: Transport,
+    domains: Domains,
+    step: OnNode | Fetch,
+    x: Array,
+    op: str,
+    digest: int,
+    buffers: Sequence[Array],
 ) -> bool:
     """Run the step by messages among the node's ranks. Return False if their calls differ."""
     if not node.agree(divmod(digest, 1 << 32)):  # in halves: `agree` takes integers below 2**62
@@ -53,23 +62,23 @@ def by_messages(
         return True
     if step.out is not None:
         x = x.copy()
-    chunks = [x[split(x.size, step.owners, owner)] for owner in range(step.owners)]
+    owners = step.owners
+    chunks = {owner: x[split(x.size, len(owners), i)] for i, owner in enumerate(owners)}
+    local = chunks.pop(node.rank, None)
     others = [rank for rank in range(node.size) if rank != node.rank]
     if step.kind in checks.REDUCING:
-        _reduce_scatter(node, chunks, op)
-    if step.out is not None and node.rank < step.owners:
+        _reduce_scatter(node, order(domains), local, chunks, op)
+    if step.out is not None and local is not None:
         assert step.divisor == 1  # without shared memory, a single node counts as many
-        buffers[step.out.buffer][step.out.start : step.out.stop] = chunks[node.rank].view(np.uint8)
+        buffers[step.out.buffer][step.out.start : step.out.stop] = local.view(np.uint8)
     if step.kind in ("allreduce", "allgather"):
-        outgoing = dict.fromkeys(others, chunks[node.rank]) if node.rank < step.owners else {}
-        _transfer(node, outgoing, {rank: chunks[rank] for rank in others if rank < step.owners})
+        _transfer(node, {} if local is None else dict.fromkeys(others, local), chunks)
     elif step.kind == "broadcast" and node.rank == step.root:
         _transfer(node, dict.fromkeys(others, x), {})
     elif step.kind == "broadcast":
         _transfer(node, {}, {step.root: x})
     elif step.kind == "alltoall":
-        outgoing = {rank: chunks[rank].copy() for rank in others}
-        _transfer(node, outgoing, {rank: chunks[rank] for rank in others})
+        _transfer(node, {rank: chunk.copy() for rank, chunk in chunks.items()}, chunks)
     return True
 
 
@@ -87,27 +96,35 @@ def _fetch(node: Transport, pieces: Array, offer: Array, buffers: Sequence[Array
             buffers[buffer][start : start + nbytes] = values
 
 
-def _reduce_scatter(node: Transport, chunks: list[Array], op: str) -> None:
-    """Fold each chunk on its owner, in the order of the ranks."""
-    outgoing = {owner: chunk for owner, chunk in enumerate(chunks) if owner != node.rank}
-    if node.rank >= len(chunks):
-        _transfer(node, outgoing, {})
-        return
-    local = chunks[node.rank]
-    operands = np.tile(local, (node.size, 1))
-    _transfer(node, outgoing, {rank: row for rank, row in enumerate(operands) if rank != node.rank})
-    local[...] = operands[0]
-    for operand in operands[1:]:
-        fold(local, local, operand, op)
+def _reduce_scatter(
+    node: Transport, ranks: list[int], local: Array | None, outgoing: dict[int, Array], op: str
+) -> None:
+    """Send chunks to their owners, and fold the local chunk of these ranks, one after the other."""
+    sends = _start(node.send, outgoing)
+    if local is not None:
+        total = None
+        for rank in ranks:
+            operand = local.copy()
+            _transfer(node, {}, {} if rank == node.rank else {rank: operand})
+            if total is None:
+                total = operand
+            else:
+                fold(total, total, operand, op)
+        local[...] = total
+    for message in sends:
+        message.wait()
 
 
 def _transfer(node: Transport, outgoing: dict[int, Array], incoming: dict[int, Array]) -> None:
     """Send and receive arrays, each by its peer, and wait for all."""
-    messages: list[Pending] = []
-    for start, arrays in ((node.receive, incoming), (node.send, outgoing)):
-        for peer, x in arrays.items():
-            raw = x.view(np.uint8)
-            for offset in range(0, raw.size, MESSAGE_BYTES):
-                messages.append(start(raw[offset : offset + MESSAGE_BYTES], peer, LANE))
-    for message in messages:
+    for message in _start(node.receive, incoming) + _start(node.send, outgoing):
         message.wait()
+
+
+def _start(start: Callable[[Array, int, int], Pending], arrays: dict[int, Array]) -> list[Pending]:
+    """Start to send or receive each peer's array."""
+    return [
+        start(x.view(np.uint8)[offset : offset + MESSAGE_BYTES], peer, LANE)
+        for peer, x in arrays.items()
+        for offset in range(0, x.nbytes, MESSAGE_BYTES)
+    ]

@@ -21,6 +21,7 @@ from hpcai.comm.executors.lossless import LinkCoder
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.executors.plan_cache import Plan, PlanCache
 from hpcai.comm.executors.python import Buffers, LinkKind, NodeCollective, PythonExecutor, Routine
+from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node as shared_memory
 from hpcai.comm.transport.shared_memory.node import DONE, Node
@@ -101,14 +102,16 @@ class Runner:
         is_alone = len(self.layout.nodes[node]) == 1
         self.node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
         if self.node_transport is not None:
-            self.memory = shared_memory.attach(self.node_transport)
+            local_ranks = range(self.node_transport.size)
+            self._domains = splitting.find_domains(self.node_transport, local_ranks)
+            self.memory = shared_memory.attach(self.node_transport, self._domains)
 
     def _node_collective(self) -> NodeCollective | None:
         """Return the function by which a Python executor runs steps on the node, if it has any."""
         if self.memory is not None:
             return partial(on_node.in_memory, self.memory)
         if self.node_transport is not None:
-            return partial(on_node.by_messages, self.node_transport)
+            return partial(on_node.by_messages, self.node_transport, self._domains)
         return None
 
     @property
@@ -325,7 +328,7 @@ def ordinary(call: Call) -> Build:
     """Return the `Build` of an ordinary collective."""
 
     def on_one_node(builder: Builder, layout: NodeLayout, rank: int) -> None:
-        builder.on_node(call.kind, call.array, call.itemsize, layout.size, call.root)
+        builder.on_node(call.kind, call.array, call.itemsize, range(layout.size), call.root)
         builder.check()
 
     def build(runner: Runner) -> Schedule:

@@ -271,7 +271,7 @@ class Device:
         node_peers = self._node.peers
         size = self.comm.size
         divisor = size if op == "mean" else 1
-        call = NodeCall(kind, size, root, _real_dtype(flat.dtype), _fold_op(op), divisor)
+        call = NodeCall(kind, range(size), root, _real_dtype(flat.dtype), _fold_op(op), divisor)
         location = node_peers.common_location() if is_published else None
         if location is not None:
             block, offset = location

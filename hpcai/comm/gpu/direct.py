@@ -2,14 +2,14 @@
 
 A rank launches one kernel.
 
-Chunks are folded in the order of the ranks, so the result has the same bytes as on CPUs. All other
-ranks' arrays must be written before a rank begins, and all ranks must have finished before any rank
-reads its array.
+Chunks are folded in the order of the ranks, as on CPUs whose ranks fill the NUMA domains in blocks.
+All other ranks' arrays must be written before a rank begins, and all ranks must have finished
+before any rank reads its array.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -34,11 +34,11 @@ class PeerArrays(NamedTuple):
     itemsize: int
     rank: int
 
-    def chunk(self, owners: int) -> tuple[int, int]:
-        """Return the offset and bytes of this rank's chunk, if the first `owners` ranks own one."""
-        if self.rank >= owners:
+    def chunk(self, owners: Sequence[int]) -> tuple[int, int]:
+        """Return the offset and bytes of this rank's chunk, if these ranks own one."""
+        if self.rank not in owners:
             return self.offset, 0
-        part = schedule.split(self.n, owners, self.rank)
+        part = schedule.split(self.n, len(owners), owners.index(self.rank))
         return self.offset + part.start * self.itemsize, (part.stop - part.start) * self.itemsize
 
 
@@ -46,13 +46,13 @@ class NodeCall(NamedTuple):
     """A collective among the ranks of a node.
 
     Attributes:
-        owners: the first `owners` ranks own the chunks.
+        owners: the ranks that own the chunks.
         root: a local rank.
         dtype, op, divisor: of the folds.
     """
 
     kind: str
-    owners: int
+    owners: Sequence[int]
     root: int
     dtype: np.dtype
     op: str
@@ -90,12 +90,9 @@ def broadcast(arrays: PeerArrays, call: NodeCall) -> None:
 
     So the root sends the array only about once.
     """
-    if arrays.rank == call.root:
-        return
-    # The chunks are owned by the ranks other than the root.
-    owner = arrays.rank - 1 if arrays.rank > call.root else arrays.rank
-    offset, nbytes = arrays._replace(rank=owner).chunk(arrays.bases.size - 1)
-    kernels.spread(arrays.bases, call.root, offset, nbytes)
+    if arrays.rank != call.root:
+        others = [rank for rank in range(arrays.bases.size) if rank != call.root]
+        kernels.spread(arrays.bases, call.root, *arrays.chunk(others))
 
 
 def alltoall(arrays: PeerArrays, call: NodeCall) -> None:

@@ -111,15 +111,16 @@ def _pieces(
     A rank copies in only what others read, and out only what it gets.
     """
     pieces = []
-    parts = 1 if call.kind in ELEMENTWISE else call.owners
+    parts = 1 if call.kind in ELEMENTWISE else len(call.owners)
     for slices in schedule.pieces(n, parts, segment_bytes // itemsize):
         chunks = _byte_ranges(slices, itemsize)
         inputs = _coalesce(chunks)
         results = inputs
+        local = [chunk for owner, chunk in zip(call.owners, chunks, strict=False) if owner == rank]
         if call.kind == "reduce_scatter":
-            results = chunks[rank : rank + 1]
+            results = local
         elif call.kind == "allgather":
-            inputs = chunks[rank : rank + 1]
+            inputs = local
         elif call.kind == "broadcast" and rank == call.root:
             results = []
         elif call.kind == "broadcast":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,6 +36,23 @@ def location(cores: Iterable[int] | None = None) -> Location:
         if bound <= node_cores:
             return Location(cache=cache_id, numa=numa_node)
     return Location(cache=cache_id, numa=None)
+
+
+def domain(world_rank: int) -> Hashable:
+    """Return a name that is equal for the ranks of a node that may run on the same NUMA nodes.
+
+    So ranks that are bound to a socket form a domain too, and so do all ranks that are not bound.
+    """
+    if (pretended := pretended_domain(world_rank)) is not None:
+        return pretended
+    bound = os.sched_getaffinity(0)
+    return frozenset(number for number, cores in numa_nodes().items() if cores & bound)
+
+
+def pretended_domain(world_rank: int) -> int | None:
+    """Return a rank's simulated domain under $HPCAI_RANKS_PER_NUMA; None if that is not set."""
+    per_domain = os.environ.get("HPCAI_RANKS_PER_NUMA", "")
+    return world_rank // int(per_domain) if per_domain.isdigit() and int(per_domain) > 0 else None
 
 
 def numa_nodes() -> dict[int, set[int]]:

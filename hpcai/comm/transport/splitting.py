@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.base import rank_lists
+from hpcai.comm.base import domains, rank_lists
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Transport
+from hpcai.comm.launch import topology
 
 
 class SplitOutcome(NamedTuple):
@@ -29,7 +31,19 @@ def find_layout(transport: Transport) -> NodeLayout:
         return NodeLayout.of_sizes([1])
     local = {transport.node_color(): rank_lists.single(transport.rank)}
     ranks_by_node = transport.allreduce_object(local, rank_lists.merged)
-    return NodeLayout.of_nodes(ranks_by_node.values())
+    layout = NodeLayout.of_nodes(ranks_by_node.values())
+    layout.domains = find_domains(transport, layout.nodes[0])
+    return layout
+
+
+def find_domains(transport: Transport, node: Sequence[int]) -> domains.Domains:
+    """Return the NUMA domains of the node that has these ranks. Collective."""
+    if len(node) <= 2:
+        return domains.in_blocks(len(node))
+    names = []
+    if transport.rank in node:
+        names.append(topology.domain(transport.ranks[transport.rank]))
+    return domains.named(transport.allreduce_object(names, operator.add))
 
 
 def find_split(transport: Transport, color: int | None, key: int) -> SplitOutcome:

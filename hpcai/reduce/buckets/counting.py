@@ -118,15 +118,15 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: 
         return total_bytes
     # Rails whose chunks are equally long send the same bytes, so one of them is simulated.
     chunks = chunks_of(reducer)
-    rail_keys: Sequence[int]
     if chunks is None:
-        rail_keys = range(layout.smallest)
+        rail_keys = {local_rank: local_rank for local_rank in range(layout.smallest)}
     else:
-        rail_keys = [chunk.stop - chunk.start for chunk in chunks(layout, n)]
+        by_local_rank = chunks(layout, n).items()
+        rail_keys = {local_rank: chunk.stop - chunk.start for local_rank, chunk in by_local_rank}
     calls_by_key = {rail_keys[0]: first_calls}
-    for rank, key in zip(ranks, rail_keys, strict=False):
+    for local_rank, key in rail_keys.items():
         if key not in calls_by_key:
-            calls_by_key[key] = _silent_calls(reducer, n, layout, rank, xp)
+            calls_by_key[key] = _silent_calls(reducer, n, layout, ranks[local_rank], xp)
         total_bytes += sum(
             node_bytes(call, layout) for call in calls_by_key[key] if call.level == "rail"
         )

@@ -33,30 +33,31 @@ Messages are padded to whole blocks, which then adds 3 %.
 EMPTY = slice(0, 0)
 
 
-def rail_chunks(layout: NodeLayout, n: int, cut: int = BLOCK) -> list[slice]:
-    """Return the chunk of n elements of each rail in use. Short arrays use fewer rails.
+def rail_chunks(layout: NodeLayout, n: int, cut: int = BLOCK) -> dict[int, slice]:
+    """Return the chunk of n elements of each rail in use, by its local rank.
 
-    Chunks end at block boundaries and at multiples of `cut`. They are equally long, except that the
-    last also takes the rest. If `cut` is 0, there is one chunk.
+    Short arrays use fewer rails. Chunks end at block boundaries and at multiples of `cut`. They are
+    equally long, except that the last also takes the rest. If `cut` is 0, there is one chunk.
 
-    >>> [chunk.stop for chunk in rail_chunks(NodeLayout.of_sizes([4, 3]), 100_000)]
+    >>> [chunk.stop for chunk in rail_chunks(NodeLayout.of_sizes([4, 3]), 100_000).values()]
     [33280, 66560, 100000]
     >>> rail_chunks(NodeLayout.of_sizes([4, 3]), 30_000)
-    [slice(0, 30000, None)]
+    {0: slice(0, 30000, None)}
     """
     if not cut:
-        return [slice(0, n)]
+        return {0: slice(0, n)}
     unit = math.lcm(cut, BLOCK)
     shortest = max(unit, MIN_ELEMENTS_PER_NODE * len(layout.nodes))
     rails = max(1, min(layout.smallest, n // shortest))
     width = n // (rails * unit) * unit
     chunks = [slice(rail * width, (rail + 1) * width) for rail in range(rails - 1)]
-    return [*chunks, slice((rails - 1) * width, n)]
+    chunks.append(slice((rails - 1) * width, n))
+    return dict(zip(layout.rail_ranks(rails), chunks, strict=True))
 
 
-def local_chunk(chunks: list[slice], local_rank: int) -> slice:
+def local_chunk(chunks: dict[int, slice], local_rank: int) -> slice:
     """Return the chunk of this local rank's rail; an empty slice if the rail is not in use."""
-    return chunks[local_rank] if local_rank < len(chunks) else EMPTY
+    return chunks.get(local_rank, EMPTY)
 
 
 def prepare(x: Array, comm: Collectives, residuals: Sequence[tuple[Array, slice, int]]) -> None:
@@ -92,7 +93,11 @@ def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> 
 
 
 def reduce_by_node(
-    x: Array, residual: Array, levels: Levels, chunks: list[slice], along_rail: Callable[[slice], T]
+    x: Array,
+    residual: Array,
+    levels: Levels,
+    chunks: dict[int, slice],
+    along_rail: Callable[[slice], T],
 ) -> T | None:
     """Replace x by its mean over all ranks. Collective.
 
@@ -116,7 +121,7 @@ def reduce_by_node(
 
     # 2. Average each chunk between nodes.
     with levels.phase():
-        if node.rank < len(chunks):
+        if node.rank in chunks:
             with scaled(x[chunk], residual[chunk], scale):
                 result = along_rail(chunk)
 
@@ -137,7 +142,7 @@ def scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
         residual /= np.float32(scale)
 
 
-def _sum_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
+def _sum_on_node(x: Array, levels: Levels, chunks: dict[int, slice]) -> None:
     """Leave the node's sum of each chunk with its rail's rank."""
     node = levels.node
     if node.size == 1:
@@ -151,14 +156,14 @@ def _sum_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
         node.allreduce(x[even_length:])
 
 
-def _spread_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
+def _spread_on_node(x: Array, levels: Levels, chunks: dict[int, slice]) -> None:
     """Copy each chunk from its rail's rank to the other ranks of the node."""
     node = levels.node
     if node.size == 1:
         return
     if node.size > len(chunks):  # some ranks have no chunk
-        for rail, chunk in enumerate(chunks):
-            node.broadcast(x[chunk], rail)
+        for local_rank, chunk in chunks.items():
+            node.broadcast(x[chunk], local_rank)
         return
     even_length = node.size * chunks[0].stop  # the last chunk also holds what follows
     node.allgather(x[:even_length])

@@ -157,7 +157,7 @@ def by_gather(codec: Codec) -> Reducer:
     Cost: P-1 payloads sent per rank; on several nodes, N-1 payloads per node.
     """
 
-    def chunks(layout: NodeLayout, n: int) -> list[slice]:
+    def chunks(layout: NodeLayout, n: int) -> dict[int, slice]:
         return by_node.rail_chunks(layout, n, codec.cut)
 
     @takes(x="f32 n", writes="x")

@@ -34,7 +34,7 @@ class Reduced(NamedTuple):
     state: State
 
 
-Chunks = Callable[[NodeLayout, int], list[slice]]
+Chunks = Callable[[NodeLayout, int], dict[int, slice]]
 
 
 class Reducer(NamedTuple):

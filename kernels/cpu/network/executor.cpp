@@ -199,6 +199,7 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
               itemsize,           int(step.owners)};
     if (work.reduces()) work.type = routine.fold_type;
     if (step.slot) work.out = at(step.left);
+    if (step.right >= 0) work.owner_ranks = routine.tables.data() + step.right;
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     if (in_flight_) node_->barrier.advance = [this] { advance(); };
     const Status status = ended_on_node(node_->collective(work, node_key_), waited_before);

@@ -79,7 +79,7 @@ struct Routine {
     std::vector<Step> steps;
     std::vector<PackRule> rules;
     std::vector<Piece> pieces;         // of all steps FETCH
-    std::vector<std::int64_t> tables;  // of all steps ENCODE and DECODE
+    std::vector<std::int64_t> tables;  // of all steps ENCODE, DECODE and ON_NODE
     std::size_t scratch_bytes;
     Type array_type, fold_type;
     Op op;

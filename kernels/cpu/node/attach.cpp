@@ -11,8 +11,12 @@ namespace hpcai::cpu {
 namespace {
 
 constexpr std::size_t kPage = 4096;
-// bytes that are fetched for a fold or swap: they stay in the cache
-constexpr std::size_t kPiece = 64 << 10;
+// bytes that are fetched from one rank for a fold or swap, and from all: they stay in the cache
+constexpr std::size_t kLongestPiece = 64 << 10;
+constexpr std::size_t kScratch = 512 << 10;
+// bytes that are worth a system call
+constexpr std::size_t kShortestPiece = 16 << 10;
+static_assert(kScratch / Attach::kMaxRanksToFold >= 2 * kShortestPiece, "see next_piece");
 // bytes of one system call, which cannot be canceled once it has begun
 constexpr std::size_t kMaxCopyBytes = 16 << 20;
 
@@ -27,7 +31,10 @@ Attach::Attach(int rank, int size, Slot* slots, const Barrier& barrier)
       size_(size),
       slots_(slots),
       barrier_(barrier),
-      scratch_(new unsigned char[size * (kPiece + kPage)]),
+      piece_bytes_(size > kMaxRanksToFold
+                       ? kLongestPiece
+                       : std::min(kLongestPiece, kScratch / size / kPage * kPage)),
+      scratch_(new unsigned char[(size > kMaxRanksToFold ? 1 : size) * (piece_bytes_ + kPage)]),
       pieces_(size) {
     const auto ticks = std::uint64_t(std::chrono::steady_clock::now().time_since_epoch().count());
     probe_ = reinterpret_cast<std::uintptr_t>(this) * 0x9e3779b97f4a7c15u ^ ticks;
@@ -104,26 +111,28 @@ bool Attach::deliver(const Fetch& fetch) {
 // Fetch each piece of this rank's chunk from all ranks, fold it, and write it back to all.
 bool Attach::reduce(const Work& work) {
     const auto [first, last] = work.part(rank_);
-    for (std::size_t at = first; at < last; at += kPiece) {
-        const std::size_t bytes = std::min(kPiece, last - at);
-        void* mine = work.x + at;
-        for (int r = 0; r < size_; ++r) {
-            pieces_[r] = r == rank_ ? mine : scratch_for(r, array_of(r) + at);
-            if (r != rank_ && !copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes))
-                return false;
+    for (std::size_t at = first, bytes; at < last; at += bytes) {
+        bytes = next_piece(last - at);
+        void* mine = pieces_[rank_] = work.x + at;
+        for (int step = 1; step < size_; ++step) {
+            const int r = work.peer(step);
+            pieces_[r] = scratch_for(r, array_of(r) + at);
+            if (!copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes)) return false;
         }
         void* result = work.result(at);
         work.fold(&result, 1, pieces_.data(), {0, bytes / work.itemsize});
-        for (int r = 0; r < size_ && work.kind == ALLREDUCE; ++r)
-            if (r != rank_ && !copy_piece(WRITE, r, array_of(r) + at, mine, bytes)) return false;
+        for (int step = 1; step < size_ && work.kind == ALLREDUCE; ++step) {
+            const int r = work.peer(step);
+            if (!copy_piece(WRITE, r, array_of(r) + at, mine, bytes)) return false;
+        }
     }
     return true;
 }
 
 bool Attach::swap_rows(const Work& work, int other) {
     const auto [from, to] = work.half_row(other);
-    for (std::size_t at = from; at < to; at += kPiece) {
-        const std::size_t bytes = std::min(kPiece, to - at);
+    for (std::size_t at = from, bytes; at < to; at += bytes) {
+        bytes = next_piece(to - at);
         const std::uint64_t theirs = array_of(other) + work.part(rank_).first + at;
         unsigned char* mine = work.x + work.part(other).first + at;
         unsigned char* fetched = scratch_for(0, theirs);
@@ -135,10 +144,16 @@ bool Attach::swap_rows(const Work& work, int other) {
     return true;
 }
 
+// The bytes of the next piece. It leaves no rest that is too short for a system call.
+std::size_t Attach::next_piece(std::size_t rest) const {
+    if (rest <= piece_bytes_) return rest;
+    return std::min(piece_bytes_, (rest - kShortestPiece) / kPage * kPage);
+}
+
 // Linux copies fastest between addresses with the same alignment but different page offsets (see
 // copy.cpp).
 unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
-    unsigned char* begin = scratch_.get() + index * (kPiece + kPage);
+    unsigned char* begin = scratch_.get() + index * (piece_bytes_ + kPage);
     return begin + (source + kPage / 2 - reinterpret_cast<std::uintptr_t>(begin)) % kPage;
 }
 

@@ -17,6 +17,10 @@ class Attach {
 public:
     Attach(int rank, int size, Slot* slots, const Barrier& barrier);
 
+    // Up to so many ranks reduce and broadcast by attach. With more, the pieces of a fold would not
+    // fit the cache, and too many readers would wait for the root's page tables.
+    static constexpr int kMaxRanksToFold = 16;
+
     // Whether this rank may read and write all ranks' memory. All ranks must have been constructed.
     bool probe();
     // Do this rank's part of the work, in the arrays of the announcements with this index. False if
@@ -35,6 +39,7 @@ private:
 
     bool reduce(const Work& work);
     bool swap_rows(const Work& work, int other);
+    std::size_t next_piece(std::size_t rest) const;
     unsigned char* scratch_for(int index, std::uint64_t source) const;
     bool copy_range(Direction direction, int other, Range bytes, unsigned char* x);
     bool copy_long(Direction direction, int other, std::uint64_t remote, unsigned char* local,
@@ -48,6 +53,7 @@ private:
     const int rank_, size_;
     Slot* const slots_;
     const Barrier& barrier_;
+    const std::size_t piece_bytes_;  // that are fetched from a rank for a fold or a swap
     int announcement_ = 0;
     std::uint64_t probe_;
     // a piece of each rank; its pages are mapped when they are first used

@@ -9,6 +9,8 @@
 #include <unistd.h>
 
 #include <cerrno>
+#include <cmath>
+#include <cstring>
 
 #include "../clock.hpp"
 
@@ -28,8 +30,9 @@ constexpr int kFenceAllCores = 2;
 constexpr int kRegisterForFences = 4;
 
 constexpr double kYieldSeconds = 0.001;  // seconds in which a rank yields its core before it sleeps
-// seconds between two checks for ended processes, which take three system calls per rank
-constexpr double kExitCheckInterval = 0.01;
+// seconds before and between the checks for ended processes, which take three system calls for each
+// missing rank
+constexpr double kExitCheckInterval = 0.02;
 constexpr long kNap = 20'000'000;    // nanoseconds
 constexpr long kShortNap = 200'000;  // nanoseconds
 
@@ -64,14 +67,28 @@ bool membarrier(int command) { return syscall(SYS_membarrier, command, 0, 0) == 
 }  // namespace
 
 Barrier::Barrier(int rank, int size, Slot* slots, double timeout, bool crowded)
-    : leader(size > kMaxUngathered ? 0 : kNoLeader),
-      timeout_s(timeout),
+    : timeout_s(timeout),
       rank_(rank),
       size_(size),
       spins_(crowded ? 20 : 100),
       slots_(slots),
       epoch_(slots[rank].arrivals) {
     slots_[rank_].pid = getpid();
+}
+
+void Barrier::arrange(const Ranks& parents, const std::vector<Ranks>& groups) {
+    places_.assign(groups.empty() ? 0 : size_, {});
+    group_.clear();
+    root_ = kNobody;
+    for (const Ranks& group : groups) {
+        const int leader = group.front();
+        places_[leader].previous_leader = std::exchange(root_, leader);
+        if (leader == rank_) group_ = group;
+        for (const int r : group) {
+            places_[r].leader = leader;
+            if (parents[r] != kNobody) places_[parents[r]].children.push_back(r);
+        }
+    }
 }
 
 bool Barrier::register_membarrier() {
@@ -97,35 +114,62 @@ void Barrier::publish(Word& counter) {
 
 // Spin for a microsecond in all: the other ranks usually arrive soon, and a rank that shares this
 // core waits meanwhile.
-bool Barrier::arrive_and_wait(int announcement) {
-    const std::uint32_t epoch = ++epoch_;
+inline bool Barrier::await(int rank, const Word& watched, Word& futex) {
+    for (; !reached(watched, epoch_); --spins_left_) {
+        if (spins_left_ == 0) {
+            const Status status = wait_for(slots_[rank], watched, futex);
+            return status == DONE || leave(status);
+        }
+        relax();
+    }
+    return true;
+}
+
+inline bool Barrier::has_passed() { return !(anyone_left() && is_abandoned()) || leave(ABANDONED); }
+
+// A flat barrier waits on the announcements, whose cache lines bring all that the ranks must know.
+bool Barrier::gather(int announcement) {
+    ++epoch_;
+    spins_left_ = spins_;
+    Slot& mine = slots_[rank_];
     const bool announces = announcement != kNoAnnouncement;
     if (announces)
-        slots_[rank_].announcements[announcement].arrivals.store(epoch, std::memory_order_release);
-    publish(slots_[rank_].arrivals);
-
-    int spins = spins_;
-    const auto await = [&](Slot& owner, const Word& watched, Word& futex) {
-        for (; !reached(watched, epoch); --spins) {
-            if (spins == 0) return wait_for(owner, watched, futex);
-            relax();
-        }
-        return DONE;
-    };
-    Status status = DONE;
-    if (gathers() && rank_ != leader) {
-        status =
-            await(slots_[leader], slots_[leader].release.arrivals, slots_[leader].release.arrivals);
-    } else {
-        for (int r = rank_ + 1; r < rank_ + size_ && status == DONE; ++r) {
-            Slot& other = slots_[r < size_ ? r : r - size_];
-            status = await(other,
-                           announces ? other.announcements[announcement].arrivals : other.arrivals,
-                           other.arrivals);
-        }
+        mine.announcements[announcement].arrivals.store(epoch_, std::memory_order_release);
+    if (is_tree()) {
+        mine.arrivals.store(epoch_, std::memory_order_release);  // the report has the fence
+        for (const int child : children())
+            if (!await(child, slots_[child].report)) return false;
+        return true;
     }
-    if (status == DONE && anyone_left() && is_abandoned()) status = ABANDONED;
-    return status == DONE || leave(status);
+    publish(mine.arrivals);
+    for (int step = 1; step < size_; ++step) {
+        const int r = rank_ + step < size_ ? rank_ + step : rank_ + step - size_;
+        Slot& other = slots_[r];
+        const Word& watched =
+            announces ? other.announcements[announcement].arrivals : other.arrivals;
+        if (!await(r, watched, other.arrivals)) return false;
+    }
+    return has_passed();
+}
+
+bool Barrier::await_previous() {
+    const int previous = previous_leader();
+    return previous == kNobody || await(previous, slots_[previous].report);
+}
+
+bool Barrier::release(std::size_t message_bytes) {
+    Slot& mine = slots_[rank_];
+    publish(mine.report.arrivals);
+    const int leader = places_[rank_].leader;
+    if (leader != rank_) return await(leader, verdict_of(leader)) && has_passed();
+    if (!is_root()) {
+        Report& verdict = verdict_of(root_);
+        if (!await(root_, verdict)) return false;
+        mine.verdict.agreement = verdict.agreement;
+        std::memcpy(mine.verdict.message, verdict.message, message_bytes);
+        publish(mine.verdict.arrivals);
+    }
+    return has_passed();
 }
 
 // Yield the core, then sleep. The owner writes `watched` no later than `futex`.
@@ -155,13 +199,13 @@ Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
 
 // `begin` moves on by the time for which the job was suspended.
 Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
-    for (double polled_at = begin, signals_due = begin + kSignalInterval, ends_due = begin;
+    for (double polled_at = begin, signals_due = begin + kSignalInterval;
          !reached(watched, epoch_);) {
         const double before = std::exchange(polled_at, now());
         if (polled_at - before > kMaxCountedPause) begin += polled_at - before - kMaxCountedPause;
         waiting_since.store(begin, std::memory_order_relaxed);
-        const bool checks_exits = polled_at >= ends_due;
-        if (checks_exits) ends_due = polled_at + kExitCheckInterval;
+        const bool checks_exits = watches_ && polled_at - begin >= kExitCheckInterval &&
+                                  takes_turn_to_check_exits(polled_at);
         const Status reason =
             polled_at - begin >= timeout_s ? STALLED : reason_to_give_up(checks_exits);
         // a rank may arrive and then end
@@ -180,14 +224,27 @@ Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
     return DONE;
 }
 
+// One sleeper checks for all, until it finds a process that has ended.
+bool Barrier::takes_turn_to_check_exits(double time) const {
+    if (slots_[0].anyone_ended.load(std::memory_order_relaxed)) return true;
+    std::atomic<double>& checked_at = slots_[0].exits_checked_at;
+    double before = checked_at.load(std::memory_order_relaxed);
+    return std::abs(time - before) >= kExitCheckInterval &&
+           checked_at.compare_exchange_strong(before, time, std::memory_order_relaxed);
+}
+
 // DONE while there is a reason to wait. A late rank is awaited even after other ranks have left, so
 // that every rank's error names the late rank.
 Status Barrier::reason_to_give_up(bool checks_exits) const {
     if (revoked()) return STALLED;
+    if (!checks_exits && !anyone_left()) return DONE;
     bool late = false;
     for (int r = 0; r < size_; ++r) {
         if (!is_missing(r)) continue;
-        if (checks_exits && has_ended(r) && is_missing(r)) return STALLED;
+        if (checks_exits && has_ended(r) && is_missing(r)) {
+            slots_[0].anyone_ended.store(1, std::memory_order_relaxed);
+            return STALLED;
+        }
         late |= !has_left(r);
     }
     return !late && is_abandoned() ? ABANDONED : DONE;
@@ -228,12 +285,24 @@ bool Barrier::await_quiet(std::uint32_t epoch, double limit_s) const {
     return true;
 }
 
-// From any thread. This rank's leader is missing also from the last arrival until its release.
+// From any thread. Once all ranks have arrived, a rank that holds up the tree is missing.
 bool Barrier::is_missing(int rank) const {
     const std::uint32_t epoch = slots_[rank_].arrivals.load(std::memory_order_relaxed);
-    if (rank == leader && rank_ != leader && all_reached(epoch))
-        return !reached(slots_[leader].release.arrivals, epoch);
-    return !reached(slots_[rank].arrivals, epoch);
+    if (!reached(slots_[rank].arrivals, epoch)) return true;
+    return is_tree() && rank != rank_ && holds_up_tree(rank, epoch) && all_reached(epoch);
+}
+
+// Whether a rank has all that it waits for, but has not passed it on.
+bool Barrier::holds_up_tree(int rank, std::uint32_t epoch) const {
+    const auto has_reported = [&](int r) {
+        return r == kNobody || reached(slots_[r].report.arrivals, epoch);
+    };
+    const Place& place = places_[rank];
+    if (!has_reported(rank))
+        return has_reported(place.previous_leader) &&
+               std::all_of(place.children.begin(), place.children.end(), has_reported);
+    return place.leader == rank && has_reported(root_) &&
+           !reached(verdict_of(rank).arrivals, epoch);
 }
 
 bool Barrier::watch() {

@@ -1,10 +1,15 @@
 // The barrier of a node's ranks, with a time limit. A rank whose wait fails *leaves*: that barrier
 // and all later ones fail for every rank that has not passed them yet. Models: sleeper.pml and
 // leave.pml in kernels/models.
+//
+// Few ranks meet at a *flat* barrier, where each polls all others. More meet in a tree, as
+// hpcai/comm/base/domains.py builds it: each rank polls the reports of its children, and then
+// publishes its own. The *leader* of each group copies the root's verdict for its members.
 #pragma once
 #include <functional>
 #include <vector>
 
+#include "domains.hpp"
 #include "slot.hpp"
 
 namespace hpcai::cpu {
@@ -16,23 +21,30 @@ public:
     Barrier(const Barrier&) = delete;
     Barrier& operator=(const Barrier&) = delete;
 
-    // Arrive, and wait for all ranks. False: this rank has left, and failure() says why.
-    bool pass() {
-        return pass(kNoAnnouncement, [] {});
-    }
+    // Meet in a tree from the next barrier on; without groups, at a flat barrier. Equal on all
+    // ranks. A group's first rank is its leader, and above the others. A leader's parent is a later
+    // leader, so the last one is the root.
+    void arrange(const Ranks& parents, const std::vector<Ranks>& groups);
+    bool is_tree() const { return !places_.empty(); }
 
-    // The barrier at the start of a call. It waits on the announcements with this index, whose
-    // cache lines bring all that the ranks must know. A leader runs `lead` after all ranks have
-    // arrived and before any rank of its group continues.
-    template <class Lead>
-    bool pass(int announcement, Lead lead) {
-        if (!arrive_and_wait(announcement)) return false;
-        if (leader == rank_) {
-            lead();
-            publish(slots_[rank_].release.arrivals);
-        }
-        return true;
-    }
+    // Arrive, and wait for all ranks. False: this rank has left, and failure() says why.
+    bool pass() { return gather(kNoAnnouncement) && (!is_tree() || release(0)); }
+
+    // The steps of `pass`, for the barrier at the start of a call. Arrive with the announcement of
+    // this index, and wait for all ranks; in a tree only for the children.
+    bool gather(int announcement);
+    // A leader may then wait for the previous leader's report too.
+    bool await_previous();
+    // Publish this rank's report, and wait for the verdict with so many bytes of its message.
+    bool release(std::size_t message_bytes);
+
+    const Ranks& children() const { return places_[rank_].children; }
+    // The group of a leader; empty for other ranks.
+    const Ranks& group() const { return group_; }
+    int previous_leader() const { return places_[rank_].previous_leader; }
+    bool is_root() const { return rank_ == root_; }
+    const Report& verdict() const { return verdict_of(places_[rank_].leader); }
+    static constexpr int kNobody = -1;
 
     Status failure() const { return failure_; }
     bool anyone_left() const { return slots_[0].anyone_left.load(std::memory_order_seq_cst); }
@@ -55,19 +67,11 @@ public:
     void revoke() { slots_[0].revoked.store(1, std::memory_order_seq_cst); }
     bool revoked() const { return slots_[0].revoked.load(std::memory_order_acquire); }
 
-    // An arrival needs a fence before it checks for sleepers and for ranks that have left. Ranks
-    // seldom sleep or leave, so with `uses_membarrier` those ranks make Linux run the fence on all
-    // cores. All ranks must have registered.
+    // An arrival needs a fence before it checks for sleepers and for ranks that have left. With
+    // `uses_membarrier` those ranks make Linux run the fence instead, which interrupts every rank on
+    // the node. All ranks must have registered.
     static bool register_membarrier();
     bool uses_membarrier = false;
-
-    // The rank that gathers all arrivals and releases this rank's group; a leader's leader is
-    // itself. G groups read about (G + 1) P cache lines instead of P * P, for one more hop.
-    // kNoLeader, on all ranks or none: every rank reads all arrivals.
-    static constexpr int kNoLeader = -1;
-    static constexpr int kMaxUngathered = 32;
-    int leader;
-    bool gathers() const { return leader != kNoLeader; }
 
     double timeout_s;
     // A long wait calls `on_wait` for signals, and often (with true) while `messages` is above 0.
@@ -83,16 +87,30 @@ public:
 private:
     static constexpr int kNoAnnouncement = -1;
 
-    bool arrive_and_wait(int announcement);
+    // A rank's place in the tree.
+    struct Place {
+        Ranks children;
+        int leader = kNobody;
+        int previous_leader = kNobody;
+    };
+
+    Report& verdict_of(int leader) const {
+        return leader == root_ ? slots_[leader].report : slots_[leader].verdict;
+    }
     void publish(Word& counter);
+    bool await(int rank, const Word& watched, Word& futex);
+    bool await(int rank, Report& report) { return await(rank, report.arrivals, report.arrivals); }
+    bool has_passed();
     Status wait_for(Slot& owner, const Word& watched, Word& futex);
     Status sleep(const Word& watched, Word& futex, double& begin);
+    bool takes_turn_to_check_exits(double time) const;
     Status reason_to_give_up(bool checks_exits) const;
     bool is_abandoned() const;
     bool leave(Status reason);
     bool all_reached(std::uint32_t epoch) const;
     void fence_all() const;
     bool is_missing(int rank) const;
+    bool holds_up_tree(int rank, std::uint32_t epoch) const;
     bool has_ended(int rank) const;
     bool has_left(int rank) const { return slots_[rank].left.load(std::memory_order_acquire); }
     std::vector<int> ranks_that(bool (Barrier::*holds)(int) const) const;
@@ -100,6 +118,10 @@ private:
     const int rank_, size_, spins_;
     Slot* const slots_;
     std::uint32_t epoch_;  // the number of the last barrier; it wraps
+    int spins_left_ = 0;   // in that barrier
+    std::vector<Place> places_;
+    Ranks group_;
+    int root_ = kNobody;
     Status failure_ = DONE;
     bool watches_ = false;
 };

@@ -54,7 +54,7 @@ const Heap::Block& Heap::block_of(std::int64_t place) const {
 
 // Each rank reduces its own chunk from all ranks' arrays, and writes it to all of them or keeps it.
 void Heap::run(const Work& work, std::int64_t place) {
-    const auto stride = std::ptrdiff_t(block_of(place).stride);
+    const std::ptrdiff_t stride = stride_of(place);
     for (int r = 0; r < work.ranks; ++r) arrays_[r] = work.x + (r - rank_) * stride;
     if (work.kind == ALLREDUCE)
         return work.fold(arrays_.data(), work.ranks, arrays_.data(), work.elements(rank_));

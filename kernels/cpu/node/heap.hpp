@@ -22,6 +22,10 @@ public:
 
     // The heap address (`place`) of this rank's array; -1 if the array is private.
     std::int64_t place_of(const void* x, std::size_t bytes) const;
+    // The bytes from one rank's array at this heap address to the next rank's.
+    std::ptrdiff_t stride_of(std::int64_t place) const {
+        return std::ptrdiff_t(block_of(place).stride);
+    }
     // Do this rank's part of the work, in all ranks' arrays at this heap address.
     void run(const Work& work, std::int64_t place);
     // Make the pages of this rank's array private, with their values and addresses, so that other

@@ -1,28 +1,30 @@
-// Every call begins with an announcement and the *opening barrier*. Then all ranks choose the same
-// path:
+// Every call begins with an announcement and the *opening barrier*. Then all ranks take the first
+// path that fits:
 //
 //   arrays                                      path           file        barriers in all
-//   all-reduce up to 32 bytes                   FOLD_INLINE    node.cpp    1
-//   all-reduce up to 8 KiB, private             STAGE          ring.cpp    1 (a)
-//   private, up to staged_bytes or              STAGE          ring.cpp    1 per segment (b)
-//     without cross-memory attach
+//   all-reduce up to 32 bytes; in a tree 512    FOLD_INLINE    node.cpp    1
+//   private all-reduce up to unshared_bytes     STAGE          ring.cpp    1
+//   in several NUMA domains, but all-to-all;    CHAIN          chain.cpp   1 per segment and
+//     reduce-scatter with few owners                                         domain
 //   symmetric on all ranks, over 512 bytes      WORK_IN_PLACE  heap.cpp    2
-//   all others                                  ATTACH         attach.cpp  2
+//   over staged_bytes and 8 KiB (a)             ATTACH         attach.cpp  2
+//   all-reduce of more than 3 ranks             CHAIN          chain.cpp   1 per segment, and 1
+//   all others                                  STAGE          ring.cpp    1 per segment
 //
 //   path           copies of an element            system calls
 //   FOLD_INLINE    1                               none
-//   STAGE          1 to fold (a, b), 2 to move     none
+//   STAGE          1 to fold, 2 to move            none
+//   CHAIN          2; 1 if symmetric               none
 //   WORK_IN_PLACE  0 to fold, 1 to move            none
-//   ATTACH         1 each way                      1 or 2 per peer and 64 KiB (c)
+//   ATTACH         1 each way                      1 or 2 per peer and 32 to 64 KiB (b)
 //
-// (a) 2 above Ring::unshared_bytes.
-// (b) 2 in an all-reduce of more than 3 ranks.
-// (c) All-gather and broadcast: 1 per peer and 16 MiB.
+// (a) With more than 16 ranks only all-gather and all-to-all.
+// (b) All-gather and broadcast: 1 per peer and 16 MiB.
 //
 // A Fetch takes STAGE if its pieces are short or a broadcast of its longest offer would (with one
 // reader: of all offers), else ATTACH.
-// Waits beyond a microsecond make system calls on every path. All paths fold in the order of the
-// ranks, and so give the same bytes.
+// Waits beyond a microsecond make system calls on every path. All paths fold in Domains::order, and
+// so give the same bytes. hpcai/comm/algorithms/node_counter.py counts their work.
 #include "node.hpp"
 
 #include <cstring>
@@ -36,20 +38,40 @@ namespace {
 // Bytes up to which a symmetric array is copied like a private array, to save a barrier. Copying a
 // longer array is slow, since other cores have last written most of it.
 constexpr std::size_t kTiny = 512;
-static_assert(kInline <= kTiny, "all ranks send an inline message, wherever their arrays lie");
+static_assert(kReported <= kTiny, "all ranks send an inline message, wherever their arrays lie");
+
+// bytes of all messages that one leader folds, at most
+constexpr std::size_t kLeaderBytes = 16 << 10;
+
+// up to so many ranks each fold a whole segment, instead of one part for all
+constexpr int kFew = 3;
+
+// In a reduce-scatter an owner folds for at most so many ranks; else all ranks share the folds.
+constexpr int kRanksPerOwner = 8;
 
 }  // namespace
 
 Node::Node(int rank, int size, void* slots, double timeout_s, bool crowded)
     : rank(rank),
       size(size),
+      domains(size),
       barrier(rank, size, static_cast<Slot*>(slots), timeout_s, crowded),
-      ring(rank, size, static_cast<Slot*>(slots), barrier),
+      ring(rank, size, static_cast<Slot*>(slots), domains, barrier),
+      chain(rank, domains, ring, barrier),
       attach(rank, size, static_cast<Slot*>(slots), barrier),
       heap(rank, size),
       slots_(static_cast<Slot*>(slots)),
-      messages_(size) {
+      messages_(size + 1) {
     simd();  // may throw, which a collective must not
+}
+
+void Node::arrange(const std::vector<Ranks>& lists, const Ranks& parents,
+                   const std::vector<Ranks>& groups) {
+    domains = Domains(lists);
+    barrier.arrange(parents, groups);
+    inline_bytes_ = groups.empty() ? kInline : kReported;
+    for (const Ranks& group : groups)
+        inline_bytes_ = std::clamp(kLeaderBytes / group.size(), kInline, inline_bytes_);
 }
 
 Status Node::collective(const Work& work, const std::int64_t* key) {
@@ -74,35 +96,80 @@ Status Node::fetch(const Fetch& fetch, const std::int64_t* key) {
 // Calls alternate between two announcements: a rank overwrites one two calls later, after a barrier
 // that all its readers had to reach (announcements.pml). It is written right before the arrival:
 // other ranks spin on its line, and would fetch it twice.
-Status Node::run(const Work& work, const std::int64_t* key) {
-    const std::int64_t place = work.bytes() <= kTiny ? -1 : heap.place_of(work.x, work.bytes());
-    const Path expected = place < 0 ? private_path(work) : WORK_IN_PLACE;
-    if (expected == STAGE) ring.put(work, 0);
+inline void Node::announce(const std::int64_t* key, std::int64_t place, const void* address) {
     const std::uint64_t digest = checks ? digest_of(key) : 0;
     ++calls_;
     Announcement& mine = announced(rank);
     mine.digest = digest;
     mine.place = place;
-    mine.address = reinterpret_cast<std::uintptr_t>(work.x);
-    if (expected == FOLD_INLINE) std::memcpy(mine.message, work.x, work.bytes());
+    mine.address = reinterpret_cast<std::uintptr_t>(address);
+}
 
-    Release& release = slots_[barrier.gathers() ? barrier.leader : rank].release;
-    const bool opened = barrier.pass(turn(), [&] {
-        release.agreement = compare();
-        if (choose(work, release.agreement) == FOLD_INLINE) fold_inline(work, release.result);
-    });
-    if (!opened) return protect_array(work, barrier.epoch());
+// The opening barrier. inlined: an all-reduce that travels with it, or null.
+inline bool Node::open(const Work* inlined) {
+    if (barrier.is_tree()) return open_tree(inlined);
+    if (inlined) std::memcpy(announced(rank).message, inlined->x, inlined->bytes());
+    return barrier.gather(turn());
+}
 
-    const Agreement agreement = barrier.gathers() ? release.agreement : compare();
-    switch (const Path path = choose(work, agreement)) {
-        case NOTHING: return agreement.same_call ? DONE : MISMATCH;
-        case FOLD_INLINE:
-            if (barrier.gathers())
-                std::memcpy(work.x, release.result, work.bytes());
-            else
-                fold_inline(work, work.x);
-            return DONE;
-        case STAGE: return ring.run(work, agreement.none_symmetric) ? DONE : barrier.failure();
+// If the calls differ, a leader folds meaningless messages, and no rank reads the result.
+bool Node::open_tree(const Work* inlined) {
+    if (!barrier.gather(turn())) return false;
+    const Announcement& mine = announced(rank);
+    Agreement agreement{true, mine.place >= 0, mine.place < 0};
+    for (const int child : barrier.children()) {
+        const Report& below = slots_[child].report;
+        agreement.same_call &= below.agreement.same_call && below.digest == mine.digest;
+        agreement.all_symmetric &= below.agreement.all_symmetric && below.place == mine.place;
+        agreement.none_symmetric &= below.agreement.none_symmetric;
+    }
+    Report& report = slots_[rank].report;
+    if (inlined && barrier.group().empty())
+        std::memcpy(report.message, inlined->x, inlined->bytes());
+    else if (inlined && !fold_group(*inlined))
+        return false;
+    report.agreement = agreement;
+    report.digest = mine.digest;
+    report.place = mine.place;
+    return barrier.release(inlined ? inlined->bytes() : 0);
+}
+
+// A leader continues the previous leader's sum with the messages of its group.
+bool Node::fold_group(const Work& work) {
+    const int previous = barrier.previous_leader();
+    const bool is_first = previous == Barrier::kNobody;
+    int count = 0;
+    if (!is_first) messages_[count++] = slots_[previous].report.message;
+    for (const int r : barrier.group()) {
+        const unsigned char* const message = r == rank ? work.x : slots_[r].report.message;
+        for (std::size_t at = 0; at < work.bytes(); at += kLine) __builtin_prefetch(message + at);
+        messages_[count++] = message;
+    }
+    if (!barrier.await_previous()) return false;
+    work.fold_link(slots_[rank].report.message, messages_.data(), count, work.n, is_first,
+                   barrier.is_root());
+    return true;
+}
+
+Status Node::run(const Work& work, const std::int64_t* key) {
+    const std::int64_t place = work.bytes() <= kTiny ? -1 : heap.place_of(work.x, work.bytes());
+    const Path expected = place < 0 ? private_path(work) : NOTHING;
+    if (expected == STAGE) ring.put(work, 0);
+    if (expected == CHAIN) chain.start(work);
+    announce(key, place, work.x);
+    if (!open(expected == FOLD_INLINE ? &work : nullptr))
+        return protect_array(work, barrier.epoch());
+
+    const Agreement agreed = agreement();
+    switch (const Path path = choose(work, agreed)) {
+        case NOTHING: return agreed.same_call ? DONE : MISMATCH;
+        case FOLD_INLINE: fold_inline(work); return DONE;
+        case STAGE: return ring.run(work, agreed.none_symmetric) ? DONE : barrier.failure();
+        case CHAIN: {
+            const std::ptrdiff_t stride = agreed.all_symmetric ? heap.stride_of(place) : 0;
+            const bool has_started = agreed.all_symmetric || agreed.none_symmetric;
+            return chain.run(work, stride, has_started) ? DONE : barrier.failure();
+        }
         default: return work_in_others(work, path);
     }
 }
@@ -115,15 +182,8 @@ Status Node::run(const Fetch& fetch, const std::int64_t* key) {
     const bool awaits_deliveries = !is_staged && fetch.is_the_reader();
     if (is_staged) ring.put(fetch, 0);
     if (awaits_deliveries) attach.ask_for_deliveries(fetch);
-    const std::uint64_t digest = checks ? digest_of(key) : 0;
-    ++calls_;
-    Announcement& mine = announced(rank);
-    mine.digest = digest;
-    mine.place = -1;
-    mine.address = reinterpret_cast<std::uintptr_t>(fetch.offer);
-
-    Release& release = slots_[barrier.gathers() ? barrier.leader : rank].release;
-    const bool opened = barrier.pass(turn(), [&] { release.agreement = compare(); });
+    announce(key, -1, fetch.offer);
+    const bool opened = open(nullptr);
     const std::uint32_t opening = barrier.epoch();
     const auto leave = [&] {
         if (awaits_deliveries && all_announced(opening) && compare().same_call)
@@ -131,18 +191,15 @@ Status Node::run(const Fetch& fetch, const std::int64_t* key) {
         return barrier.failure();
     };
     if (!opened) return leave();
-    const Agreement agreement = barrier.gathers() ? release.agreement : compare();
-    if (!agreement.same_call) return MISMATCH;
+    if (!agreement().same_call) return MISMATCH;
     if (is_staged) return ring.run(fetch) ? DONE : barrier.failure();
-    mine.denied = !(fetch.has_one_reader ? attach.deliver(fetch) : attach.run(fetch, turn()));
+    if (!(fetch.has_one_reader ? attach.deliver(fetch) : attach.run(fetch, turn()))) note_denial();
     return barrier.pass() ? close_attach() : leave();
 }
 
 // After the closing barrier of cross-memory copies.
 inline Status Node::close_attach() const {
-    for (int r = 0; r < size; ++r)
-        if (announced(r).denied) return UNREACHED;
-    return DONE;
+    return slots_[0].denied_call.load(std::memory_order_relaxed) == calls_ ? UNREACHED : DONE;
 }
 
 inline Agreement Node::compare() const {
@@ -156,21 +213,43 @@ inline Agreement Node::compare() const {
     return agreement;
 }
 
+// After the opening barrier.
+inline Agreement Node::agreement() const {
+    return barrier.is_tree() ? barrier.verdict().agreement : compare();
+}
+
+// In an all-to-all each byte has one reader, and crosses between domains once on every path.
+inline bool Node::needs_chain(const Work& work) const {
+    if (domains.count() > 1) return work.kind != ALLTOALL;
+    return work.kind == REDUCE_SCATTER && size > kRanksPerOwner * work.owners;
+}
+
 inline Node::Path Node::private_path(const Work& work) const {
     if (work.n == 0) return NOTHING;
-    if (is_short(work)) return work.bytes() <= kInline ? FOLD_INLINE : STAGE;
-    return attaches && work.bytes() > staged_bytes[work.kind] ? ATTACH : STAGE;
+    if (work.kind == ALLREDUCE && work.bytes() <= inline_bytes_) return FOLD_INLINE;
+    if (work.kind == ALLREDUCE && work.bytes() <= unshared_bytes) return STAGE;
+    if (needs_chain(work)) return CHAIN;
+    const bool suits_attach =
+        size <= Attach::kMaxRanksToFold || work.kind == ALLGATHER || work.kind == ALLTOALL;
+    if (attaches && suits_attach && !is_short(work) && work.bytes() > staged_bytes[work.kind])
+        return ATTACH;
+    return work.kind == ALLREDUCE && size > kFew ? CHAIN : STAGE;
 }
 
 inline Node::Path Node::choose(const Work& work, Agreement agreement) const {
     if (!agreement.same_call) return NOTHING;
-    if (agreement.none_symmetric) return private_path(work);
-    if (agreement.all_symmetric) return WORK_IN_PLACE;
-    return attaches ? ATTACH : STAGE;
+    if (!agreement.all_symmetric) return private_path(work);
+    return needs_chain(work) ? CHAIN : WORK_IN_PLACE;
 }
 
-inline void Node::fold_inline(const Work& work, void* out) {
-    for (int r = 0; r < size; ++r) messages_[r] = r == rank ? work.x : announced(r).message;
+inline void Node::fold_inline(const Work& work) {
+    if (barrier.is_tree()) {
+        std::memcpy(work.x, barrier.verdict().message, work.bytes());
+        return;
+    }
+    auto message = messages_.begin();
+    for (const int r : domains.order) *message++ = r == rank ? work.x : announced(r).message;
+    void* const out = work.x;
     work.fold(&out, 1, messages_.data(), {0, work.n});
 }
 
@@ -178,10 +257,10 @@ inline void Node::fold_inline(const Work& work, void* out) {
 // have finished.
 Status Node::work_in_others(const Work& work, Path path) {
     const std::uint32_t opening = barrier.epoch();
-    if (path == ATTACH)
-        announced(rank).denied = !attach.run(work, turn());
-    else
+    if (path == WORK_IN_PLACE)
         heap.run(work, announced(rank).place);
+    else if (!attach.run(work, turn()))
+        note_denial();
     if (!barrier.pass()) return protect_array(work, opening);
     return path == ATTACH ? close_attach() : DONE;
 }

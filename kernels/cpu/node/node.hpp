@@ -4,6 +4,7 @@
 
 #include "attach.hpp"
 #include "barrier.hpp"
+#include "chain.hpp"
 #include "heap.hpp"
 #include "ring.hpp"
 
@@ -20,9 +21,16 @@ public:
     Status fetch(const Fetch& fetch, const std::int64_t* key);
     bool in_call() const { return in_call_; }
 
+    // From the next call on, follow these domains, and meet as Barrier::arrange says. Its groups,
+    // one after the other, have the ranks in the domains' order. Equal on all ranks.
+    void arrange(const std::vector<Ranks>& lists, const Ranks& parents,
+                 const std::vector<Ranks>& groups);
+
     const int rank, size;
+    Domains domains;
     Barrier barrier;
     Ring ring;
+    Chain chain;
     Attach attach;
     Heap heap;
 
@@ -30,6 +38,9 @@ public:
     // arrays take the rings anyway.
     bool attaches = false;
     std::array<std::size_t, kKinds> staged_bytes{};
+    // Up to so many bytes, kShort at most, each rank folds a whole all-reduce: it reads P - 1
+    // arrays instead of 2, and saves barriers. Equal on all ranks.
+    std::size_t unshared_bytes = kShort;
     // For benchmarks, equal on all ranks: false skips the comparison of calls.
     bool checks = true;
     // Seconds for which a rank that leaves a call waits for ranks that work in its array.
@@ -39,26 +50,34 @@ public:
     bool must_keep_array = false;
 
 private:
-    enum Path { NOTHING, FOLD_INLINE, STAGE, WORK_IN_PLACE, ATTACH };
+    enum Path { NOTHING, FOLD_INLINE, STAGE, CHAIN, WORK_IN_PLACE, ATTACH };
 
     Status run(const Work& work, const std::int64_t* key);
     Status run(const Fetch& fetch, const std::int64_t* key);
+    void announce(const std::int64_t* key, std::int64_t place, const void* address);
+    bool open(const Work* inlined);
+    bool open_tree(const Work* inlined);
+    bool fold_group(const Work& work);
+    void note_denial() { slots_[0].denied_call.store(calls_, std::memory_order_relaxed); }
     Status close_attach() const;
     int turn() const { return int(calls_ % 2); }
     Announcement& announced(int r) const { return slots_[r].announcements[turn()]; }
     Agreement compare() const;
+    Agreement agreement() const;
+    bool needs_chain(const Work& work) const;
     Path private_path(const Work& work) const;
     Path choose(const Work& work, Agreement agreement) const;
-    void fold_inline(const Work& work, void* out);
+    void fold_inline(const Work& work);
     Status work_in_others(const Work& work, Path path);
     Status protect_array(const Work& work, std::uint32_t opening);
     bool all_announced(std::uint32_t opening) const;
     void stop_copies(std::uint32_t closing);
 
     Slot* const slots_;
-    unsigned calls_ = 0;
+    std::size_t inline_bytes_ = kInline;
+    std::uint64_t calls_ = 0;
     bool in_call_ = false;
-    std::vector<void*> messages_;
+    std::vector<const void*> messages_;
 };
 
 }  // namespace hpcai::cpu

@@ -114,9 +114,10 @@ Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
 }
 
 // A call that Python has checked, on a contiguous numpy array. out: the address for Work::out, or
-// 0.
+// 0. owner_ranks: as in Work, or empty.
 int collective(PythonNode& node, int kind, int type, int op, long divisor, int root,
-               nb::handle array, std::vector<std::int64_t> key, int owners, Address out) {
+               nb::handle array, std::vector<std::int64_t> key, int owners, Address out,
+               std::vector<std::int64_t> owner_ranks) {
     if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
     auto* x = reinterpret_cast<PyArrayObject*>(array.ptr());
     const Work work{Kind(kind),
@@ -130,7 +131,8 @@ int collective(PythonNode& node, int kind, int type, int op, long divisor, int r
                     std::size_t(PyArray_SIZE(x)),
                     std::size_t(PyArray_ITEMSIZE(x)),
                     owners,
-                    reinterpret_cast<unsigned char*>(out)};
+                    reinterpret_cast<unsigned char*>(out),
+                    owner_ranks.empty() ? nullptr : owner_ranks.data()};
     key.resize(kKey);
     return run(node, work, key.data(), array.ptr());
 }
@@ -154,14 +156,9 @@ int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t 
         buffers[i] = static_cast<unsigned char*>(address_of(arrays[i].ptr()));
         if (!buffers[i] && PyErr_Occurred()) throw nb::python_error();
     }
-    const Fetch work{reinterpret_cast<unsigned char*>(offer),
-                     offer_bytes,
-                     longest,
-                     is_short,
-                     has_one_reader,
-                     reinterpret_cast<Piece*>(pieces),
-                     count,
-                     buffers};
+    const Fetch work{
+        reinterpret_cast<unsigned char*>(offer), offer_bytes, longest, is_short, has_one_reader,
+        reinterpret_cast<Piece*>(pieces),        count,       buffers};
     key.resize(kKey);
     return run(node, work, key.data(), arrays.ptr());
 }
@@ -338,7 +335,8 @@ void add_node(nb::module_& module) {
              })
         .def_prop_ro("try_fast_path", &bind_fast_path<N, try_fast_path>)
         .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
-             nb::arg(), nb::arg(), nb::arg(), nb::arg("out") = 0)
+             nb::arg(), nb::arg(), nb::arg(), nb::arg("out") = 0,
+             nb::arg("owner_ranks") = std::vector<std::int64_t>())
         .def("agree", &agree)
         .def("fetch", &fetch)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())
@@ -357,16 +355,10 @@ void add_node(nb::module_& module) {
         .def_prop_rw(
             "both_ways", [](N& node) { return node.ring.both_ways; },
             [](N& node, bool on) { node.ring.both_ways = on; })
+        .def("arrange", &N::arrange)
         .def_prop_rw(
-            "leader", [](N& node) { return node.barrier.leader; },
-            [](N& node, int rank) {
-                if (rank < Barrier::kNoLeader || rank >= node.size)
-                    throw nb::value_error("expected a rank of the node, or -1");
-                node.barrier.leader = rank;
-            })
-        .def_prop_rw(
-            "unshared_bytes", [](N& node) { return node.ring.unshared_bytes; },
-            [](N& node, std::size_t bytes) { node.ring.unshared_bytes = std::min(bytes, kShort); })
+            "unshared_bytes", [](N& node) { return node.unshared_bytes; },
+            [](N& node, std::size_t bytes) { node.unshared_bytes = std::min(bytes, kShort); })
         .def_prop_rw(
             "timeout_s", [](N& node) { return node.barrier.timeout_s; },
             [](N& node, double s) { node.barrier.timeout_s = s; })

@@ -47,19 +47,15 @@ void copy_both_ways(unsigned char* out, const unsigned char* theirs, std::size_t
     }
 }
 
-// The bytes that a rank sends, if it sends the same to all others.
-Range sent_by(const Work& work, int rank) {
-    if (work.kind == ALLGATHER) return work.part(rank);
-    return {0, work.kind == BROADCAST && rank != work.root ? 0 : work.bytes()};
-}
-
 }  // namespace
 
 bool Ring::run(const Work& work, bool has_first) {
     // as the loop below, in fewer instructions
-    if (has_first && is_short(work) && !shares_folds(work)) {
-        for (int r = 0; r < size_; ++r) arrays_[r] = r == rank_ ? work.x : segment(r, work.bytes());
-        fold_segments(work, &arrays_[rank_], 1, 0, work.bytes());
+    if (has_first && is_short(work)) {
+        auto array = arrays_.begin();
+        for (const int r : domains_.order)
+            *array++ = r == rank_ ? work.x : segment(r, work.bytes());
+        fold_segments(work, work.x, work.bytes());
         advance(work.bytes());
         return true;
     }
@@ -70,10 +66,10 @@ bool Ring::run(const Work& work, bool has_first) {
             put(work, at);
             if (!barrier_.pass()) return false;
         }
-        if (!work.reduces())
+        if (work.reduces())
+            reduce(work, at);
+        else
             copy_out(work, at);
-        else if (!reduce(work, at))
-            return false;
         advance(segment_bytes(work, at));
     }
     return true;
@@ -200,21 +196,20 @@ void Ring::advance(std::size_t bytes) {
     ring_end_ = begin + bytes;
 }
 
-// Fold bytes `from` to `to` of arrays_, in which the other ranks' entries are segments.
-void Ring::fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from,
-                         std::size_t to) const {
+// Fold arrays_, in which the other ranks' entries are segments.
+void Ring::fold_segments(const Work& work, void* out, std::size_t bytes) const {
     // of the types that can be folded, all sizes are powers of two
     const int shift = __builtin_ctzl(work.itemsize);
-    const auto fold = [&](std::size_t a, std::size_t b) {
-        work.fold(outs, n_outs, arrays_.data(), {a >> shift, b >> shift});
+    const auto fold = [&](std::size_t from, std::size_t to) {
+        work.fold(&out, 1, arrays_.data(), {from >> shift, to >> shift});
     };
-    if (!claims()) return fold(from, to);
+    if (!claims()) return fold(0, bytes);
     const auto* theirs = static_cast<const unsigned char*>(arrays_[1 - rank_]);
-    prefetch_for_write(theirs + from, std::min(kClaim, to - from));
-    for (std::size_t at = from; at < to; at += kClaim) {
-        if (at + kClaim < to)
-            prefetch_for_write(theirs + at + kClaim, std::min(kClaim, to - at - kClaim));
-        fold(at, std::min(at + kClaim, to));
+    prefetch_for_write(theirs, std::min(kClaim, bytes));
+    for (std::size_t at = 0; at < bytes; at += kClaim) {
+        if (at + kClaim < bytes)
+            prefetch_for_write(theirs + at + kClaim, std::min(kClaim, bytes - at - kClaim));
+        fold(at, std::min(at + kClaim, bytes));
     }
 }
 
@@ -230,20 +225,10 @@ void Ring::put(const Work& work, std::size_t at) {
                      std::min(bytes_per_rank, to - from - at));
         return;
     }
-    auto [from, to] = sent_by(work, rank_);
+    auto [from, to] = work.sent_by(rank_);
     from = std::min(from + at, to);
     to = std::min(from + step(work), to);
-    // which no other rank needs
-    auto [kept, end] = shares_folds(work) ? folded_range(bytes, rank_) : Range{};
-    copy(mine, work.x + from, kept < end ? kept : to - from);
-    if (kept < end) copy(mine + end, work.x + from + end, to - from - end);
-}
-
-// The bytes of a segment that a rank folds for all ranks. Parts are whole cache lines, so few ranks
-// fold a short segment.
-Range Ring::folded_range(std::size_t bytes, int rank) const {
-    const auto [from, to] = chunk((bytes + kLine - 1) / kLine, size_, rank);
-    return {from * kLine, std::min(to * kLine, bytes)};
+    copy(mine, work.x + from, to - from);
 }
 
 // Copy this rank's data from the other ranks' segments.
@@ -252,7 +237,7 @@ void Ring::copy_out(const Work& work, std::size_t at) {
     const std::size_t bytes_per_rank = bytes / unsigned(size_);
     for (int ahead = 1; ahead < size_; ++ahead) {
         const int r = work.peer(ahead);
-        auto [from, to] = work.kind == ALLTOALL ? work.part(r) : sent_by(work, r);
+        auto [from, to] = work.kind == ALLTOALL ? work.part(r) : work.sent_by(r);
         if (from + at >= to) continue;
         const unsigned char* theirs =
             segment(r, bytes) + (work.kind == ALLTOALL ? rank_ * bytes_per_rank : 0);
@@ -264,30 +249,16 @@ void Ring::copy_out(const Work& work, std::size_t at) {
     }
 }
 
-// With few ranks, each folds the whole segment. With more, each folds its chunk in its own ring,
-// and the others copy it.
-bool Ring::reduce(const Work& work, std::size_t at) {
+// Each rank folds all that it gets: the whole segment of an all-reduce.
+void Ring::reduce(const Work& work, std::size_t at) {
     const std::size_t bytes = segment_bytes(work, at);
-    const std::size_t bytes_per_rank = bytes / unsigned(size_);
-    auto [first, last] = work.scatters() ? work.part(rank_) : Range{0, work.bytes()};
-    if (first + at >= last) return true;
-    unsigned char* mine = work.x + first + at;
-    for (int r = 0; r < size_; ++r)
-        arrays_[r] =
-            r == rank_ ? mine : segment(r, bytes) + (work.scatters() ? rank_ * bytes_per_rank : 0);
-    const bool shared = shares_folds(work);
-    auto [from, to] =
-        shared ? folded_range(bytes, rank_) : Range{0, std::min(step(work), last - first - at)};
-    void* outs[] = {work.result(first + at), segment(rank_, bytes)};
-    if (from < to) fold_segments(work, outs, shared ? 2 : 1, from, to);
-    if (!shared) return true;
-    if (!barrier_.pass()) return false;
-    for (int ahead = 1; ahead < size_; ++ahead) {
-        const int r = work.peer(ahead);
-        auto [a, b] = folded_range(bytes, r);
-        copy(mine + a, segment(r, bytes) + a, b - a);
-    }
-    return true;
+    const std::size_t offset = work.scatters() ? rank_ * (bytes / unsigned(size_)) : 0;
+    const auto [first, last] = work.scatters() ? work.part(rank_) : Range{0, work.bytes()};
+    if (first + at >= last) return;
+    auto array = arrays_.begin();
+    for (const int r : domains_.order)
+        *array++ = r == rank_ ? work.x + first + at : segment(r, bytes) + offset;
+    fold_segments(work, work.result(first + at), std::min(step(work), last - first - at));
 }
 
 }  // namespace hpcai::cpu

@@ -16,11 +16,11 @@ inline bool is_short(const Work& work) { return work.kind == ALLREDUCE && work.b
 
 class Ring {
 public:
-    Ring(int rank, int size, Slot* slots, Barrier& barrier)
-        : unshared_bytes(barrier.gathers() ? 0 : kShort),
-          rank_(rank),
+    Ring(int rank, int size, Slot* slots, const Domains& domains, Barrier& barrier)
+        : rank_(rank),
           size_(size),
           slots_(slots),
+          domains_(domains),
           barrier_(barrier),
           arrays_(size) {}
 
@@ -39,40 +39,33 @@ public:
     // In an all-gather each of two ranks copies its own segments and the other's in turn, which
     // pays on AMD's processors. Equal on all ranks.
     bool both_ways = on_amd();
-    // Up to so many bytes, kShort at most, each rank folds a whole all-reduce: it reads P - 1
-    // arrays instead of 2, and saves a barrier. Equal on all ranks.
-    std::size_t unshared_bytes;
+
+    // The chain uses the rings of more than two ranks too.
+    unsigned char* of(int rank) const { return slots_[rank].ring; }
+    std::size_t next(std::size_t bytes) const;
+    void advance(std::size_t bytes);
 
 private:
-    // up to so many ranks each fold a whole segment, instead of one part for all
-    static constexpr int kFew = 3;
-
     bool gather_both_ways(const Work& work, bool has_first);
     void copy_out(const Work& work, std::size_t at);
-    bool reduce(const Work& work, std::size_t at);
-    void fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from,
-                       std::size_t to) const;
-    bool shares_folds(const Work& work) const {
-        return work.kind == ALLREDUCE && size_ > kFew && work.bytes() > unshared_bytes;
-    }
-    Range folded_range(std::size_t bytes, int rank) const;
+    void reduce(const Work& work, std::size_t at);
+    void fold_segments(const Work& work, void* out, std::size_t bytes) const;
 
     std::size_t step(const Fetch& fetch) const;
     Range window(const Fetch& fetch, int rank, std::size_t round) const;
     std::size_t total_bytes(const Work& work) const;
     std::size_t step(const Work& work) const;
     std::size_t segment_bytes(const Work& work, std::size_t at) const;
-    std::size_t next(std::size_t bytes) const;
     unsigned char* segment(int rank, std::size_t bytes) const;
-    void advance(std::size_t bytes);
     bool claims() const { return size_ == 2; }
 
     const int rank_, size_;
     Slot* const slots_;
+    const Domains& domains_;
     Barrier& barrier_;
     std::size_t ring_end_ = 0;   // of the segment that was used last
     bool swapped_ = false;       // two ranks write into each other's rings, in this lap
-    std::vector<void*> arrays_;  // one of each rank, for a fold
+    std::vector<void*> arrays_;  // one of each rank, in the order of a fold
 };
 
 }  // namespace hpcai::cpu

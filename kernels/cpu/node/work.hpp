@@ -1,6 +1,7 @@
 // A collective among the ranks of a node: what it does, how its array is divided, and how it may
 // end.
 #pragma once
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <utility>
@@ -79,13 +80,17 @@ struct Work {
     int root, rank, ranks;
     unsigned char* x;
     std::size_t n, itemsize;
-    // the first so many ranks have chunks; fewer than all only in a reduce-scatter or an all-gather
+    // so many ranks have chunks; fewer than all only in a reduce-scatter or an all-gather
     int owners;
     // if set, a reduce-scatter writes this rank's chunk here, and only reads x
     unsigned char* out = nullptr;
+    // the ranks that have chunks, ascending; null if they are the first ranks
+    const std::int64_t* owner_ranks = nullptr;
 
     std::size_t bytes() const { return n * itemsize; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
+    // partial sums are f32, and twice as long as the array's elements
+    bool widens() const { return reduces() && (type == F16 || type == BF16); }
     // each rank gets different data
     bool scatters() const { return kind == ALLTOALL || kind == REDUCE_SCATTER; }
 
@@ -94,13 +99,28 @@ struct Work {
 
     // The elements of a rank's chunk.
     Range elements(int owner) const {
-        return owner < owners ? chunk(n, owners, owner) : Range{n, n};
+        const int index =
+            owner_ranks ? int(std::find(owner_ranks, owner_ranks + owners, owner) - owner_ranks)
+                        : owner;
+        return index < owners ? chunk(n, owners, index) : Range{n, n};
+    }
+
+    // The rank whose chunk has this element.
+    int owner_of(std::size_t element) const {
+        const auto index = ((std::uint64_t(element) + 1) * unsigned(owners) - 1) / n;
+        return int(owner_ranks ? owner_ranks[index] : index);
     }
 
     // The bytes that belong to a rank: its row in an all-to-all, else its chunk.
     Range part(int owner) const {
         const auto [from, to] = elements(owner);
         return {from * itemsize, to * itemsize};
+    }
+
+    // The bytes that a rank sends, if it sends the same to all others.
+    Range sent_by(int sender) const {
+        if (kind == ALLGATHER) return part(sender);
+        return {0, kind == BROADCAST && sender != root ? 0 : bytes()};
     }
 
     // Where the reduced value of this byte of x goes.
@@ -116,10 +136,15 @@ struct Work {
         return rank < other ? Range{0, half} : Range{half, row_bytes};
     }
 
-    // Fold these elements of one array of each rank, in the order of the ranks.
+    // Fold these elements of one array of each rank, from left to right.
     void fold(void* const* outs, int n_outs, const void* const* arrays, Range range) const {
         fold_ranks(type, op, outs, n_outs, arrays, ranks, divisor, range.first, range.second);
     }
+
+    // One domain's link in a chain of folds, which gives the bits of `fold`. Unless it is the first
+    // link, operands[0] is the result of the link before. Only the last one divides and rounds.
+    void fold_link(void* result, const void* const* operands, int count, std::size_t length,
+                   bool is_first, bool is_last) const;
 };
 
 // The buffers of a schedule, as in hpcai/comm/algorithms/schedule.py: the array, the scratch, and

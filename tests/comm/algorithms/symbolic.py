@@ -176,9 +176,10 @@ class Simulation:
             collective(first, arrays)
             return
         chunks = first.span._replace(start=0, stop=first.span.nbytes).cut(
-            first.owners, first.itemsize
+            len(first.owners), first.itemsize
         )
-        for (rank, step), chunk in zip(steps.items(), chunks, strict=False):
+        for owner, chunk in zip(first.owners, chunks, strict=True):
+            rank, step = list(steps.items())[owner]
             self.memory(rank, step.out)[:] = divided(
                 np.sum(arrays, 0)[chunk.start : chunk.stop], step.divisor
             )
@@ -203,11 +204,12 @@ class Simulation:
 
 def collective(step, arrays):
     """Do what the node does. A reduce-scatter leaves rubbish outside a rank's chunk."""
-    owners = range(step.owners)
-    chunks = [
-        bytes_of(split(step.span.nbytes // step.itemsize, step.owners, owner), step.itemsize)
-        for owner in owners
-    ]
+    owners = step.owners
+    length = step.span.nbytes // step.itemsize
+    chunks = {
+        owner: bytes_of(split(length, len(owners), index), step.itemsize)
+        for index, owner in enumerate(owners)
+    }
     before = np.array(arrays)
     for local_rank, x in enumerate(arrays):
         if step.kind == "allreduce":

@@ -14,6 +14,7 @@ from hpcai.comm import threads
 from hpcai.comm.algorithms import rooted, uneven
 from hpcai.comm.algorithms.schedule import Pacing
 from hpcai.comm.calls import out_of_place
+from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
@@ -367,7 +368,7 @@ def test_ranks_that_a_leader_releases():
 
     def program(comm):
         if comm.shares_memory:
-            comm.dispatch.memory.native.leader = 0
+            comm.dispatch.memory.follow(BarrierPlan("one", 0))
         check_cases(comm, range(4), [30, 30_000], functools.partial(by_numpy, comm.rank))
         with pytest.raises(RankMismatch):
             comm.gather(ONES) if comm.rank == 1 else comm.allreduce(np.ones(3))

@@ -2,6 +2,7 @@
 
 import pytest
 
+from hpcai.comm.base import domains
 from hpcai.comm.launch import host, topology
 from hpcai.comm.launch.topology import Location
 
@@ -45,6 +46,25 @@ def test_a_rank_has_the_cache_and_numa_node_that_hold_all_its_cores(two_sockets)
     assert topology.location(range(8, 16)) == Location(None, 1)
     assert topology.location([7, 8]) == Location(None, None)
     assert sorted(topology.numa_nodes()) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "cores_of_ranks, expected",
+    [
+        ([{0}, {1, 17}, {8}, {31}], ((0, 1), (2, 3))),
+        ([{0}, {8}, {1}, {9}, {2}], ((0, 2, 4), (1, 3))),
+        ([set(range(8)), set(range(8, 16))] * 2, ((0, 2), (1, 3))),
+        ([set(range(32))] * 4, ((0, 1, 2, 3),)),
+        ([{0}, {1}, set(range(32))], ((0, 1), (2,))),
+        ([{0}, {7, 8}, {9}], ((0, 1, 2),)),
+    ],
+)
+def test_ranks_find_their_domains(two_sockets, monkeypatch, cores_of_ranks, expected):
+    names = []
+    for cores in cores_of_ranks:
+        monkeypatch.setattr(topology.os, "sched_getaffinity", {0: cores}.get)
+        names.append(topology.domain(len(names)))
+    assert domains.named(names) == expected
 
 
 def test_a_machine_that_tells_nothing_has_no_locations(tmp_path, monkeypatch):

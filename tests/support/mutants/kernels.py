@@ -38,6 +38,7 @@ BARRIER = "cpu/node/barrier.cpp"
 ATTACH = "cpu/node/attach.cpp"
 HEAP = "cpu/node/heap.cpp"
 RING = "cpu/node/ring.cpp"
+CHAIN = "cpu/node/chain.cpp"
 FAST_PATH = "cpu/node/python.cpp"
 
 
@@ -101,15 +102,19 @@ FAULTS = (
     Fault(NODE, "agreement.none_symmetric &= announced(r).place < 0;", "", "symmetric on some ranks is symmetric on none"),
     Fault(NODE, "attach.cancel_copies();", "", "after an error: a frozen rank makes the copy that it has prepared"),
     Fault(HEAP, "MAP_PRIVATE |", "MAP_SHARED |", "after an error: a frozen rank writes into a symmetric array"),
-    Fault(BARRIER, "status == DONE && anyone_left() &&", "false &&", "after an error: a late rank does its work"),
+    Fault(BARRIER, "anyone_left() && is_abandoned()", "false", "after an error: a late rank does its work"),
     Fault(BARRIER, "on_wait(moves_messages)", "on_wait(false)", "a rank that waits moves no messages"),
-    Fault(ATTACH, "r != rank_ && !copy_piece(WRITE", "r > rank_ && !copy_piece(WRITE", "lower ranks do not get the result"),
+    Fault(ATTACH, "!copy_piece(WRITE, r, array_of", "r > rank_ && !copy_piece(WRITE, r, array_of", "lower ranks do not get the result"),
     Fault(ATTACH, "copy_range(READ, r, {0, pushed.first}, work.x) &&", "", "a broadcast without the part before the root's"),
     Fault(HEAP, "copy_range(work.x, theirs, {pushed.second, work.bytes()});", "", "a symmetric broadcast without its end"),
     Fault(WORK, "Range{half, row_bytes}", "Range{row_bytes - half, row_bytes}", "the middle byte of a row is not swapped"),
     Fault(RING, "<= kRing ? begin : 0", "<= kRing ? 0 : 0", "a segment over the one that others read"),
-    Fault(RING, "if (kept < end) copy(mine + end", "if (false) copy(mine + end", "what lies behind a rank's own share"),
-    Fault(RING, "+ (work.scatters() ? rank_ * bytes_per_rank : 0)", "+ (work.scatters() ? 0 : 0)", "each rank folds what is for rank 0"),
+    Fault(RING, "segment(r, bytes) + offset;", "segment(r, bytes);", "each rank folds what is for rank 0"),
+    Fault(CHAIN, "Range{gap.second, range.second}}", "Range{}}", "what lies behind a rank's own share"),
+    Fault(CHAIN, " || neighbors().size() == 1)", ")", "a domain of one rank relays over its own sums"),
+    Fault(CHAIN, "work.widens() ? 2 * offset : offset", "offset", "partial sums of 16-bit floats overlap"),
+    Fault(WORK, "owner_ranks ? owner_ranks[index] : index", "index", "an all-gather reads the first ranks, not the rails"),
+    Fault(NODE, "below.agreement.same_call && below.digest", "below.digest", "a mismatch deep in the tree"),
     Fault(FAST_PATH, "= !out && !PyArray_ISCARRAY(x);", "= false;", "any memory takes the fast path"),
     Fault(FAST_PATH, "operation == kMean ? size : 1", "1", "a mean is a sum"),
     Fault(FAST_PATH, "PyArray_DIM(x, 0) != size", "false", "rows for other ranks than there are"),
@@ -129,6 +134,7 @@ TESTS = (
     "tests/ops",
     "tests/compress",
     "tests/nn",
+    "tests/comm/transport/shared_memory/test_domains.py",
     "tests/comm/transport/shared_memory/test_node.py",
     "tests/comm/transport/shared_memory/test_node_failures.py",
     "tests/comm/test_communicator.py",

@@ -1,10 +1,9 @@
-"""How the ranks of a node meet: at one flat barrier, or in groups with a leader each.
+"""How the ranks of a node meet: at one flat barrier, or in a tree.
 
-At a flat barrier each of P ranks reads a cache line of every other rank. With groups only the
-leaders do, and the other ranks read one line of their leader, which is near: fewer lines cross
-between caches, for one more hop. Likewise every rank may fold all of a short array, or fold one
-part for all ranks and pass one more barrier. All plans give the same bytes. The faster plan depends
-on the processor, so `python -m hpcai.doctor --tune` measures it.
+At a flat barrier each of P ranks reads a cache line of every other rank. In a tree a rank reads
+those of a few ranks nearby: fewer lines cross between caches, for more hops. Likewise every rank
+may fold all of a short array, or fold one part for all ranks and pass more barriers. All plans give
+the same bytes. `python -m hpcai.doctor --tune` measures which is fastest on a processor.
 """
 
 from __future__ import annotations
@@ -13,29 +12,24 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from hpcai.comm.base import domains as node_domains
 from hpcai.comm.base import tuning_cache
-from hpcai.comm.launch.topology import Location
+from hpcai.comm.base.domains import Domains, Tree
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.core.environment import BARRIERS
 
 FILE = "barrier"
 """The name of the cache file with the plans."""
 
-MAX_FLAT_RANKS = 32
-"""Untuned, up to this many ranks meet at a flat barrier."""
-
 SHORT_BYTES = 8192
-"""Those ranks each fold the full array up to this size (kernels/cpu/node)."""
-
-NO_LEADER = -1
-"""The leader of every rank at a flat barrier."""
+"""At a flat barrier each rank folds the full array up to this size (kernels/cpu/node)."""
 
 
 class BarrierPlan(NamedTuple):
     """How the ranks of a node synchronize.
 
     Attributes:
-        groups: "flat", a leader for each "cache" or "numa" node, or "one" leader.
+        groups: "flat", or a tree by "cache", by "numa" domain, or of all ranks as "one".
         unshared_bytes: the size up to which every rank folds the whole array of an all-reduce.
     """
 
@@ -43,41 +37,46 @@ class BarrierPlan(NamedTuple):
     unshared_bytes: int
 
 
-def untuned(ranks: int) -> BarrierPlan:
+def untuned(domains: Domains) -> BarrierPlan:
     """Return the plan that applies until the doctor has measured another."""
-    return BarrierPlan("flat", SHORT_BYTES) if ranks <= MAX_FLAT_RANKS else BarrierPlan("one", 0)
+    if node_domains.is_flat(domains):
+        return BarrierPlan("flat", SHORT_BYTES)
+    return BarrierPlan("numa", 0)
 
 
-def plan(ranks: int) -> tuple[BarrierPlan, str]:
+def key(domains: Domains) -> str:
+    """Return the cache's key, which names the ranks, the machine, and the domains if several."""
+    suffix = f", {len(domains)} NUMA domains" if len(domains) > 1 else ""
+    return staging.key(sum(map(len, domains))) + suffix
+
+
+def plan(domains: Domains) -> tuple[BarrierPlan, str]:
     """Return the plan, and the origin of its groups: "$HPCAI_BARRIER", "tuned" or "untuned"."""
-    tuned = tuning_cache.read(FILE, _parse).get(staging.key(ranks))
+    tuned = tuning_cache.read(FILE, _parse).get(key(domains))
     if setting := os.environ.get("HPCAI_BARRIER"):
-        return (tuned or untuned(ranks))._replace(groups=setting), "$HPCAI_BARRIER"
-    return (untuned(ranks), "untuned") if tuned is None else (tuned, "tuned")
+        return (tuned or untuned(domains))._replace(groups=setting), "$HPCAI_BARRIER"
+    return (untuned(domains), "untuned") if tuned is None else (tuned, "tuned")
 
 
-def leaders(groups: str, locations: Sequence[Location]) -> list[int]:
-    """Return each rank's leader: the lowest rank of its group.
+def tree(groups: str, domains: Domains, caches: Sequence[int | None]) -> Tree:
+    """Return the tree of a plan's groups. caches: each rank's, as in `topology.Location`.
 
-    If a rank's group is unknown, the untuned groups apply.
-
-    >>> leaders("cache", [Location(cache, 0) for cache in (0, 8, 0, 8, 16)])
-    [0, 1, 0, 1, 4]
+    >>> tree("cache", ((0, 1, 2, 3),), caches=[0, 0, 2, 2]).parents
+    [-1, 0, 0, 2]
     """
-    if groups in ("flat", "one"):
-        return [NO_LEADER if groups == "flat" else 0] * len(locations)
-    names = [getattr(location, groups) for location in locations]
-    if None in names:
-        return leaders(untuned(len(locations)).groups, locations)
-    return [names.index(name) for name in names]
+    if groups == "flat":
+        return Tree()
+    if groups == "one":
+        return node_domains.tree([tuple(node_domains.order(domains))])
+    return node_domains.tree(domains, caches if groups == "cache" else ())
 
 
-def save(tuned: BarrierPlan, ranks: int) -> str:
+def save(tuned: BarrierPlan, domains: Domains) -> str:
     """Add or replace the plan of this machine in the cache; returns the file's path.
 
     Raises: OSError.
     """
-    return str(tuning_cache.write(FILE, {staging.key(ranks): tuned._asdict()}))
+    return str(tuning_cache.write(FILE, {key(domains): tuned._asdict()}))
 
 
 def _parse(entry: Mapping[str, Any]) -> BarrierPlan:

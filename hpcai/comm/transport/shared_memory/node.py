@@ -4,8 +4,9 @@ Each rank folds its own chunk straight from all ranks' arrays and writes the res
 between two barriers (kernels/cpu/node/). *Symmetric* arrays (`Communicator.symmetric_empty`) are in
 shared memory and are reduced in place. Other arrays are read and written in place by the kernel's
 cross-memory attach; if a site forbids that (or HPCAI_REACH=0), they are copied through small
-segments in shared memory. Values are always folded in the order of the ranks, so arrays of either
-kind and any length give the same bytes.
+segments in shared memory. Ranks in several NUMA domains pass segments from domain to domain.
+Values are always folded in the same order, so arrays of either kind and any length give the same
+bytes.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 
 from hpcai.comm.base import votes
+from hpcai.comm.base.domains import Domains
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch import host, topology
 from hpcai.comm.launch.launcher import launch
@@ -64,15 +66,17 @@ ABANDONED, INTERRUPTED, NESTED, LINK_FAILED, COUNTED = range(5, len(STATUSES))
 class Node:
     """The shared memory of a communicator whose ranks are all on one node."""
 
-    def __init__(self, transport: Transport, slots: Array):
+    def __init__(self, transport: Transport, slots: Array, domains: Domains):
         """Set up the node. Collective.
 
         slots: shared memory with one slot per rank, for its barrier flags, key and segments.
         """
         self.transport = transport
         self.slots = slots
+        self.domains = domains
         self.given_up = False
-        is_oversubscribed = max(launch().local_size, transport.size) > host.node_cores()
+        ranks_on_node = max(launch().local_size, transport.size)
+        is_oversubscribed = ranks_on_node > host.node_cores()
         self.native = native.node(
             transport.rank, transport.size, slots, timeouts.timeout_s(), is_oversubscribed
         )
@@ -85,9 +89,9 @@ class Node:
 
         tuned = None
         if transport.rank == 0:
-            tuned = (staging.limits(transport.size), barriers.plan(transport.size))
+            tuned = (staging.limits(transport.size), barriers.plan(domains))
         (limits, self.staged_by), (plan, self.planned_by) = transport.broadcast_object(tuned)
-        self._probe_abilities()
+        self._probe_abilities(may_interrupt=ranks_on_node <= 2)
 
         # The kernels read the count of messages in flight by its address.
         counter = 0 if transport.in_flight is None else transport.in_flight.buffer_info()[0]
@@ -97,10 +101,11 @@ class Node:
         self.stage(limits)
         self.follow(plan)
 
-    def _probe_abilities(self) -> None:
+    def _probe_abilities(self, may_interrupt: bool) -> None:
         """Find whether all ranks can attach to each other, see each other end, and use membarrier.
 
-        Collective.
+        Collective. may_interrupt: whether membarrier may be used, which stops all ranks of the job
+        on this node for a moment.
         """
         transport = self.transport
         pid_space = (host.boot_id(), host.namespace())
@@ -113,7 +118,7 @@ class Node:
         local_abilities = (
             may_attach and self.native.probe_attach(),
             same_pid_space and self.native.watch(),
-            self.native.register_membarrier(),
+            may_interrupt and self.native.register_membarrier(),
         )
         abilities = votes.distinct(transport, local_abilities)
         can_attach, can_watch, has_membarrier = zip(*abilities, strict=True)
@@ -136,12 +141,12 @@ class Node:
 
     def follow(self, plan: barriers.BarrierPlan) -> None:
         """Use this plan, which is equal on all ranks, from the next call on. Collective."""
-        locations = [topology.Location(None, None)] * self.transport.size
-        if plan.groups in topology.Location._fields:
-            locations = self.transport.exchange(topology.location())
+        caches = []
+        if plan.groups == "cache":
+            caches = self.transport.exchange(topology.location().cache)
         self.plan = plan
         self.native.unshared_bytes = plan.unshared_bytes
-        self.native.leader = barriers.leaders(plan.groups, locations)[self.transport.rank]
+        self.native.arrange(self.domains, *barriers.tree(plan.groups, self.domains, caches))
 
     def numa_node(self) -> int:
         """Return the NUMA node on which this rank's segments lie; -1 if Linux does not tell."""
@@ -298,7 +303,7 @@ class _Part:
         self.__array_interface__ = memory.__array_interface__
 
 
-def attach(transport: Transport) -> Node | None:
+def attach(transport: Transport, domains: Domains) -> Node | None:
     """Return the Node of this transport's ranks, which are on one node. Collective.
 
     Returns: None for one rank, for more than MAX_RANKS, without shared memory, without the
@@ -315,7 +320,7 @@ def attach(transport: Transport) -> Node | None:
             mapping.warn(f"{counted(transport.size, 'rank')} cannot share memory", obstacle)
         return None
     slots = transport.shared(native.slot_bytes())
-    return None if slots is None else Node(transport, slots)
+    return None if slots is None else Node(transport, slots, domains)
 
 
 _allowed_ancestors: set[int] = set()

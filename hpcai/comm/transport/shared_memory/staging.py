@@ -3,6 +3,7 @@
 A copy through a segment that stays in the cache needs no system call; cross-memory attach moves
 each element once. Which is faster depends on the collective, the size and the processor. `python -m
 hpcai.doctor --tune` measures the limits; until then the defaults for the processor's vendor apply.
+With more ranks the limits rise, since each system call moves only one rank's piece of an array.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from hpcai.comm.algorithms import node_counter
 from hpcai.comm.base import tuning_cache
 from hpcai.core.text import counted
 
@@ -86,10 +88,12 @@ def limits(ranks: int) -> tuple[Limits, str]:
     if setting := os.environ.get("HPCAI_STAGED_BYTES"):
         return uniform_limits(int(setting)), "$HPCAI_STAGED_BYTES"
     tuned = _read().get(key(ranks))
-    if tuned is not None:
-        return tuned, "tuned"
     for_few, for_many = VENDOR_LIMITS.get(tuning_cache.vendor(), DEFAULT_LIMITS)
-    return (for_few if ranks <= FEW else for_many), "untuned"
+    found = tuned or (for_few if ranks <= FEW else for_many)
+    if ranks > 2:
+        floors = (node_counter.min_staged_bytes(kind, ranks) for kind in Limits._fields)
+        found = Limits(*map(max, found, floors))
+    return found, "untuned" if tuned is None else "tuned"
 
 
 def uniform_limits(nbytes: int) -> Limits:

@@ -21,8 +21,9 @@ import traceback
 import numpy as np
 
 from hpcai.comm.algorithms.schedule import ARRAY, piece_table, split
+from hpcai.comm.base import domains
 from hpcai.comm.checking import checks
-from hpcai.comm.transport.shared_memory import node
+from hpcai.comm.transport.shared_memory import barriers, node
 from hpcai.core.xp import CODES
 from hpcai.ops import native
 
@@ -93,7 +94,7 @@ def gather(kernels, rank, size, x, root, key):
 class History:
     def __init__(self, seed):
         self.rng = rng = random.Random(seed)  # forked ranks go on drawing the same numbers
-        self.size = rng.randint(2, 4)
+        self.size = rng.randint(2, 5)
         self.fault = rng.choice(FAULTS)
         self.victim = rng.randrange(self.size)
         self.faulty_call = rng.randrange(CALLS - 1)
@@ -143,8 +144,10 @@ class History:
         kernels.add_block(1, self.heap.ctypes.data, ELEMENTS * 4, self.file)
         kernels.serve_python(threading.get_ident(), None, 0, print)
         kernels.use_membarrier(self.rng.random() < 0.7 and kernels.register_membarrier())
-        group = self.rng.choice([0, 0, 0, 2, self.size])
-        kernels.leader = rank // group * group if group else -1
+        count = self.rng.choice([1, 1, 2, 3])
+        node_domains = domains.named([self.rng.randrange(count) for _ in range(self.size)])
+        groups = self.rng.choice(["flat", "numa", "numa", "one"])
+        kernels.arrange(node_domains, *barriers.tree(groups, node_domains, caches=()))
         kernels.grace_s = 0.01
         kernels.unshared_bytes = self.rng.choice([0, 8192])
         native.kernels().allow_attach(os.getppid())

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.base import tuning_cache
+from hpcai.comm.base import domains, tuning_cache
 from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import barriers, staging
@@ -50,27 +50,25 @@ def results(comm, symmetric):
 
 
 @pytest.mark.parametrize("size", [8, pytest.param(16, marks=pytest.mark.slow)])
-def test_all_plans_give_the_same_bytes(size, here):
+def test_all_plans_give_the_same_bytes(size, here, monkeypatch):
     """Ranks take the 3 caches in turn, as under --map-by l3cache; two caches share a NUMA node."""
 
     def program(comm):
         here.location = Location(comm.rank % 3, comm.rank % 3 // 2)
         symmetric = comm.symmetric_empty(40_001, np.float32)
         expected = results(comm, symmetric)
-        leaders = []
         for groups, nbytes in zip(BARRIERS, (0, 512, 8192, 32), strict=True):
             comm.dispatch.memory.follow(BarrierPlan(groups, nbytes))
             assert results(comm, symmetric) == expected
-            leaders.append(comm.dispatch.memory.native.leader)
-        return leaders
 
-    assert threads.run(size, program) == [
-        [-1, rank % 3, rank % 3 // 2 * 2, 0] for rank in range(size)
-    ]
+    monkeypatch.setattr(topology, "domain", lambda rank: rank % 3 // 2)
+    threads.run(size, program)
 
 
-@pytest.mark.parametrize("late", [2, 3])
-def test_every_group_names_a_late_leader_or_member(late, here):
+@pytest.mark.parametrize("late", range(6))
+def test_every_group_names_a_late_leader_or_member(late, here, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NUMA", "4")
+
     def program(comm):
         here.location = Location(comm.rank // 2, 0)
         group = comm.split(0)
@@ -86,44 +84,41 @@ def test_every_group_names_a_late_leader_or_member(late, here):
     threads.run(6, program)
 
 
-def test_ranks_that_are_not_bound_keep_the_untuned_barrier():
-    assert barriers.leaders("cache", [Location(0, 0), Location(None, 0)]) == [-1, -1]
-    assert barriers.leaders("numa", [Location(None, 1), Location(None, 0), Location(None, 1)]) == [
-        0,
-        1,
-        0,
-    ]
-    assert barriers.leaders("numa", [Location(None, None)] * 33) == [0] * 33
+def test_a_tree_has_one_root_and_each_leader_is_above_its_group():
+    node = domains.grouped(rank % 11 for rank in range(300))
+    for groups in BARRIERS[1:]:
+        parents, led = barriers.tree(groups, node, caches=[rank % 33 for rank in range(300)])
+        assert domains.order(led) == domains.order(node)
+        leaders = [group[0] for group in led]
+        assert parents[leaders[-1]] == domains.NO_PARENT
+        for index, (leader, *members) in enumerate(led):
+            assert leader == leaders[-1] or parents[leader] in leaders[index + 1 :]
+            for position, member in enumerate(members):
+                assert parents[member] in (leader, *members[:position])
 
 
-@pytest.mark.parametrize("size", [2, 32, 33])
-def test_the_untuned_plan_is_that_of_the_kernels(size):
-    memory = threads.run(1, lambda comm: comm.transport.shared(size * native.slot_bytes()))[0]
-    kernels = native.node(1, size, memory, 1.0, True)
-    plan = barriers.untuned(size)
-    assert (kernels.leader, kernels.unshared_bytes) == (
-        barriers.leaders(plan.groups, [None] * size)[1],
-        plan.unshared_bytes,
-    )
-    with pytest.raises(ValueError, match="expected a rank"):
-        kernels.leader = size
+@pytest.mark.parametrize(
+    "ranks, count, groups", [(2, 1, "flat"), (16, 1, "flat"), (17, 1, "numa"), (4, 2, "numa")]
+)
+def test_only_few_ranks_of_one_domain_have_a_flat_barrier(ranks, count, groups):
+    assert barriers.untuned(domains.in_blocks(ranks, count)).groups == groups
 
 
-def test_a_tuned_plan_holds_for_its_number_of_ranks_and_the_variable_overrides_its_groups(
+def test_a_tuned_plan_holds_for_its_ranks_and_domains_and_the_variable_overrides_its_groups(
     monkeypatch,
 ):
     def program(comm):
-        return (
-            comm.dispatch.memory.native.leader,
-            comm.dispatch.memory.native.unshared_bytes,
-            comm.dispatch.memory.planned_by,
-        )
+        memory = comm.dispatch.memory
+        return memory.plan.groups, memory.native.unshared_bytes, memory.planned_by
 
-    barriers.save(BarrierPlan("one", 256), 5)
-    assert threads.run(5, program) == [(0, 256, "tuned")] * 5
-    assert threads.run(4, program) == [(-1, 8192, "untuned")] * 4
+    barriers.save(BarrierPlan("one", 256), domains.in_blocks(5))
+    assert threads.run(5, program) == [("one", 256, "tuned")] * 5
+    assert threads.run(4, program) == [("flat", 8192, "untuned")] * 4
+    with monkeypatch.context() as patch:
+        patch.setenv("HPCAI_RANKS_PER_NUMA", "3")
+        assert threads.run(5, program) == [("numa", 0, "untuned")] * 5
     monkeypatch.setenv("HPCAI_BARRIER", "flat")
-    assert threads.run(5, program) == [(-1, 256, "$HPCAI_BARRIER")] * 5
+    assert threads.run(5, program) == [("flat", 256, "$HPCAI_BARRIER")] * 5
 
 
 @pytest.mark.parametrize(
@@ -133,7 +128,7 @@ def test_a_damaged_plan_is_ignored(groups, nbytes):
     tuning_cache.cache_file(barriers.FILE).write_text(
         json.dumps({staging.key(8): {"groups": groups, "unshared_bytes": nbytes}})
     )
-    assert barriers.plan(8) == (barriers.untuned(8), "untuned")
+    assert barriers.plan(domains.in_blocks(8)) == (BarrierPlan("flat", 8192), "untuned")
 
 
 @pytest.mark.mpi
@@ -150,7 +145,10 @@ def test_processes_meet_in_groups(comm, here):
 
 
 def test_plans_at_both_limits_are_saved_beside_each_other(tmp_path):
-    plans = {4: BarrierPlan("one", 0), 8: BarrierPlan("numa", 8192)}
-    for ranks, plan in plans.items():
-        assert barriers.save(plan, ranks) == str(tmp_path / "barrier.json")
-    assert {ranks: barriers.plan(ranks)[0] for ranks in plans} == plans
+    plans = {
+        domains.in_blocks(8): BarrierPlan("one", 0),
+        domains.in_blocks(8, 2): BarrierPlan("numa", 8192),
+    }
+    for node, plan in plans.items():
+        assert barriers.save(plan, node) == str(tmp_path / "barrier.json")
+    assert {node: barriers.plan(node)[0] for node in plans} == plans

@@ -310,7 +310,7 @@ def test_rights_are_granted_only_if_the_first_attach_fails(
 ):
     monkeypatch.setattr(node, "grant_attach_rights", Mock(return_value=is_granted))
     kernels = Mock(probe_attach=Mock(side_effect=probes), watch=bool, register_membarrier=bool)
-    node.Node._probe_abilities(Mock(transport=threads.alone().transport, native=kernels))
+    node.Node._probe_abilities(Mock(transport=threads.alone().transport, native=kernels), True)
     assert (kernels.attaches, node.grant_attach_rights.called) == (attaches, not probes[0])
 
 
@@ -320,7 +320,7 @@ def test_an_ability_counts_only_if_all_ranks_have_it(monkeypatch, unable):
         probe = Mock(return_value=comm.rank != unable)
         kernels = Mock(probe_attach=probe, watch=probe, register_membarrier=probe)
         memory = Mock(transport=comm.transport, native=kernels)
-        node.Node._probe_abilities(memory)
+        node.Node._probe_abilities(memory, may_interrupt=True)
         return kernels.attaches, memory.notices_ends, *kernels.use_membarrier.call_args.args
 
     monkeypatch.setattr(node, "grant_attach_rights", lambda transport: False)
@@ -331,7 +331,7 @@ def test_an_ability_counts_only_if_all_ranks_have_it(monkeypatch, unable):
 def test_more_than_2048_ranks_share_no_memory(monkeypatch, size, rank, warns):
     monkeypatch.setattr(node.mapping, "warn", Mock())
     transport = Mock(size=size, rank=rank, shared=Mock(return_value=None))
-    assert node.attach(transport) is None
+    assert node.attach(transport, ()) is None
     assert (transport.shared.called, node.mapping.warn.called) == (size == 2048, warns)
 
 

@@ -16,6 +16,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.transport.shared_memory import node
+from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.ops import native
 from tests.comm.transport.shared_memory.histories import KINDS, is_right, values
@@ -144,10 +145,9 @@ def test_access_that_is_denied_to_one_rank_is_an_error_on_all(kind, monkeypatch)
 
 
 @pytest.mark.parametrize("size", [5, pytest.param(33, marks=pytest.mark.slow)])
-def test_many_ranks_get_results_and_mismatches_through_rank_0(size):
+def test_many_ranks_get_results_and_mismatches_through_a_tree(size):
     def program(comm):
-        assert comm.dispatch.memory.native.leader == (0 if size > 32 else -1)
-        comm.dispatch.memory.native.leader = comm.dispatch.memory.native.unshared_bytes = 0
+        comm.dispatch.memory.follow(BarrierPlan("one", 0))
         for kind, n in [
             *((kind, 20 * size) for kind in KINDS),
             *(("allreduce", n) for n in (1, 8, 9, 17, 2048, 40_001)),

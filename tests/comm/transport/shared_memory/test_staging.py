@@ -24,15 +24,15 @@ def cache(monkeypatch, tmp_path):
 def test_the_variable_overrides_tuned_limits_which_override_the_vendors(cache, monkeypatch, vendor):
     monkeypatch.setattr(tuning_cache, "vendor", lambda: vendor)
     few, more = staging.VENDOR_LIMITS.get(vendor, staging.DEFAULT_LIMITS)
-    assert [staging.limits(ranks) for ranks in (2, 3, 4, 8)] == [
-        (expected, "untuned") for expected in (few, few, more, more)
-    ]
+    assert staging.limits(2) == (few, "untuned")
+    assert [staging.limits(ranks)[0].allreduce for ranks in (3, 4)] == [few[0], more[0]]
     tuned = staging.Limits(1, 0, 3, 4, 12345)
     staging.save(tuned, 2)
     staging.save(staging.uniform_limits(0), 3)
     assert staging.limits(2) == (tuned, "tuned")
-    assert staging.limits(3) == (staging.uniform_limits(0), "tuned")
-    assert staging.limits(4) == (more, "untuned")
+    assert staging.limits(3) == ((48 << 10,) * 4 + (96 << 10,), "tuned")  # pieces of 16 KiB
+    assert staging.limits(4)[1] == "untuned"
+    assert min(staging.limits(1024)[0]) == 16 << 20
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
     assert staging.limits(2) == (staging.uniform_limits(0), "$HPCAI_STAGED_BYTES")
 

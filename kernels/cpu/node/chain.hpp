@@ -1,0 +1,62 @@
+// Collectives that follow the NUMA domains, so that each byte crosses between two domains once in
+// each direction. The array passes through the rings in segments, and a barrier ends each *tick*:
+//
+//   put    each rank copies a segment to its ring; a symmetric array is read where it lies
+//   fold   each rank continues a part of the previous domain's sum with its own domain's values
+//   relay  each rank copies a part of the finished segment into its domain
+//   get    each rank copies the segment from there to its array
+//
+// A tick does each step on a different segment, so all domains work at once. What a tick writes,
+// the next one reads. No rank writes another rank's array.
+#pragma once
+#include "domains.hpp"
+#include "ring.hpp"
+
+namespace hpcai::cpu {
+
+class Chain {
+public:
+    Chain(int rank, const Domains& domains, Ring& ring, Barrier& barrier)
+        : rank_(rank),
+          domains_(domains),
+          ring_(ring),
+          barrier_(barrier),
+          operands_(domains.order.size() + 1) {}
+
+    // The first tick on a private array. It writes only this rank's ring.
+    void start(const Work& work);
+    // stride: from one rank's symmetric array to the next; 0 if arrays are private.
+    // has_started: no rank needs the first tick any more. False if a barrier failed.
+    bool run(const Work& work, std::ptrdiff_t stride, bool has_started);
+
+private:
+    void prepare(const Work& work, std::ptrdiff_t stride);
+    void tick(const Work& work, std::size_t number);
+    void put(const Work& work, Range segment) const;
+    void fold(const Work& work, Range segment);
+    void relay(const Work& work, Range segment) const;
+    void get(const Work& work, Range segment, const unsigned char* finished) const;
+
+    Range part_of(Range segment) const;
+    const unsigned char* input(const Work& work, int rank, Range segment, std::size_t at) const;
+    unsigned char* sums(int domain, std::size_t tick_offset) const;
+    unsigned char* relayed(std::size_t tick_offset) const;
+    int domain() const { return domains_.of[rank_]; }
+    const Ranks& neighbors() const { return domains_.ranks[domain()]; }
+
+    const int rank_;
+    const Domains& domains_;
+    Ring& ring_;
+    Barrier& barrier_;
+    std::vector<const void*> operands_;
+
+    // Of the running call.
+    int position_ = 0;  // of this rank in its domain
+    std::ptrdiff_t stride_ = 0;
+    std::size_t segment_bytes_ = 0;
+    std::size_t tick_bytes_ = 0;  // what a tick takes of each ring: a segment, then its sums
+    std::size_t writes_ = 0;      // the offset of this tick's bytes in the rings
+    std::size_t reads_ = 0;       // and of the previous tick's
+};
+
+}  // namespace hpcai::cpu
