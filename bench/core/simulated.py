@@ -81,6 +81,14 @@ and latency. The counter adds folds to transfers, which the schedules partly ove
 untuned. `hierarchical` is the ring. The last column is for a tree with 16 spines, which has half
 the bisection bandwidth."""
 
+FULL_NODES = """\
+Microseconds of the same all-reduce with many ranks on a node: SimGrid's time for "auto" with one
+rank a node, plus what the counter predicts for a node's own all-reduce, with the cost model's
+assumed speeds. In parentheses is the node's share."""
+
+NODES = ((8, 2), (128, 2), (128, 8))
+"""The ranks and NUMA domains of full nodes."""
+
 SCALING = """\
 Milliseconds of a step of GPT-2 small (124 million parameters), with the trainer's own buckets and
 calls as the forecast records them. Their times are SimGrid's, and in parentheses the counter's.
@@ -150,6 +158,22 @@ def allreduce_table(
             f"{auto_ratio(TREE.nodes, nbytes, of_tree[nbytes]):.2f}" for of_tree in (times, tapered)
         ]
         lines.append(table_row(*cells))
+    return lines
+
+
+def full_nodes_table(times: dict[int, dict[str, float]]) -> list[str]:
+    """Return the table of all-reduces with many ranks on each node."""
+    shape = WorldShape(TREE.nodes, 1, TREE.nodes)
+    titles = (f"{ranks} ranks in {domains} domains" for ranks, domains in NODES)
+    lines = [table_header("bytes", *titles)]
+    for nbytes, seconds in times.items():
+        network_s = seconds[cost_model.choose(nbytes, shape, Constants())]
+        cells = []
+        for ranks, domains in NODES:
+            node_s = forecast_cost.node_allreduce_s(nbytes, ranks, domains, TREE.constants)
+            total_s = network_s + node_s
+            cells.append(f"{1e6 * total_s:,.0f} ({node_s / total_s:.0%})")
+        lines.append(table_row(format_size(nbytes), *cells))
     return lines
 
 
@@ -267,6 +291,8 @@ def main() -> int:
         "## All-reduce on 1,024 nodes",
         textwrap.fill(ALLREDUCE, 130),
         "\n".join(allreduce_table(times, tapered)),
+        textwrap.fill(FULL_NODES, 130),
+        "\n".join(full_nodes_table(times)),
         "## Weak scaling",
         textwrap.fill(
             SCALING.format(

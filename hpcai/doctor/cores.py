@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 
 from hpcai.comm.base import votes
-from hpcai.comm.base.domains import Domains
+from hpcai.comm.base.domains import Domains, are_interleaved
 from hpcai.comm.base.timing import seconds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import topology
@@ -108,9 +108,9 @@ def describe_domains(domains: Domains) -> str:
     """
     sizes = " + ".join(str(len(ranks)) for ranks in domains)
     text = f"collectives follow {len(domains)} domains of {sizes} ranks"
-    if all(ranks[-1] - ranks[0] < len(ranks) for ranks in domains):
-        return text
-    return f"{text}; the ranks are interleaved, so sums round differently than in blocks"
+    if are_interleaved(domains):
+        return f"{text}; the ranks are interleaved, so sums round differently than in blocks"
+    return text
 
 
 def describe(plan: BarrierPlan, domains: Domains) -> str:

@@ -26,7 +26,7 @@ import xxhash
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import OnNode, split
-from hpcai.comm.base import pipelined, votes
+from hpcai.comm.base import domains, pipelined, votes
 from hpcai.comm.base.levels import Levels
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.base.votes import all_true, any_true, distinct
@@ -316,6 +316,8 @@ class Verified:
         self.size = comm.size
         self.layout = comm.layout
         self.fault: Fault | None = None
+        is_reordered = len(self.layout.nodes) == 1 and domains.are_interleaved(self.layout.domains)
+        self._fold_order = domains.order(self.layout.domains) if is_reordered else slice(None)
 
     def levels(self) -> Levels | None:
         """Return this rank's node and rail with the same checks; None if there is only one level.
@@ -339,7 +341,7 @@ class Verified:
         return levels._replace(node=node, rail=rail, phase=phase)
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
-        """Reduce a C-contiguous array in place, in the order of the ranks, and return it.
+        """Reduce a C-contiguous array in place, in the order of a node's folds, and return it.
 
         Collective.
 
@@ -387,7 +389,7 @@ class Verified:
             if not sent_digests:  # every later round must deliver the same bits
                 sent_digests.extend(digest(rows[(rank + shift) % size]) for rank in range(size))
             self._exchange(rows, [sent_digests[(rank - shift) % size] for rank in range(size)])
-            return _fold_rows(rows, op)
+            return _fold_rows(rows[self._fold_order], op)
 
         replayed_digest = digest(fold(1))
         folded = fold(0)

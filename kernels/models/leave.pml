@@ -2,19 +2,26 @@
    (node.cpp: protect_array).
    Any rank may leave at either barrier, and may pause anywhere for longer than the others wait.
    -DATTACH: by cross-memory attach, else in symmetric arrays.
-   -DGATHERS: rank 0 releases the others.
+   -DTREE: rank 0 leads rank 1, and rank 2 is the root.
    -DNO_CHECK and -DNO_CUT_OFF each leave out a part of the protocol, and must fail. */
 #define P 3
 #define ALL_REACHED(epoch) (arrivals[0] >= epoch && arrivals[1] >= epoch && arrivals[2] >= epoch)
 #define QUIET(r) (arrivals[r] == 2 || has_left[r])
 #define LEFT_BY(r, epoch) (has_left[r] && arrivals[r] <= epoch)
-byte arrivals[P], released, writes[P];
+byte arrivals[P], reported[P], released, writes[P];
 bool has_left[P], anyone_left, reused[P], unshared[P], length[P];
 
 inline pass(epoch) {
   arrivals[me] = epoch;
-#ifdef GATHERS
-  if :: me == 0 && ALL_REACHED(epoch) :: me != 0 && released >= epoch :: goto leave fi;
+#ifdef TREE
+  if :: me == 1 :: me == 0 && reported[1] >= epoch :: me == 2 && reported[0] >= epoch :: goto leave fi;
+  reported[me] = epoch;
+  if
+  :: me == 2
+  :: me == 0 && reported[2] >= epoch -> released = epoch
+  :: me == 1 && released >= epoch
+  :: goto leave
+  fi;
 #else
   if :: ALL_REACHED(epoch) :: goto leave fi;
 #endif
@@ -22,9 +29,8 @@ inline pass(epoch) {
   if
   :: anyone_left && (LEFT_BY(0, epoch) || LEFT_BY(1, epoch) || LEFT_BY(2, epoch)) -> goto leave
   :: else
-  fi;
+  fi
 #endif
-  if :: me == 0 -> released = epoch :: else fi
 }
 
 inline write(other) {

@@ -56,6 +56,11 @@ def order(domains: Domains) -> list[int]:
     return list(itertools.chain(*domains))
 
 
+def are_interleaved(domains: Domains) -> bool:
+    """Return whether values are folded in another order than that of the ranks."""
+    return any(ranks[-1] - ranks[0] >= len(ranks) for ranks in domains)
+
+
 def is_flat(domains: Domains) -> bool:
     """Return whether the ranks meet at a flat barrier, unless they are tuned."""
     return len(domains) == 1 and len(domains[0]) <= MAX_FLAT_RANKS

@@ -37,13 +37,21 @@ def find_layout(transport: Transport) -> NodeLayout:
 
 
 def find_domains(transport: Transport, node: Sequence[int]) -> domains.Domains:
-    """Return the NUMA domains of the node that has these ranks. Collective."""
+    """Return the NUMA domains of the node that has these ranks. Collective.
+
+    Interleaved domains change the order of folds, so they count only for consecutive ranks of the
+    job. Groups of every k-th rank, as beside tensor parallelism, must all round alike.
+    """
+    one_domain = domains.in_blocks(len(node))
     if len(node) <= 2:
-        return domains.in_blocks(len(node))
+        return one_domain
     names = []
     if transport.rank in node:
         names.append(topology.domain(transport.ranks[transport.rank]))
-    return domains.named(transport.allreduce_object(names, operator.add))
+    found = domains.named(transport.allreduce_object(names, operator.add))
+    in_job = [transport.ranks[rank] for rank in node]
+    has_gaps = max(in_job) - min(in_job) >= len(node)
+    return one_domain if has_gaps and domains.are_interleaved(found) else found
 
 
 def find_split(transport: Transport, color: int | None, key: int) -> SplitOutcome:

@@ -178,8 +178,8 @@ def test_each_kind_of_step_counts_its_bytes():
     builder.fold(span, span, span)
     builder.copy(span.at(0, 20), span.at(50, 10))
     builder.pack(ChunkPieces(span, 2, 5, range(3), 0, 7), Slots(span, 4, 7, 7))
-    builder.on_node("allreduce", span, 1, 2, 0)
-    builder.on_node("broadcast", span.at(0, 30), 1, 2, 0)
+    builder.on_node("allreduce", span, 1, range(2), 0)
+    builder.on_node("broadcast", span.at(0, 30), 1, range(2), 0)
     builder.fetch(Fetch(span, piece_table(0, 0, 0, 50, [1, 0, 4]), 100, True))
     for out in (span, None):
         builder.code(Code(span, np.array([[0, 0, 0, 9]]), [], out, 1))

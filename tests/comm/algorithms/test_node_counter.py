@@ -168,6 +168,6 @@ def check_against_trace(tracer, node, sizes):
         if step.kind == "allreduce" and step.span.nbytes == 8:  # which also polls the last leader
             assert trace.flags == node_counter.polled_flags(node), where
         assert trace.crossing_bytes == work.crossing_bytes, where
-        assert trace.header_lines <= 3 * (len(node) - 1), where
-        if len(node) > 1 and step.kind != "alltoall" and not is_symmetric:
-            assert trace.memory_bytes == work.memory_bytes, where
+        if len(node) > 1 and step.kind != "alltoall":  # on the chain
+            assert trace.header_lines <= 3 * (len(node) - 1), where
+            assert trace.memory_bytes == work.memory_bytes or is_symmetric, where

@@ -235,14 +235,13 @@ def test_a_reduction_takes_a_second_rail_for_long_arrays(nbytes, expected):
         ("aa", MIB, [("reduce_scatter", 1)]),
         ("aaa", 3, [("reduce_scatter", 3)]),
         ("aaa", 3 * MIB + 1, [("reduce_scatter", 3)] * 2),
-        ("a" * 16 + "bb", MIB, [("reduce_scatter", 2)]),
-        ("a" * 17 + "bb", MIB, [("allreduce", 17)]),
+        ("a" * 17 + "bb", MIB, [("reduce_scatter", 2)]),
     ],
 )
-def test_how_many_ranks_of_a_node_fold_each_block_of_a_reduction(hosts, nbytes, expected):
+def test_how_many_ranks_of_a_node_own_each_block_of_a_reduction(hosts, nbytes, expected):
     steps = build(rooted.reduce, NodeLayout(hosts), 0, Call("reduce", nbytes)).steps
     on_node = [step for step in steps if isinstance(step, schedule.OnNode)]
-    assert [(step.kind, step.owners) for step in on_node if "reduce" in step.kind] == expected
+    assert [(step.kind, len(step.owners)) for step in on_node if "reduce" in step.kind] == expected
     assert steps.count(schedule.Check()) == 1
 
 

@@ -30,6 +30,7 @@ from hpcai.comm.algorithms.schedule import (
     pieces,
     split,
 )
+from hpcai.comm.base import domains
 from hpcai.comm.base.layout import NodeLayout
 from tests.comm.algorithms import symbolic
 
@@ -56,7 +57,6 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(table, "RING_MESSAGE_BYTES", 8)
     monkeypatch.setattr(table, "HALVING_RAIL_BYTES", 64)
     monkeypatch.setattr(hierarchical, "BYTES_PER_PEER", 24)
-    monkeypatch.setattr(hierarchical, "RANKS_PER_OWNER", 2)
     monkeypatch.setattr(opening, "SHORT_BYTES", 0)
 
 
@@ -108,14 +108,16 @@ def test_every_schedule_gives_its_result(monkeypatch, size):
     blocks = NodeLayout(rank // per_node for rank in range(size))
     scattered = NodeLayout(draw.randrange(nodes) for _ in range(size))
     for layout in (NodeLayout(range(size)), blocks, scattered):
+        layout.domains = domains.named([draw.randrange(3) for _ in layout.nodes[0]])
         check_all(monkeypatch, layout, draw)
 
 
-@pytest.mark.parametrize("hosts", ["abc", "abab", "abbab", "abcabcc"])
+@pytest.mark.parametrize("hosts", ["abc", "abab", "abbab", "abcabcc", "aaaaaabbbbbb"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_schedules_for_gpus_without_peer_access_give_their_results(monkeypatch, hosts, kind):
     monkeypatch.setattr(opening, "SHORT_BYTES", 1 << 14)
     layout = NodeLayout(hosts)
+    layout.domains = domains.in_blocks(len(layout.nodes[0]), 1 + len(hosts) // 12)
     draw = random.Random(hosts + kind)
     pacing = Pacing(segment_bytes=30, depth=2, block_bytes=300)
 
@@ -251,8 +253,8 @@ EVERYTHING = [FIRST, SECOND, THIRD, DIGEST]
         ("pack", (*PACKED, True), [SECOND], [FIRST]),
         ("pack", (PACKED[0]._replace(length=0), PACKED[1]), [], []),
         ("compare", [FIRST], [FIRST], [DIGEST]),
-        ("on_node", ("allreduce", SECOND, 1, 2, 0), [], [SECOND]),
-        ("on_node", ("reduce_scatter", SECOND, 1, 2, 0, FIRST), [], EVERYTHING),
+        ("on_node", ("allreduce", SECOND, 1, range(2), 0), [], [SECOND]),
+        ("on_node", ("reduce_scatter", SECOND, 1, range(2), 0, FIRST), [], EVERYTHING),
     ],
 )
 def test_a_step_waits_only_for_the_messages_in_its_way(method, arguments, reads, writes):

@@ -132,11 +132,6 @@ def test_only_several_blocks_of_a_gpu_are_sorted_into_aligned_slots():
     assert lengths_of(two) == [2 * (MIB // 2 + 8)] * 2
 
 
-@pytest.mark.parametrize("ranks, kind", [(16, "reduce_scatter"), (17, "allreduce")])
-def test_all_ranks_share_the_folds_where_a_rail_would_fold_for_more_than_8(ranks, kind):
-    assert steps_of("a" * ranks + "bb", 0, Call("allreduce", MIB))[0].kind == kind
-
-
 @pytest.mark.parametrize("parts, limit", [((), 32 * KIB), ((3,), 96 * KIB), ((999,), 8 * MIB)])
 def test_only_short_offers_pass_through_segments(parts, limit):
     builder = Builder(FABRIC)

@@ -15,7 +15,7 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 
 SHAPE = WorldShape(nodes=4, per_node=4, ranks=16)
-TRUE = Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10, 9e-5, 9e-9)
+TRUE = cost_model.with_measured_node(Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10, 9e-5, 9e-9))
 
 
 @pytest.fixture(autouse=True)
@@ -59,19 +59,33 @@ def test_cost_terms_equal_a_count_by_hand(algorithm, shape, expected):
 
     A sum begins with the opening's share: a round sends 8 bytes, and a node compares and is told.
     """
-    assert cost_model.terms(algorithm, 1600, shape) == pytest.approx(expected)
-    constants = Constants(1e-3, 1e-5, 1e-7, 1e-4, 1e-6, 1e-2, 1e-8)
+    assert cost_model.terms(algorithm, 1600, shape)[:7] == pytest.approx(expected)
+    constants = cost_model.with_measured_node(Constants(1e-3, 1e-5, 1e-7, 1e-4, 1e-6, 1e-2, 1e-8))
     assert cost_model.predict(algorithm, 1600, shape, constants) == pytest.approx(
-        sum(a * b for a, b in zip(expected, constants, strict=True))
+        np.dot(expected, constants[:7])
     )
+
+
+def test_the_terms_of_a_node_equal_a_count_by_hand():
+    """Two ranks of each domain sum 16 bytes in a barrier, and spread 24 in two more.
+
+    The root polls its member and the other leader. Each sum and each result crosses once.
+    """
+    terms = cost_model.terms("short", 16, SHAPE._replace(domains=2))
+    by_name = dict(zip(Constants._fields, terms, strict=True))
+    assert [by_name[name] for name in cost_model.ASSUMED] == [
+        3 * 2,
+        0,
+        8 * 16 + 4 * 24,
+        2 * 16 + 24,
+    ]
 
 
 def test_an_unmeasured_constant_keeps_its_default():
     rows = [("mpi", nbytes, 4e-5 + nbytes * 6e-9) for nbytes in (8, 1 << 12, 1 << 24)]
     fitted = cost_model.fit(rows, WorldShape(16, 1, 16))
-    np.testing.assert_allclose(
-        fitted, Constants()._replace(library_call_s=4e-5, library_byte_s=6e-9), rtol=1e-9
-    )
+    expected = cost_model.with_measured_node(Constants(library_call_s=4e-5, library_byte_s=6e-9))
+    np.testing.assert_allclose(fitted, expected, rtol=1e-9)
 
 
 def test_a_fit_weighs_relative_errors():
@@ -167,15 +181,15 @@ def test_without_a_job_the_tuning_of_this_machine_with_the_most_nodes_is_taken(
     tmp_path, monkeypatch
 ):
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
-    assert cost_model.load_nearest() is None
+    assert cost_model.load_nearest(8) is None
     elsewhere = "64 ranks, 64 nodes on another processor; some MPI"
     tuning_cache.write(
         cost_model.FILE, {elsewhere: Constants(message_s=1.0, library_byte_s=1.0)._asdict()}
     )
-    assert cost_model.load_nearest() == (elsewhere, Constants(message_s=1.0))
+    assert cost_model.load_nearest(8) == (elsewhere, Constants(message_s=1.0))
     for nodes in (4, 16):
         cost_model.save(Constants(message_s=nodes), "some MPI", WorldShape(nodes, 1, nodes))
-    assert cost_model.load_nearest() == (
+    assert cost_model.load_nearest(8) == (
         cost_model.key("some MPI", WorldShape(16, 1, 16)),
         Constants(message_s=16),
     )
@@ -206,7 +220,11 @@ def test_constants_are_kept_for_a_shape_and_lent_to_others_without_the_librarys(
     assert cost_model.load("some MPI", SHAPE) == (TRUE, "tuned")
     lent, source = cost_model.load("some MPI", WorldShape(2, 1, 2))
     assert source == "tuned for another shape"
-    assert lent == TRUE._replace(library_call_s=0.0, library_byte_s=0.0)
+    assert lent == Constants(*TRUE[:5])  # other nodes cost what their size adds
+    on_equal_nodes, _ = cost_model.load("some MPI", WorldShape(8, 4, 32))
+    assert on_equal_nodes == TRUE._replace(library_call_s=0.0, library_byte_s=0.0)
+    stored = json.loads(tuning_cache.cache_file(cost_model.FILE).read_text())
+    assert [set(entry) for entry in stored.values()] == [set(Constants._fields[:7])]
     assert cost_model.load("another MPI", SHAPE) == (Constants(), "untuned")
 
 
@@ -307,4 +325,4 @@ def test_the_file_of_version_0_1_counts_until_the_next_tuning():
     tuning_cache.write("allreduce", {cost_model.key("MPI", SHAPE): TRUE._asdict()})
     assert cost_model.load("MPI", SHAPE) == (TRUE, "tuned")
     cost_model.save(Constants(), "MPI", SHAPE)
-    assert cost_model.load("MPI", SHAPE) == (Constants(), "tuned")
+    assert cost_model.load("MPI", SHAPE) == (cost_model.with_measured_node(Constants()), "tuned")

@@ -170,6 +170,21 @@ def test_communicators_whose_ranks_alternate_between_nodes_and_their_levels(way,
     run_on_gpus(4, program)
 
 
+@pytest.mark.long
+def test_rails_that_are_spread_over_numa_domains(way, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
+    monkeypatch.setenv("HPCAI_RANKS_PER_NUMA", "2")
+    monkeypatch.setattr(table, "rails", lambda *call: 2)
+    choose(monkeypatch, "hierarchical")
+
+    def program(comm):
+        assert comm.layout.rail_ranks(2) == (0, 2)
+        for kind in KINDS:
+            assert_as_on_cpu(comm, kind, 301, np.float32)
+
+    run_on_gpus(8, program)
+
+
 @pytest.mark.parametrize("per_node", [2, 3])
 def test_integers_and_complex_numbers_are_reduced_on_the_gpu(per_node, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))

@@ -93,7 +93,9 @@ def test_a_segment_gets_only_what_others_read(xp, transport, monkeypatch, kind, 
     order = MagicMock()
     gpus.ready, gpus.finished = order.ready, order.finished
     monkeypatch.setitem(node.direct.COLLECTIVES, kind, order.kernel)
-    node.NodeGpus(gpus, order.meet).through_segments(0, 6, 4, NodeCall(kind, 3, root, "f4", "sum"))
+    node.NodeGpus(gpus, order.meet).through_segments(
+        0, 6, 4, NodeCall(kind, range(3), root, "f4", "sum")
+    )
     assert [copy.args[:3] for copy in xp.cuda.runtime.memcpyAsync.mock_calls] == copies
     assert " ".join(name for name, _, _ in order.mock_calls) == (
         "ready.record meet ready.wait_on_stream kernel finished.record meet finished.wait_on_stream"

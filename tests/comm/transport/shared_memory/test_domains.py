@@ -20,6 +20,7 @@ from hpcai.core.xp import DTYPES, accumulation_dtype
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from hpcai.reduce import GradientReducer
+from hpcai.reduce.verify import Verified
 from tests.support.command import needs_mpirun, run
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -120,6 +121,28 @@ def test_processes_give_the_bytes_of_the_reference(comm, monkeypatch, is_interle
         pytest.skip("the ranks share no memory")
     assert len(group.layout.domains) == (comm.size + 1) // 2
     check_random_calls(group, domains.order(group.layout.domains), 0, 12)
+
+
+def test_groups_of_every_second_rank_round_alike_on_any_domains(monkeypatch):
+    """As the data-parallel groups that average a norm's gradient beside tensor parallelism."""
+    pretend(monkeypatch, "abbabaabaa")
+
+    def program(world):
+        group = world.split(world.rank % 2)
+        x = np.random.default_rng(group.rank).standard_normal(5000, np.float32)
+        return group.allreduce(x).tobytes()
+
+    assert len(set(threads.run(10, program))) == 1
+
+
+def test_a_checked_sum_has_the_bits_of_an_ordinary_one(monkeypatch):
+    pretend(monkeypatch, "ababa")
+
+    def program(comm):
+        x = np.random.default_rng(comm.rank).standard_normal(5000, np.float32)
+        return Verified(comm).allreduce(x.copy()).tobytes() == comm.allreduce(x).tobytes()
+
+    assert all(threads.run(5, program))
 
 
 def test_special_values_have_the_bits_of_one_domain(monkeypatch):

@@ -13,14 +13,16 @@ CASES = [
     *(
         "leave",
         "leave ATTACH",
-        "leave GATHERS",
-        "leave ATTACH GATHERS",
+        "leave TREE",
+        "leave ATTACH TREE",
         "sleeper",
+        "chain",
         "announcements",
-        "announcements GATHERS",
+        "announcements TREE",
     ),
     *("leave NO_CHECK", "leave NO_CUT_OFF", "leave ATTACH NO_CHECK", "leave ATTACH NO_CUT_OFF"),
-    *("sleeper NO_FENCE", "announcements NO_TURNS"),
+    *("sleeper NO_FENCE", "announcements NO_TURNS", "announcements TREE NO_WAIT"),
+    *("leave TREE NO_CHECK", "chain NO_BARRIER"),
 ]
 
 
