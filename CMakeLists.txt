@@ -42,6 +42,10 @@ target_include_directories(${BUILT} PRIVATE kernels/include)
 target_link_options(${BUILT} PRIVATE -pthread)
 # No contraction to fused multiply-add: every machine computes the same bits. No errno, no traps: loops vectorise.
 target_compile_options(${BUILT} PRIVATE -O3 -Wall -Wextra -fno-fast-math -ffp-contract=off -fno-math-errno -fno-trapping-math)
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+    # Else GCC joins the loops over two ranks' arrays, and vectorizes neither.
+    set_source_files_properties(${CPU}/fold.cpp PROPERTIES COMPILE_OPTIONS -fno-loop-unroll-and-jam)
+endif()
 # The layers' kernels stand beside BLAS, whose products vary with the machine anyway: theirs may be fused too.
 set_source_files_properties(${CPU}/layers.cpp ${CPU}/layers_avx2.cpp ${CPU}/layers_avx512.cpp
                             PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast;-Wno-psabi")

@@ -3,10 +3,17 @@
 #include <limits>
 #include <type_traits>
 
+#include "float_mode.hpp"
 #include "fold_table.hpp"
 #include "fold_types.hpp"
 #include "hpcai/fold_ranks.hpp"
 #include "simd.hpp"
+
+// Every such processor has NEON, so its folds need no file with compiler options of its own.
+#if defined(__aarch64__)
+#define FOLDS fold_neon
+#include "fold_simd.hpp"
+#endif
 
 namespace hpcai::cpu {
 namespace {
@@ -136,7 +143,7 @@ constexpr Reductions kOtherTypes[] = {
     kWrapping<std::uint16_t>,      kWrapping<std::uint32_t>,       kWrapping<std::uint64_t>,
     ComplexProduct<float>::kTable, ComplexProduct<double>::kTable,
 };
-constexpr Folds kBaseline = {
+[[maybe_unused]] constexpr Folds kBaseline = {
     {kReductions<fp16>, kReductions<bf16>, kReductions<float>},
     {cast_loop<float, fp16>, cast_loop<float, bf16>},
     {cast_loop<fp16, float>, cast_loop<bf16, float>},
@@ -170,6 +177,9 @@ const Folds& folds() {
                                  : simd() == Simd::AVX2 ? fold_avx2::kTable
                                                         : kBaseline;
     return chosen;
+#elif defined(__aarch64__)
+    simd();  // checks the variable
+    return fold_neon::kTable;
 #else
     simd();  // checks the variable
     return kBaseline;
@@ -207,6 +217,7 @@ bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* con
 }
 
 bool cast(Type to, Type from, void* out, const void* x, std::size_t n) {
+    const DefaultFloatMode mode;  // Arm rounds to fp16 as the mode says
     if (to == F32 && from <= BF16)
         folds().widen[from](out, x, n);
     else if (from == F32 && to <= BF16)

@@ -1,13 +1,18 @@
-// Folds and casts in SIMD registers, for one instruction set: fold_avx2.cpp and fold_avx512.cpp
-// name the namespace FOLDS, and include this file. It includes nothing of the project that has
-// code, so that no function compiled for a newer processor is linked into the code for older ones.
+// Folds and casts in SIMD registers, for one instruction set: fold_avx2.cpp, fold_avx512.cpp and on
+// Arm fold.cpp name the namespace FOLDS, and include this file. It includes nothing of the project
+// that has code, so that no function compiled for a newer processor is linked into the code for
+// older ones.
 //
 // fold_ranks keeps a block of the result in registers while it goes through the ranks, so each
-// element is read and written once. The processor converts fp16 (F16C); bf16 is a shift one way and
+// element is read and written once. The processor converts fp16; bf16 is a shift one way and
 // integer rounding the other, as in half.hpp. Where the order within a block does not matter, the
 // bf16 at even indices are one vector and those at odd indices the next: a shift and a mask split
 // and join them, and nothing has to cross from lane to lane.
+#if defined(__aarch64__)
+#include <arm_neon.h>
+#else
 #include <immintrin.h>
+#endif
 
 #include <cstdint>
 #include <cstring>
@@ -16,7 +21,43 @@
 
 namespace hpcai::cpu::FOLDS {
 
-#if defined(FOLDS_512)
+#if defined(__aarch64__)
+using V = float32x4_t;
+constexpr std::size_t kWidth = 4;
+inline V add(V a, V b) { return vaddq_f32(a, b); }
+inline V sub(V a, V b) { return vsubq_f32(a, b); }
+inline V mul(V a, V b) { return vmulq_f32(a, b); }
+inline V mul(V a, float b) { return vmulq_n_f32(a, b); }
+inline V divide(V a, float b) { return vdivq_f32(a, vdupq_n_f32(b)); }
+// Arm's own maximum and minimum would order -0 and +0, which x86 does not.
+inline V greater(V a, V b) { return vbslq_f32(vornq_u32(vcgtq_f32(a, b), vceqq_f32(a, a)), a, b); }
+inline V less(V a, V b) { return vbslq_f32(vornq_u32(vcltq_f32(a, b), vceqq_f32(a, a)), a, b); }
+
+using I = uint32x4_t;
+inline I bits_of(V v) { return vreinterpretq_u32_f32(v); }
+inline V of_bits(I v) { return vreinterpretq_f32_u32(v); }
+inline I load_int(const BF16Bits* x) { return vreinterpretq_u32_u16(vld1q_u16(&x->bits)); }
+inline void store_int(BF16Bits* x, I v) { vst1q_u16(&x->bits, vreinterpretq_u16_u32(v)); }
+inline I broadcast(int x) { return vdupq_n_u32(std::uint32_t(x)); }
+inline I add(I a, I b) { return vaddq_u32(a, b); }
+inline I bit_and(I a, I b) { return vandq_u32(a, b); }
+inline I bit_or(I a, I b) { return vorrq_u32(a, b); }
+inline I shift_left(I a) { return vshlq_n_u32(a, 16); }  // by a bf16's bits
+inline I shift_right(I a) { return vshrq_n_u32(a, 16); }
+inline I where_nan(V v, I then, I otherwise) { return vbslq_u32(vceqq_f32(v, v), otherwise, then); }
+inline bool any_nan(V a, V b, V c, V d) {
+    return __builtin_isnan(vmaxvq_f32(vmaxq_f32(vmaxq_f32(a, b), vmaxq_f32(c, d))));
+}
+
+inline V load(const F32Bits* x) { return vld1q_f32(x); }
+inline void store(F32Bits* x, V v) { vst1q_f32(x, v); }
+inline V load(const F16Bits* x) { return vcvt_f32_f16(vreinterpret_f16_u16(vld1_u16(&x->bits))); }
+using H = uint16x4_t;  // as many 16-bit elements as V has lanes
+inline void store_half(void* x, H h) { vst1_u16(static_cast<std::uint16_t*>(x), h); }
+inline H to_f16(V v) { return vreinterpret_u16_f16(vcvt_f16_f32(v)); }
+inline H low_halves(I v) { return vmovn_u32(v); }
+inline V load(const BF16Bits* x) { return of_bits(vshll_n_u16(vld1_u16(&x->bits), 16)); }
+#elif defined(FOLDS_512)
 using V = __m512;
 constexpr std::size_t kWidth = 16;
 inline V add(V a, V b) { return _mm512_add_ps(a, b); }

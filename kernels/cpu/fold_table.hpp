@@ -1,4 +1,4 @@
-// The folds and casts of one instruction set: fold_simd.hpp has those for AVX2 and AVX-512,
+// The folds and casts of one instruction set: fold_simd.hpp has those for AVX2, AVX-512 and NEON,
 // fold.cpp the baseline.
 #pragma once
 #include <cstddef>

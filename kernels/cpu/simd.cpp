@@ -44,7 +44,11 @@ Simd detect_simd() {
 const char* simd_name() {
     if (simd() == Simd::AVX512) return "AVX-512";
     if (simd() == Simd::AVX2) return "AVX2, F16C";
+#if defined(__aarch64__)
+    return "NEON";
+#else
     return "scalar, as the compiler vectorises it";
+#endif
 }
 
 }  // namespace hpcai::cpu

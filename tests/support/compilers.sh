@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # `make compilers`: build a wheel with each compiler, and run the tests of the kernels on it. They hold digests of sums, so all
-# compilers must give the same bits. The name `aarch64` cross-compiles instead, and tests under QEMU; it needs Debian with
-# g++-aarch64-linux-gnu and qemu-user.
+# compilers must give the same bits. The name `aarch64` cross-compiles instead, and tests under QEMU, also with MPI; it
+# needs Debian with g++-aarch64-linux-gnu and qemu-user, and MPICH's mpirun.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export HPCAI_KERNELS=required
 unset PYTHONPATH
-TESTS=(tests/ops/test_{native,blocks,integers,products,sequence,levels,int4,pruned,images,tables}.py tests/comm/transport/shared_memory/test_node{,_failures}.py)
+TESTS=(tests/ops/test_{native,wire,blocks,integers,products,sequence,levels,int4,pruned,images,tables}.py tests/comm/transport/shared_memory/test_node{,_failures}.py)
 
 # Debian's Python for ARM with the tests' packages, as ./python-aarch64.
 emulated_python() {
@@ -21,9 +21,11 @@ emulated_python() {
         "$root/usr" "$root" "$root/usr/bin/python3" > python-aarch64
     chmod +x python-aarch64
     version=$(./python-aarch64 -c 'import sysconfig; print(sysconfig.get_python_version())')
-    pip install -q --no-warn-conflicts --target "$root/usr/lib/python3/dist-packages" --only-binary=:all: --python-version "$version" \
-        --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64 \
-        nanobind numpy numba ml_dtypes threadpoolctl PyYAML xxhash pytest pytest-mpi pytest-timeout hypothesis
+    local wheels=(--only-binary=:all: --python-version "$version" --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64)
+    pip install -q --no-warn-conflicts --target "$root/usr/lib/python3/dist-packages" "${wheels[@]}" \
+        nanobind numpy numba ml_dtypes threadpoolctl PyYAML xxhash mpi4py pytest pytest-mpi pytest-timeout hypothesis
+    pip download -q "${wheels[@]}" -d "$root/mpich" mpich  # --target would drop its library
+    python -m zipfile -e "$root"/mpich/*.whl "$root/mpich"
 }
 
 for compiler in "$@"; do
@@ -40,6 +42,9 @@ for compiler in "$@"; do
             -DPython_EXECUTABLE="$python" -DPython_INCLUDE_DIR="$tree/aarch64/usr/include/python$version" > /dev/null
         cmake --build build -j 2 > /dev/null
         cp build/_native*.so hpcai
+        # QEMU has no cross-memory attach.
+        MPI4PY_LIBMPI=$(echo "$tree"/aarch64/mpich/*/data/lib/libmpi.so.12) MPIR_CVAR_CH4_CMA_ENABLE=0 \
+            mpirun -n 4 "$python" -m pytest -q -rf --tb=short --timeout 900 tests/comm/calls/test_same_bytes.py
     else
         python=python
         CXX=$compiler pip wheel -q --no-deps -w wheel .

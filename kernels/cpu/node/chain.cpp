@@ -26,7 +26,7 @@ Range overlap(Range a, Range b) {
 // Call `use` with the bytes of a range before a gap, and with those after it.
 template <class Use>
 void around(Range range, Range gap, Use use) {
-    for (const Range side : {Range{0, gap.first}, Range{gap.second, range.second}})
+    for (const Range& side : {Range{0, gap.first}, Range{gap.second, range.second}})
         if (const auto [from, to] = overlap(range, side); from < to) use(from, to);
 }
 

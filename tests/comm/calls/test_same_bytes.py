@@ -12,6 +12,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.core.xp import DTYPES
 from hpcai.ops import native
+from hpcai.reduce import GradientReducer
 from hpcai.reduce.reducers.codec_table import by_name
 
 MODES = {"x86_64": (7, 0x8040, 0x4000), "aarch64": (0, 1 << 24, 1 << 22)}
@@ -128,3 +129,26 @@ def test_compressed_means_are_the_same_on_ranks_with_different_modes(codec, size
         return hash(tuple(means))
 
     assert len(set(threads.run(size, program))) == 1
+
+
+CODECS = "none bf16 fp16 fp8 int8 int8sr int4 int4sr sign int8sum dynamiq:5 topk:0.01"
+
+
+def digest_of_means(comm):
+    digest = hashlib.sha256()
+    words = np.frombuffer(hashlib.shake_128(bytes([comm.rank])).digest(4 * 40_001), np.int32)
+    x = np.ldexp((words >> 8).astype(np.float32), -23 - (words & 15))  # exact
+    for codec in CODECS.split():
+        reducer = GradientReducer(comm, compress=codec)
+        for _ in range(2):
+            digest.update(reducer.mean(x.copy()).tobytes())
+    return digest.hexdigest()[:16]
+
+
+@pytest.mark.mpi(min_size=4)
+def test_codecs_have_the_bits_that_every_compiler_and_processor_gives(comm, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    group = comm.split(comm.rank // 4)
+    if group.size == 4:
+        assert len(group.layout.nodes) == 2
+        assert digest_of_means(group) == "6b7014d17caa7de2"
