@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
+import socket
 import sys
 import time
 from pathlib import Path
@@ -11,12 +13,15 @@ from pathlib import Path
 from hpcai.comm.launch import host, launcher
 from hpcai.comm.launch.launcher import Launch
 from hpcai.core import node_disk
-from hpcai.core.text import counted
+from hpcai.core.text import counted, format_size
 
 GPU_SUPPORT = "MPICH_GPU_SUPPORT_ENABLED"
 
 AMD_GPUS = "/dev/kfd"
 """The device file of AMD's GPU driver."""
+
+MIN_LOCKED_BYTES = 256 << 20
+"""Below this `ulimit -l`, RDMA may lack memory. Distributions set 64 KiB to 64 MiB."""
 
 MAX_HEAD_START_S = 30.0
 
@@ -75,6 +80,18 @@ def missing_gtl(library: str) -> str:
         f"{GPU_SUPPORT}=1 needs Cray's GTL library, but mpi4py is not linked with it, so MPI_Init "
         f"would abort. Run `export LD_PRELOAD=$CRAY_MPICH_ROOTDIR/gtl/lib/{gtl}`; or, to send "
         f"from the hosts' memory, `export {GPU_SUPPORT}=0`"
+    )
+
+
+def low_locked_memory() -> str:
+    """Return the notice for a node whose RDMA adapter may not lock enough memory; else empty."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    if limit == resource.RLIM_INFINITY or limit >= MIN_LOCKED_BYTES or not host.has_rdma():
+        return ""
+    return (
+        f"{socket.gethostname()} has an RDMA adapter, but a rank may lock only "
+        f"{format_size(limit)} of memory, so MPI may fail or hang. Run `ulimit -l unlimited` "
+        "before the launcher, or ask the administrator to raise the limit memlock"
     )
 
 

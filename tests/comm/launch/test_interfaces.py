@@ -1,8 +1,11 @@
 """The interfaces that own connections may use, and the signs of a fabric."""
 
+import resource
+
 import pytest
 
-from hpcai.comm.launch import host, interfaces
+from hpcai.comm.launch import host, interfaces, mismatch
+from tests.support.command import needs_mpirun, run
 
 ADDRESSES = {"ib0": "10.94.0.1", "eth0": "10.93.0.1", "eth1": "192.168.7.1"}
 
@@ -56,3 +59,36 @@ def test_only_an_active_port_counts_as_rdma(path, text, expected, tmp_path, monk
     file.write_text(text)
     monkeypatch.setattr(host, "_ROOT", tmp_path)
     assert host.has_rdma() == expected
+
+
+@pytest.mark.parametrize(
+    ("limit", "has_rdma", "is_low"),
+    [
+        (0, True, True),
+        (8 << 20, True, True),
+        (8 << 20, False, False),
+        (4 << 30, True, False),
+        (resource.RLIM_INFINITY, True, False),
+    ],
+)
+def test_locked_memory_matters_only_with_rdma(limit, has_rdma, is_low, monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
+    monkeypatch.setattr(host, "has_rdma", lambda: has_rdma)
+    assert bool(mismatch.low_locked_memory()) == is_low
+
+
+WITH_LOW_LIMIT = """
+import resource, sys, hpcai
+from hpcai.comm.launch import host
+host.has_rdma = lambda: "mpi4py.MPI" not in sys.modules
+resource.setrlimit(resource.RLIMIT_MEMLOCK, (65536, 65536))
+hpcai.init()
+"""
+
+
+@pytest.mark.slow
+@needs_mpirun
+def test_one_rank_of_a_node_names_a_low_limit_before_mpi_starts():
+    code, _, errors = run(2, program=("-c", WITH_LOW_LIMIT))
+    assert code == 0, errors
+    assert errors.count("may lock only 64 KiB") == 1

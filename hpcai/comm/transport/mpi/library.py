@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from hpcai.comm.launch import launcher, library_search, mismatch, pmi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.core import log
 from hpcai.errors import LaunchError
 
 FINALIZED = (
@@ -42,6 +43,8 @@ def load() -> Any:
     if "mpi4py.MPI" not in sys.modules:
         launcher.leave_shell_step()
         pmi.require_launcher()
+        if launch().local_rank == 0 and (notice := mismatch.low_locked_memory()):
+            log.notice(notice)
     try:
         with pmi.short_lines():
             return _import_and_start()

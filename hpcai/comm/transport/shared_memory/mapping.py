@@ -16,6 +16,7 @@ import os
 import socket
 import tempfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,12 +24,18 @@ import numpy as np
 from hpcai.comm.base import descriptors, votes
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch.host import boot_id
-from hpcai.core import log
+from hpcai.core import linux, log
 from hpcai.core import memory as free_memory
+from hpcai.core.integers import round_up
 from hpcai.core.text import counted, format_bytes
 from hpcai.core.xp import Array
 
 FOLDER = "/dev/shm"
+
+HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
+
+MADV_POPULATE_WRITE = 23
+"""Allocates pages as a write would, but fails without a bus error (Linux 5.14)."""
 
 UNCHECKED_BYTES = 16 << 20
 """A longer file is made only if the machine has the memory, since running out kills processes."""
@@ -97,7 +104,7 @@ def _lack_of_memory(transport: Transport, nbytes: int) -> Obstacle | None:
 def _reserve_and_map(
     transport: Transport, handle: int, bytes_per_rank: int
 ) -> tuple[Array | None, Obstacle | None]:
-    """Reserve this rank's part, and map the file.
+    """Map the file, and reserve this rank's part.
 
     Return the memory, and the lowest rank's obstacle. Collective.
     """
@@ -110,8 +117,9 @@ def _reserve_and_map(
     else:
         try:
             os.ftruncate(handle, transport.size * bytes_per_rank)
+            mapped = _map(transport, handle, bytes_per_rank)
             os.posix_fallocate(handle, transport.rank * bytes_per_rank, bytes_per_rank)
-            memory = _map(transport, handle, bytes_per_rank)
+            memory = mapped
         except OSError as error:
             obstacle = _obstacle_of(error, handle)
     return memory, votes.first(transport, obstacle)
@@ -155,12 +163,28 @@ def descriptor(memory: Array) -> int:
 
 
 def _map(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
-    """Map all ranks' parts of the file, with huge pages if possible, and return them as bytes."""
+    """Map all ranks' parts of the file, and return them as bytes.
+
+    This rank's part gets huge pages if Linux offers them. Pages that posix_fallocate has made would
+    stay small. No huge page spans two parts, whose ranks may be in different NUMA domains.
+    """
     mapped = _Mapping(handle, transport.size * bytes_per_rank)
     mapped.file = _file_id(handle)
-    with contextlib.suppress(OSError, AttributeError):
-        mapped.madvise(mmap.MADV_HUGEPAGE)
+    if page := _advised_page_bytes():
+        start = round_up(transport.rank * bytes_per_rank, page)
+        stop = (transport.rank + 1) * bytes_per_rank // page * page
+        with contextlib.suppress(OSError, AttributeError):
+            mapped.madvise(mmap.MADV_HUGEPAGE)
+            if start < stop:
+                mapped.madvise(MADV_POPULATE_WRITE, start, stop - start)
     return np.frombuffer(mapped, np.uint8)
+
+
+def _advised_page_bytes() -> int | None:
+    """Return the size of a huge page, if shared memory gets such pages on request."""
+    if "[never]" in linux.read(HUGE_PAGES / "shmem_enabled"):
+        return None
+    return linux.read_number(HUGE_PAGES / "hpage_pmd_size")
 
 
 def open_without_name(transport: Any) -> int:

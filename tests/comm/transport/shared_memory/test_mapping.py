@@ -168,18 +168,33 @@ def test_no_shared_memory_if_one_rank_cannot_reserve_its_part(monkeypatch, lacki
     assert threads.run(3, written) == [None] * 3
 
 
-def test_huge_pages_are_asked_for_and_may_be_refused(monkeypatch):
-    calls = []
-    inner = mapping._Mapping
+@pytest.mark.parametrize("setting", ["[advise] never", "advise [never]"])
+def test_a_rank_asks_for_the_huge_pages_within_its_part_first(
+    setting, monkeypatch, tmp_path_factory
+):
+    page = 4 * BYTES
+    folder = tmp_path_factory.mktemp("huge_pages")
+    (folder / "shmem_enabled").write_text(setting)
+    (folder / "hpage_pmd_size").write_text(str(page))
+    monkeypatch.setattr(mapping, "HUGE_PAGES", folder)
+    seen = threading.local()
 
-    class Mapped(inner):
-        def madvise(self, advice):
-            calls.append(advice)
-            raise OSError("not here")
+    class Mapped(mapping._Mapping):
+        def madvise(self, *arguments):
+            seen.calls.append(arguments)
+            if arguments[0] == mapping.MADV_POPULATE_WRITE:
+                raise OSError("an older Linux")
+
+    def program(comm):
+        seen.calls = []
+        assert mapping.shared(comm.transport, 5 * page // 2) is not None
+        return seen.calls
 
     monkeypatch.setattr(mapping, "_Mapping", Mapped)
-    assert threads.run(2, written) == [[[1], [2]]] * 2
-    assert calls == [mapping.mmap.MADV_HUGEPAGE] * 2
+    monkeypatch.setattr(mapping.os, "posix_fallocate", lambda *_: seen.calls.append("reserve"))
+    for calls, start in zip(threads.run(2, program), (0, 3 * page), strict=True):
+        advice = [(mapping.mmap.MADV_HUGEPAGE,), (mapping.MADV_POPULATE_WRITE, start, 2 * page)]
+        assert calls == ([*advice, "reserve"] if "[advise]" in setting else ["reserve"])
 
 
 @pytest.mark.parametrize("boots", [("a", "b"), ("a", "a")])
