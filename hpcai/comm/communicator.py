@@ -90,13 +90,20 @@ class Communicator:
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
 
-    def __init__(self, transport: Transport, parent: Communicator | None = None, number: int = 0):
+    def __init__(
+        self,
+        transport: Transport,
+        parent: Communicator | None = None,
+        number: int = 0,
+        is_node: bool = False,
+    ):
         """Make a communicator on a transport. Collective.
 
         Args:
             transport: moves the bytes between its ranks.
             parent: the communicator from which this one is split.
             number: identifies this one among the children of `parent`.
+            is_node: whether this is the `split_by_node` of `parent`.
         """
         self.transport = transport
         self.rank = transport.rank
@@ -115,7 +122,10 @@ class Communicator:
         self.family.add(self)
         if self.size > 1:
             _require_file_descriptors(transport, is_world=parent is None)
-        self.dispatch.connect()
+        is_whole = parent is None or (
+            parent.layout.is_whole and (is_node or self.size == parent.size)
+        )
+        self.dispatch.connect(is_whole)
         self.layout = self.dispatch.layout
         self.guard: CallGuard = self.dispatch.guard
         self.messages: list[message.Message] = []
@@ -185,7 +195,7 @@ class Communicator:
     @exclusive
     def _split_by_node(self) -> Communicator:
         self.dispatch.agree(CallRecord("split_by_node"))
-        self._node = self._split(self.layout.node_of(self.rank), self.rank)
+        self._node = self._split(self.layout.node_of(self.rank), self.rank, is_node=True)
         assert self._node is not None
         return self._node
 
@@ -216,10 +226,10 @@ class Communicator:
         key = self.rank if key is None else int(key)
         return self._split(color, key)
 
-    def _split(self, color: int | None, key: int) -> Communicator | None:
+    def _split(self, color: int | None, key: int, is_node: bool = False) -> Communicator | None:
         self._splits += 1
         transport = self.transport.split(color, key)
-        return None if transport is None else Communicator(transport, self, self._splits)
+        return None if transport is None else Communicator(transport, self, self._splits, is_node)
 
     def group(self, ranks: Sequence[int], tag: int = 0) -> Communicator:
         """Make a communicator of some ranks.

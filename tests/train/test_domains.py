@@ -32,7 +32,7 @@ def test_it_learns_as_on_one_rank_and_resumes_after_a_kill(tmp_path):
         wait_for(lambda: list(killed.glob("**/manifest.json")))
         end(process)
     assert process.returncode == -signal.SIGKILL
-    code, out, errors = run(8, *compressed, killed, **LAYOUT)
+    code, _, errors = run(8, *compressed, killed, **LAYOUT)
     assert code == 0, errors
-    assert "resum" in (out + errors).lower()
+    assert "continuing after step" in errors
     assert losses(killed) == losses(whole)

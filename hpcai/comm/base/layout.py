@@ -28,6 +28,7 @@ class NodeLayout:
         is_in_blocks: whether every node has consecutive ranks.
         domains: the NUMA domains of the first node. Other nodes usually have the same, and only
             speed depends on that.
+        is_whole: as for `splitting.find_domains`.
 
     >>> cyclic = NodeLayout("ababa")
     >>> [list(ranks) for ranks in cyclic.nodes], cyclic.locate(3), str(cyclic)
@@ -48,6 +49,7 @@ class NodeLayout:
         self.smallest = min(map(len, self.nodes))
         self.largest = max(map(len, self.nodes))
         self.domains = domains.in_blocks(len(self.nodes[0]))
+        self.is_whole = True
         self._first_ranks = [ranks[0] for ranks in self.nodes]
         self.is_in_blocks = all(ranks[-1] - ranks[0] == len(ranks) - 1 for ranks in self.nodes)
         self._is_cyclic = all(

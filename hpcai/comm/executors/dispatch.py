@@ -85,9 +85,9 @@ class Dispatch:
         self._owner = owner
         self._rooted_path = _no_fast_path
 
-    def connect(self) -> None:
+    def connect(self, is_whole: bool) -> None:
         """Find the nodes, and attach their memory. Collective; the watchdog may look meanwhile."""
-        self.layout = splitting.find_layout(self.transport)
+        self.layout = splitting.find_layout(self.transport, is_whole)
         if len(self.layout.nodes) == 1:
             self.memory = node.attach(self.transport, self.layout.domains)
         if self.memory is not None:

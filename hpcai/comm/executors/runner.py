@@ -102,8 +102,8 @@ class Runner:
         is_alone = len(self.layout.nodes[node]) == 1
         self.node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
         if self.node_transport is not None:
-            local_ranks = range(self.node_transport.size)
-            self._domains = splitting.find_domains(self.node_transport, local_ranks)
+            ranks = range(self.node_transport.size)
+            self._domains = splitting.find_domains(self.node_transport, ranks, self.layout.is_whole)
             self.memory = shared_memory.attach(self.node_transport, self._domains)
 
     def _node_collective(self) -> NodeCollective | None:

@@ -25,22 +25,24 @@ class SplitOutcome(NamedTuple):
     largest: int
 
 
-def find_layout(transport: Transport) -> NodeLayout:
+def find_layout(transport: Transport, is_whole: bool = True) -> NodeLayout:
     """Return the layout of the transport's ranks. Collective."""
     if transport.size == 1:
         return NodeLayout.of_sizes([1])
     local = {transport.node_color(): rank_lists.single(transport.rank)}
     ranks_by_node = transport.allreduce_object(local, rank_lists.merged)
     layout = NodeLayout.of_nodes(ranks_by_node.values())
-    layout.domains = find_domains(transport, layout.nodes[0])
+    layout.domains = find_domains(transport, layout.nodes[0], is_whole)
+    layout.is_whole = is_whole
     return layout
 
 
-def find_domains(transport: Transport, node: Sequence[int]) -> domains.Domains:
+def find_domains(transport: Transport, node: Sequence[int], is_whole: bool) -> domains.Domains:
     """Return the NUMA domains of the node that has these ranks. Collective.
 
-    Interleaved domains change the order of folds, so they count only for consecutive ranks of the
-    job. Groups of every k-th rank, as beside tensor parallelism, must all round alike.
+    is_whole: whether the transport has the whole job, or is its `split_by_node`. Only then do
+    interleaved domains count, which change the order of folds. Other groups, as those of a mesh,
+    must round like their siblings, whose ranks may be placed differently.
     """
     one_domain = domains.in_blocks(len(node))
     if len(node) <= 2:
@@ -49,9 +51,7 @@ def find_domains(transport: Transport, node: Sequence[int]) -> domains.Domains:
     if transport.rank in node:
         names.append(topology.domain(transport.ranks[transport.rank]))
     found = domains.named(transport.allreduce_object(names, operator.add))
-    in_job = [transport.ranks[rank] for rank in node]
-    has_gaps = max(in_job) - min(in_job) >= len(node)
-    return one_domain if has_gaps and domains.are_interleaved(found) else found
+    return found if is_whole or not domains.are_interleaved(found) else one_domain
 
 
 def find_split(transport: Transport, color: int | None, key: int) -> SplitOutcome:

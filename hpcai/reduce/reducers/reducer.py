@@ -61,8 +61,8 @@ def with_chunks(reducer: Reducer, chunks: Chunks | None) -> Reducer:
 
     The mark is not a field of `Reducer`, because programs unpack that tuple.
 
-    chunks(layout, n) -> the slices that the first ranks of each node encode, and outside of which
-    their residuals are zero. It applies to several nodes with several ranks. None: every rank
+    chunks(layout, n) -> by local rank, the slice that each rail encodes, and outside of which
+    its residual is zero. It applies to several nodes with several ranks. None: every rank
     encodes its whole array.
     """
     vars(reducer.reduce)["chunks"] = chunks

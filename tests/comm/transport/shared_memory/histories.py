@@ -29,7 +29,7 @@ from hpcai.ops import native
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 FAULTS = ("late", "frozen", "frozen", "killed", "interrupted")
-ELEMENTS = 1 << 19
+ELEMENTS = 5 << 17
 UNTOUCHED = -7
 TIMEOUT_S = 0.08
 CALLS = 3

@@ -123,14 +123,16 @@ def test_processes_give_the_bytes_of_the_reference(comm, monkeypatch, is_interle
     check_random_calls(group, domains.order(group.layout.domains), 0, 12)
 
 
-def test_groups_of_every_second_rank_round_alike_on_any_domains(monkeypatch):
-    """As the data-parallel groups that average a norm's gradient beside tensor parallelism."""
+@pytest.mark.parametrize("colors", ["0101010101", "0000011111"])
+def test_sibling_groups_round_alike_on_any_domains(colors, monkeypatch):
+    """As groups that average the gradient of the same norm, or replay each other's steps."""
     pretend(monkeypatch, "abbabaabaa")
 
     def program(world):
-        group = world.split(world.rank % 2)
+        assert len(world.split_by_node().layout.domains) == 2
+        group = world.split(int(colors[world.rank]))
         x = np.random.default_rng(group.rank).standard_normal(5000, np.float32)
-        return group.allreduce(x).tobytes()
+        return group.allreduce(x.copy()).tobytes(), group.split_by_node().allreduce(x).tobytes()
 
     assert len(set(threads.run(10, program))) == 1
 
