@@ -14,7 +14,7 @@ option(HPCAI_HARNESS "Build the tests' program for the node's collectives instea
 
 # Files for newer processors come last: of inline functions that several files have, the linker keeps the first.
 set(COLLECTIVES ${CPU}/copy.cpp ${CPU}/fold.cpp ${CPU}/simd.cpp ${CPU}/node/attach.cpp ${CPU}/node/barrier.cpp ${CPU}/node/chain.cpp
-                ${CPU}/node/heap.cpp ${CPU}/node/node.cpp ${CPU}/node/ring.cpp ${CPU}/node/work.cpp)
+                ${CPU}/node/heap.cpp ${CPU}/node/node.cpp ${CPU}/node/ring.cpp ${CPU}/node/work.cpp ${CPU}/parallel.cpp)
 if(HPCAI_HARNESS)
     set(BUILT harness)
     add_executable(harness kernels/models/harness.cpp ${COLLECTIVES})
@@ -28,7 +28,7 @@ else()
                         ${CPU}/signature.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
                         ${CPU}/lowbit.cpp ${CPU}/network/tcp_link.cpp)
     target_sources(_native PRIVATE ${CPU}/groups.cpp ${CPU}/lossless.cpp ${CPU}/network/executor.cpp ${CPU}/network/python.cpp)
-    target_sources(_native PRIVATE ${CPU}/fused.cpp ${CPU}/wire.cpp)
+    target_sources(_native PRIVATE ${CPU}/fused.cpp ${CPU}/layers_parallel.cpp ${CPU}/wire.cpp)
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
     # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.
     include(CheckLinkerFlag)

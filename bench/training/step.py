@@ -118,6 +118,22 @@ def compared(
     """
     arguments.batch = arguments.batch or (8 if arguments.model == "gpt" else 128)
     arguments.steps = arguments.steps or (10 if arguments.model == "mlp" else 4)
+    sides, parts = checked_sides(arguments, comm)
+    if arguments.profile:
+        arguments.seconds = step_limit.profile(sides["hpcai"], arguments.blocks * arguments.steps)
+    parts.clear()
+    if arguments.device != "cpu":
+        return interleaved(comm, sides, arguments.blocks, arguments.steps), parts
+    product, operations = step_limit.large_product()
+    times = interleaved(comm, sides | {LIMIT: product}, arguments.blocks, arguments.steps)
+    times[LIMIT] = [seconds * arguments.operations / operations for seconds in times[LIMIT]]
+    return times, parts
+
+
+def checked_sides(
+    arguments: argparse.Namespace, comm: Communicator, torch_threads: int = 1
+) -> tuple[dict[str, Callable[[], float]], list[tuple[float, ...]]]:
+    """Return each side's step, and the list of hpcai's times by phase; see `compared`."""
     options = chosen(arguments)
     x, y, dataset = random_batch(
         comm, arguments.batch, arguments.context if arguments.model == "gpt" else 0
@@ -130,7 +146,7 @@ def compared(
     ours, parts = hpcai_side(options, comm, x, y, dataset)
     sides["hpcai"] = ours
     if "torch" in arguments.against or "compile" in arguments.against:
-        sides |= torch_sides(options, comm, x, y, dataset, arguments.against)
+        sides |= torch_sides(options, comm, x, y, dataset, arguments.against, torch_threads)
     if "jax" in arguments.against and arguments.device == "cpu":
         sides |= jax_side(options, comm, x, y, dataset)
 
@@ -140,18 +156,11 @@ def compared(
             raise SystemExit(
                 f"{name} computes something else: losses {values}, hpcai {losses['hpcai']}"
             )
-    if arguments.profile:
-        arguments.seconds = step_limit.profile(ours, arguments.blocks * arguments.steps)
-    parts.clear()
-    if arguments.device != "cpu":
-        return interleaved(comm, sides, arguments.blocks, arguments.steps), parts
-    arguments.operations = step_limit.operations(
-        build_model(from_options.model(options), dataset), x
-    )
-    product, operations = step_limit.large_product()
-    times = interleaved(comm, sides | {LIMIT: product}, arguments.blocks, arguments.steps)
-    times[LIMIT] = [seconds * arguments.operations / operations for seconds in times[LIMIT]]
-    return times, parts
+    if arguments.device == "cpu":
+        arguments.operations = step_limit.operations(
+            build_model(from_options.model(options), dataset), x
+        )
+    return sides, parts
 
 
 def chosen(arguments: argparse.Namespace) -> Options:
@@ -222,12 +231,23 @@ def hpcai_side(
 
 
 def torch_sides(
-    options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset, against: str
+    options: Options,
+    comm: Communicator,
+    x: Any,
+    y: Any,
+    dataset: Dataset,
+    against: str,
+    threads: int,
 ) -> dict[str, Callable[[], float]]:
     """Return PyTorch's steps on the same layers and parameters; none without torch."""
-    torch = start_gloo(comm) if options.device == "cpu" else torch_on_gpu(comm)
+    torch = (
+        start_gloo(comm)
+        if comm.size > 1 and options.device == "cpu"
+        else torch_alone(comm, options.device)
+    )
     if torch is None:
         return {}
+    torch.set_num_threads(threads)
     model = build_model(from_options.model(options), dataset)
     initial = {
         key: torch.from_numpy(value.copy())
@@ -242,7 +262,8 @@ def torch_sides(
     else:
         net = torch_gpt(options, initial)
         optimize = adamw
-    where, name = ("cpu", "torch DDP over Gloo") if options.device == "cpu" else ("cuda", "torch")
+    where = "cpu" if options.device == "cpu" else "cuda"
+    name = "torch DDP over Gloo" if comm.size > 1 else "torch"
     sides = {name: torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, where)}
     if options.model in CHANNELS:
         net = net.to(memory_format=torch.channels_last)
@@ -251,21 +272,22 @@ def torch_sides(
     if "torch" not in against:
         sides.clear()
     if "compile" in against:
+        torch.compiler.reset()  # after another model it would compile for any shapes
         sides[f"{name}, compiled"] = torch_step(
             torch, net, comm, x, y, optimize, where, torch.compile
         )
     return sides
 
 
-def torch_on_gpu(comm: Communicator) -> Any:
-    """torch if it is installed and finds a GPU, else None."""
+def torch_alone(comm: Communicator, device: str) -> Any:
+    """torch if it is installed and finds the device, else None."""
     try:
         import torch
     except ImportError:
         return None
     if comm.size > 1:
         raise SystemExit("--device cuda is for one rank: NCCL refuses two on one GPU")
-    return torch if torch.cuda.is_available() else None
+    return torch if device == "cpu" or torch.cuda.is_available() else None
 
 
 def jax_side(
@@ -317,9 +339,9 @@ def torch_step(
     where: str,
     compiled: Any = lambda net: net,
 ) -> Callable[[], float]:
-    """Return one step of a network, on CPUs in DDP."""
+    """Return one step of a network, on several ranks in DDP."""
     net = net.to(where)
-    parallel = compiled(torch.nn.parallel.DistributedDataParallel(net) if where == "cpu" else net)
+    parallel = compiled(torch.nn.parallel.DistributedDataParallel(net) if comm.size > 1 else net)
     optimizer = optimize(torch, net.parameters())
     inputs = torch.from_numpy(x).to(where)
     labels = torch.from_numpy(y).reshape(-1).to(where)

@@ -40,7 +40,7 @@ from hpcai.core.version import __version__
 from hpcai.doctor import cores, gpus, links, site, tuning
 from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.ops import blas
+from hpcai.ops import blas, threads
 
 FACTORS = 13
 """In the check of sums, the ranks multiply their arrays by 1 to FACTORS in turn."""
@@ -148,6 +148,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     yield "nodes", f"{shape.nodes}, {per_node}", True
     crowded = "; more ranks than cores" if comm.split_by_node().size > host.node_cores() else ""
     share = f"{host.cores_per_rank()} of {os.cpu_count()} for this rank{crowded}"
+    share += f"; it sums and codes on {threads.team}"
     yield from by_hosts(comm, "cores", (share, True) if is_first_on_node else None)
     serves_threads = votes.all_true(comm, comm.transport.serves_threads())
     yield "BLAS", *comm.on_root(blas_kernel)

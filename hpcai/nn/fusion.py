@@ -33,7 +33,7 @@ def fused(
     convolutions = [i for i in indices if layers[i].kind == "conv2d"]
     if not convolutions or indices.step != 1:
         return layers
-    if namespace(like) is not np or not images.convolves_by_kernel(like):
+    if namespace(like) is not np or not images.has_kernel(like):
         return layers
     result = list(layers)
     for i in convolutions:

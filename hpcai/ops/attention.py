@@ -80,7 +80,7 @@ def attention_into(
     if spans is None and _has_kernel(x):
         addresses = map(native.address, (y, norms, x))
         native.kernels().attention(
-            *addresses, len(norms), context, heads, head_dim, 1 / sqrt(head_dim)
+            *addresses, 0, len(norms) * heads, context, heads, head_dim, 1 / sqrt(head_dim)
         )
         return y
     return rows.attention_into(y, norms, x, heads, spans)
@@ -108,7 +108,7 @@ def attention_backward_into(
     if spans is None and _has_kernel(x):
         arrays = map(native.address, (dx, dy, y, norms, x))
         native.kernels().attention_backward(
-            *arrays, len(norms), context, heads, head_dim, 1 / sqrt(head_dim)
+            *arrays, 0, len(norms) * heads, context, heads, head_dim, 1 / sqrt(head_dim)
         )
         return dx
     return rows.attention_backward_into(dx, dy, y, norms, x, heads, spans)

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from hpcai.core import commands
+from hpcai.ops import threads as kernel_threads
 
 CORETYPE = "OPENBLAS_CORETYPE"
 """The environment variable that overrides OpenBLAS's choice of a kernel."""
@@ -27,39 +28,52 @@ CUPY_TF32=1 chooses that too.
 """
 
 threads: int | None = None
-"""The number of BLAS threads, known after a function below was called.
-
-With one thread, products.py may use its own kernel.
-"""
+"""The number of BLAS threads, known after a function below was called."""
 
 
 def limit_threads(count: int) -> None:
-    """Let numpy's BLAS use at most `count` threads."""
+    """Let numpy's BLAS and hpcai's kernels use at most `count` threads."""
     global threads
     _libraries().limit(limits=count)
     threads = count
+    _limit_kernels(count)
 
 
 @contextlib.contextmanager
 def one_thread() -> Iterator[None]:
-    """Limit numpy's BLAS to one thread within this context, so that its sums have a fixed order."""
+    """Limit BLAS and kernels to one thread within this context, so that sums have a fixed order."""
     global threads
     before = threads
+    kernels_before = kernel_threads.team.threads
     with _libraries().limit(limits=1):
         threads = 1
+        kernel_threads.limit(1)
         try:
             yield
         finally:
             threads = before
+            kernel_threads.limit(kernels_before)
 
 
 def default_threads(count: int) -> None:
-    """Limit numpy's BLAS to `count` threads, unless an environment variable sets the number."""
+    """Limit BLAS and kernels to `count` threads, unless a variable sets the number for BLAS.
+
+    Kernels take no more than `count` even then, or ranks would wait for each other's cores.
+    """
     global threads
     if any(name in os.environ for name in THREADS):
         threads = max((pool["num_threads"] for pool in _pools()), default=None)
+        _limit_kernels(min(count, threads or 1))
     else:
         limit_threads(count)
+
+
+def _limit_kernels(count: int) -> None:
+    pools = _libraries().info() if count > 1 else []
+    if any(pool.get("threading_layer") in ("openmp", "intel", "gnu") for pool in pools):
+        runtimes = (pool["filepath"] for pool in pools if pool["user_api"] == "openmp")
+        kernel_threads.blas_openmp = next(runtimes, None)
+    kernel_threads.limit(count)
 
 
 def describe() -> str:

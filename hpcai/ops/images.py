@@ -9,17 +9,11 @@ references copy the fields into a matrix (im2col), and so do GPUs (gpu/image_lau
 from __future__ import annotations
 
 from hpcai.core.xp import Array
-from hpcai.ops import blas, native
+from hpcai.ops import native
 from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import images
 from hpcai.ops.reference.rows import EPSILON
 from hpcai.ops.signature import takes
-
-MAX_BLAS_THREADS = 4
-"""The kernels have one thread.
-
-If BLAS has more threads than this, convolutions are im2col and a product.
-"""
 
 FIT = {
     "kernel >= 1": "a kernel of at least 1",
@@ -74,7 +68,7 @@ def conv2d_into(
     """
     images.require_winner(pool, winner)
     settings = kernel, pad, stride, groups, pool
-    if not convolves_by_kernel(x):
+    if not has_kernel(x):
         return images.conv2d_into(y, x, weight, bias, *settings, winner, relu)
     native.kernels().conv2d(
         *map(address_or_null, (y, winner, x, weight, bias)),
@@ -115,7 +109,7 @@ def conv2d_gradients_into(
     """
     images.require_winner(pool, winner)
     settings = kernel, pad, stride, groups, pool
-    if not convolves_by_kernel(x):
+    if not has_kernel(x):
         images.conv2d_gradients_into(dweight, dbias, dy, x, *settings, winner, rectified)
         return
     addresses = map(address_or_null, (dweight, dbias, dy, winner, rectified, x))
@@ -146,7 +140,7 @@ def conv2d_backward_into(
     """dx = the gradient of conv2d_into's input. rectified: y, if ReLU was applied. Returns dx."""
     images.require_winner(pool, winner)
     settings = kernel, pad, stride, groups, pool
-    if not convolves_by_kernel(dx):
+    if not has_kernel(dx):
         return images.conv2d_backward_into(dx, dy, weight, *settings, winner, rectified)
     addresses = map(address_or_null, (dx, dy, winner, rectified, weight))
     native.kernels().conv2d_backward(*addresses, *dx.shape, weight.shape[1], *settings)
@@ -178,7 +172,7 @@ def group_norm_into(
 
     For backward, mean = the mean of each channel's group, and inverse = the factor of x - mean.
     """
-    if not _has_kernel(x):
+    if not has_kernel(x):
         return images.group_norm_into(y, mean, inverse, x, weight, bias, groups)
     native.kernels().group_norm(
         *map(address, (y, mean, inverse, x, weight, bias)), *_sizes(x), groups, EPSILON
@@ -199,7 +193,7 @@ def group_norm_gradients_into(
     dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
     """Write each image's gradients of group_norm_into's weight and bias."""
-    if not _has_kernel(x):
+    if not has_kernel(x):
         images.group_norm_gradients_into(dweight, dbias, dy, x, mean, inverse)
         return
     native.kernels().group_norm_gradients(
@@ -221,7 +215,7 @@ def group_norm_backward_into(
     dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, groups: int
 ) -> Array:
     """dx = the gradient of group_norm_into's input. Returns dx."""
-    if not _has_kernel(x):
+    if not has_kernel(x):
         return images.group_norm_backward_into(dx, dy, x, mean, inverse, weight, groups)
     native.kernels().group_norm_backward(
         *map(address, (dx, dy, x, mean, inverse, weight)), *_sizes(x), groups
@@ -264,10 +258,6 @@ def _sizes(x: Array) -> tuple[int, int, int]:
     return len(x), x.shape[1] * x.shape[2], x.shape[3]
 
 
-def _has_kernel(x: Array) -> bool:
+def has_kernel(x: Array) -> bool:
+    """Return whether the C++ kernels take images like x, on the CPU."""
     return native.is_native() and x.dtype == native.F32 and x.size > 0
-
-
-def convolves_by_kernel(x: Array) -> bool:
-    """Return whether the C++ kernels compute convolutions of arrays like x, on the CPU."""
-    return _has_kernel(x) and (blas.threads or 1) <= MAX_BLAS_THREADS

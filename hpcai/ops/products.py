@@ -12,12 +12,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.ops import blas, native
+from hpcai.ops import blas, native, threads
 from hpcai.ops.reference import layers
 from hpcai.ops.signature import takes
 
 HAS_KERNEL = native.lanes().startswith("AVX")
-"""Whether f32 products use hpcai's single-threaded kernel if BLAS has one thread too.
+"""Whether f32 products use hpcai's kernel, where it has as many threads as BLAS.
 
 The kernel and BLAS round differently. So processor and shape decide, never a timing, which could
 differ between ranks and after resuming.
@@ -42,7 +42,10 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
     Cost: 2 m n k operations.
     """
     is_faster = out.shape[0] >= ROWS and out.shape[1] >= COLUMNS and b.size <= MAX_RIGHT
-    if HAS_KERNEL and blas.threads == 1 and out.dtype == native.F32 and is_faster:
+    if threads.team.threads > 1:  # BLAS's threads would go on spinning on the cores of the kernels
+        is_faster = out.shape[0] >= ROWS
+    has_cores = blas.threads is not None and blas.threads <= threads.team.threads
+    if HAS_KERNEL and has_cores and out.dtype == native.F32 and is_faster:
         native.kernels().product(out, a, b, bias)
         return out
     np.matmul(a, b, out=out)
@@ -72,6 +75,10 @@ def add_bias_into(y: Array, bias: Array) -> Array:
 @takes(out="S *", a="S *", b="S *", writes="out", same="out a b")
 def add_into(out: Array, a: Array, b: Array) -> Array:
     """out = a + b; out may be a or b. Returns out."""
+    if threads.team.threads > 1 and out.dtype == native.F32:
+        terms = [native.address(a), native.address(b)]
+        native.fold_ranks_into([native.address(out)], terms, out.dtype, "sum", 0, out.size)
+        return out
     return np.add(a, b, out=out)
 
 

@@ -19,6 +19,7 @@ import torch
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcai.comm import background
 from hpcai.compress.codec import Codec
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
@@ -162,6 +163,8 @@ class Hook:
             if self._waiting:
                 self._submit(self._finish, self._waiting, self._started, self._divisor())
             self._begin_step()
+            if background.is_faster_here():  # backward has ended, so the cores are free
+                background.of_this_thread().wait()
         return future
 
     def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:

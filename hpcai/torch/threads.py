@@ -17,6 +17,7 @@ from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import counted
+from hpcai.ops import threads as kernel_threads
 
 
 class RankCores(NamedTuple):
@@ -60,6 +61,7 @@ def apply(world: Communicator, node: int, asked: int) -> ThreadPlan:
     planned = world.on_root(lambda: plan(ranks or ()))
     os.environ["OMP_NUM_THREADS"] = str(planned.threads[world.rank])
     torch.set_num_threads(planned.threads[world.rank])
+    kernel_threads.limit(planned.threads[world.rank])
     return planned
 
 

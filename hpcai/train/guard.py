@@ -24,7 +24,7 @@ from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError, RankFailed, SilentCorruption, UsageError
 from hpcai.nn import untrained
-from hpcai.ops import blas, native
+from hpcai.ops import blas, native, threads
 from hpcai.reduce import Fault, verify
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import Batch, State, Totals, get_state
@@ -58,6 +58,7 @@ def require_equal_arithmetic(comm: Communicator) -> None:
         BLAS=blas.architecture(),
         kernels=native.lanes(),  # the vector instructions
         threads=blas.threads or "default",
+        kernel_threads=threads.team.threads,
     )
 
 

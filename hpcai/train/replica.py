@@ -16,9 +16,10 @@ from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents
 from hpcai.nn import fake_quantization, half, models, rounding, tf32, untrained
+from hpcai.nn.external import is_external
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
-from hpcai.ops import blas
+from hpcai.ops import blas, threads
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import stages as parallel_stages
 from hpcai.parallel import tensor, zero
@@ -323,6 +324,7 @@ def new_replica(
         )
     if ranges is not None:
         strategy = calibrated(strategy, ranges)
+    threads.follow_torch(is_external(model))
     if fixed_micro_batch:
         blas.limit_threads(1)  # so that every rank multiplies matrices alike
     state = strategy.init(setup)

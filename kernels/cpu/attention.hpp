@@ -107,12 +107,12 @@ struct Scratch {
 // Prefetches row i of the head after `head`, from each of the `parts` of x (rows, parts, heads,
 // width). A head's rows are too short for hardware prefetching.
 struct NextHead {
-    NextHead(std::size_t head, std::size_t sequences, std::size_t context, std::size_t heads,
+    NextHead(std::size_t head, std::size_t end_head, std::size_t context, std::size_t heads,
              std::size_t width)
         : first((head + 1) / heads * context),
           column((head + 1) % heads * width),
           part(heads * width),
-          width(head + 1 < sequences * heads ? width : 0) {}
+          width(head + 1 < end_head ? width : 0) {}
     INLINE void prefetch(const float* x, std::size_t parts, std::size_t i) const {
         for (std::size_t j = 0; j < width; j += kLane)
             for (std::size_t p = 0; p < parts; ++p)
@@ -121,8 +121,8 @@ struct NextHead {
     const std::size_t first, column, part, width;
 };
 
-void attention(float* y, float* norms, const float* x, std::size_t sequences, std::size_t context,
-               std::size_t heads, std::size_t width, float scale) {
+void attention(float* y, float* norms, const float* x, std::size_t first_head, std::size_t end_head,
+               std::size_t context, std::size_t heads, std::size_t width, float scale) {
     const std::size_t padded_rows = round_up(context, kRows);
     const std::size_t padded_keys = round_up(context, kLane) + kLane;
     const std::size_t d = round_up(width, kLane);
@@ -136,14 +136,14 @@ void attention(float* y, float* norms, const float* x, std::size_t sequences, st
     float* scores = scratch.take(kRows * padded_keys);
     float* o = scratch.take(kRows * d);
     float sums[kRows];
-    for (std::size_t head = 0; head < sequences * heads; ++head) {
+    for (std::size_t head = first_head; head < end_head; ++head) {
         const std::size_t b = head / heads;
         const std::size_t h = head % heads;
         const float* x_head = x + b * context * stride + h * width;
         pack_rows(q, d, x_head, stride, context, width);
         pack_columns(kt, padded_keys, x_head + all_heads, stride, context, width);
         pack_rows(v, d, x_head + 2 * all_heads, stride, context, width);
-        const NextHead next(head, sequences, context, heads, width);
+        const NextHead next(head, end_head, context, heads, width);
         for (std::size_t i0 = 0; i0 < context; i0 += kRows) {
             const std::size_t keys = i0 + kRows < context ? i0 + kRows : context;
             const std::size_t columns = round_up(keys, kLane);
@@ -182,8 +182,8 @@ void attention(float* y, float* norms, const float* x, std::size_t sequences, st
 }
 
 void attention_backward(float* dx, const float* dy, const float* y, const float* norms,
-                        const float* x, std::size_t sequences, std::size_t context,
-                        std::size_t heads, std::size_t width, float scale) {
+                        const float* x, std::size_t first_head, std::size_t end_head,
+                        std::size_t context, std::size_t heads, std::size_t width, float scale) {
     const std::size_t padded_rows = round_up(context, kRows);
     const std::size_t padded_keys = round_up(context, kLane) + kLane;
     const std::size_t d = round_up(width, kLane);
@@ -201,7 +201,7 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
     float* p = scratch.take(kBlock * padded_keys);
     float* ds = scratch.take(kBlock * padded_keys);
     float* dq = scratch.take(kRows * d);
-    for (std::size_t head = 0; head < sequences * heads; ++head) {
+    for (std::size_t head = first_head; head < end_head; ++head) {
         const std::size_t b = head / heads;
         const std::size_t h = head % heads;
         const float* x_head = x + b * context * stride + h * width;
@@ -215,7 +215,7 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
         pack_rows(dout, d, dy_head, all_heads, context, width);
         std::memset(dk, 0, padded_keys * d * sizeof(float));
         std::memset(dv, 0, padded_keys * d * sizeof(float));
-        const NextHead next(head, sequences, context, heads, width);
+        const NextHead next(head, end_head, context, heads, width);
         for (std::size_t begin = 0; begin < context; begin += kBlock) {
             const std::size_t end = begin + kBlock < padded_rows ? begin + kBlock : padded_rows;
             for (std::size_t i0 = begin; i0 < end; i0 += kRows) {

@@ -2,6 +2,7 @@
 
 #include "hpcai/blocks.hpp"
 #include "fold_table.hpp"
+#include "parallel.hpp"
 #include "simd.hpp"
 
 namespace hpcai::cpu {
@@ -16,13 +17,14 @@ inline __attribute__((always_inline)) void prefetch(const float* x, std::size_t 
     for (std::size_t i = 0; i < count; i += 16) __builtin_prefetch(x + i, kWrite, 3);
 }
 
-// Whole blocks are spelled out with a constant length, so that their loops unroll; the last may be
+// These take the elements from `first` to n. Whole blocks are spelled out with a constant length, so that their loops unroll; the last may be
 // shorter.
 template <class Form>
-HPCAI_TILE long encode(const float* x, float* memory, std::size_t n, float* scales,
-                       std::uint8_t* packed, Rounding rounding) {
+HPCAI_TILE long encode(const float* x, float* memory, std::size_t first, std::size_t n,
+                       float* scales, std::uint8_t* packed, Rounding rounding) {
     long non_finite_blocks = 0;
-    for (std::size_t at = 0; at < n; at += kTileElements) {
+    scales += first / kTileElements;
+    for (std::size_t at = first; at < n; at += kTileElements) {
         float* residual = memory ? memory + at : nullptr;
         std::uint8_t* out = packed + at * Form::kBits / 8;
         const auto counter = std::uint32_t(at);
@@ -38,9 +40,10 @@ HPCAI_TILE long encode(const float* x, float* memory, std::size_t n, float* scal
 }
 
 template <class Form, bool kAdd>
-HPCAI_TILE void decode(float* out, std::size_t n, const float* scales, const std::uint8_t* packed,
-                       float weight) {
-    for (std::size_t at = 0; at < n; at += kTileElements) {
+HPCAI_TILE void decode(float* out, std::size_t first, std::size_t n, const float* scales,
+                       const std::uint8_t* packed, float weight) {
+    scales += first / kTileElements;
+    for (std::size_t at = first; at < n; at += kTileElements) {
         const std::uint8_t* in = packed + at * Form::kBits / 8;
         prefetch<1>(out + at + kAhead, kTileElements);
         if (n - at >= kTileElements)
@@ -51,9 +54,9 @@ HPCAI_TILE void decode(float* out, std::size_t n, const float* scales, const std
 }
 
 struct Codec {
-    long (*encode)(const float*, float*, std::size_t, float*, std::uint8_t*, Rounding);
+    long (*encode)(const float*, float*, std::size_t, std::size_t, float*, std::uint8_t*, Rounding);
     // [written, added]
-    void (*decode[2])(float*, std::size_t, const float*, const std::uint8_t*, float);
+    void (*decode[2])(float*, std::size_t, std::size_t, const float*, const std::uint8_t*, float);
 };
 
 template <class Form>
@@ -114,13 +117,21 @@ HPCAI_TILE void add(float* __restrict memory, const float* __restrict x, std::si
 long encode_blocks(int format, const float* x, float* memory, std::size_t n, float* scales,
                    std::uint8_t* packed, bool stochastic, std::uint32_t key) {
     if (format < INT8 || format > SIGN) return -1;
-    return kCodecs[format].encode(x, memory, n, scales, packed, Rounding{stochastic, key});
+    const Rounding rounding{stochastic, key};
+    std::atomic<long> non_finite_blocks{0};
+    parallel_for(n, 4, [&](std::size_t i, std::size_t count) {
+        non_finite_blocks +=
+            kCodecs[format].encode(x, memory, i, i + count, scales, packed, rounding);
+    });
+    return non_finite_blocks;
 }
 
 bool decode_blocks(int format, bool add, float* out, std::size_t n, const float* scales,
                    const std::uint8_t* packed, float weight) {
     if (format < INT8 || format > SIGN) return false;
-    kCodecs[format].decode[add](out, n, scales, packed, weight);
+    parallel_for(n, 4, [&](std::size_t i, std::size_t count) {
+        kCodecs[format].decode[add](out, i, i + count, scales, packed, weight);
+    });
     return true;
 }
 

@@ -8,6 +8,8 @@
 #include <immintrin.h>
 #endif
 
+#include "parallel.hpp"
+
 namespace hpcai::cpu {
 namespace {
 
@@ -44,9 +46,11 @@ bool on_amd() { return kAmd; }
 void copy(void* out, const void* x, std::size_t bytes) {
     auto* to = static_cast<unsigned char*>(out);
     const auto* from = static_cast<const unsigned char*>(x);
-    const std::size_t piece = kAmd ? kPiece : std::max(bytes, std::size_t(1));
-    for (std::size_t at = 0; at < bytes; at += piece)
-        std::memcpy(to + at, from + at, std::min(piece, bytes - at));
+    parallel_for(bytes, 1, [=](std::size_t first, std::size_t count) {
+        const std::size_t piece = kAmd ? kPiece : count;
+        for (std::size_t at = first, end = first + count; at < end; at += piece)
+            std::memcpy(to + at, from + at, std::min(piece, end - at));
+    });
 }
 
 void copy_past_cache(void* out, const void* x, std::size_t bytes) {
@@ -57,7 +61,9 @@ void copy_past_cache(void* out, const void* x, std::size_t bytes) {
         const std::size_t head = (64 - reinterpret_cast<std::uintptr_t>(to) % 64) % 64;
         const std::size_t middle = (bytes - head) / 64 * 64;
         std::memcpy(to, from, head);
-        stream(to + head, from + head, middle);
+        parallel_for(middle, 1, [=](std::size_t at, std::size_t count) {
+            stream(to + head + at, from + head + at, count);
+        });
         std::memcpy(to + head + middle, from + head + middle, bytes - head - middle);
         return;
     }

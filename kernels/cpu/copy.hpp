@@ -1,4 +1,5 @@
-// Copies of long arrays whose speed does not depend on the arrays' page offsets.
+// Copies of long arrays whose speed does not depend on the arrays' page offsets. They take the
+// rank's threads.
 #pragma once
 
 #include <cstddef>

@@ -10,44 +10,51 @@
 
 namespace hpcai::cpu {
 
-class DefaultFloatMode {
+// Sets this thread's mode while it lives.
+class FloatMode {
 public:
-    DefaultFloatMode() : before_(read()) {
-        if (differs()) write(kDefault);
+    using Bits = unsigned long;
+
+    explicit FloatMode(Bits mode) : mode_(mode), before_(current()) {
+        if (differs()) write(mode);
     }
-    ~DefaultFloatMode() {
+    ~FloatMode() {
         if (differs()) write(before_);
     }
-    DefaultFloatMode(const DefaultFloatMode&) = delete;
-    DefaultFloatMode& operator=(const DefaultFloatMode&) = delete;
+    FloatMode(const FloatMode&) = delete;
+    FloatMode& operator=(const FloatMode&) = delete;
 
-private:
-    using Mode = unsigned long;
 #if defined(__x86_64__)
     // The mode is the register MXCSR.
-    static constexpr Mode kDefault = 0x1f80;
-    static constexpr Mode kStatusBits = 0x3f;
-    static Mode read() { return _mm_getcsr(); }
-    static void write(Mode mode) { _mm_setcsr(unsigned(mode)); }
+    static constexpr Bits kDefault = 0x1f80;
+    static constexpr Bits kStatusBits = 0x3f;
+    static Bits current() { return _mm_getcsr(); }
+    static void write(Bits mode) { _mm_setcsr(unsigned(mode)); }
 #elif defined(__aarch64__)
     // The mode is the register FPCR.
-    static constexpr Mode kDefault = 0;
-    static constexpr Mode kStatusBits = 0;
-    static Mode read() {
-        Mode mode;
+    static constexpr Bits kDefault = 0;
+    static constexpr Bits kStatusBits = 0;
+    static Bits current() {
+        Bits mode;
         asm volatile("mrs %0, fpcr" : "=r"(mode));
         return mode;
     }
-    static void write(Mode mode) { asm volatile("msr fpcr, %0" : : "r"(mode) : "memory"); }
+    static void write(Bits mode) { asm volatile("msr fpcr, %0" : : "r"(mode) : "memory"); }
 #else
-    static constexpr Mode kDefault = FE_TONEAREST;
-    static constexpr Mode kStatusBits = 0;
-    static Mode read() { return Mode(std::fegetround()); }
-    static void write(Mode mode) { std::fesetround(int(mode)); }
+    static constexpr Bits kDefault = FE_TONEAREST;
+    static constexpr Bits kStatusBits = 0;
+    static Bits current() { return Bits(std::fegetround()); }
+    static void write(Bits mode) { std::fesetround(int(mode)); }
 #endif
-    bool differs() const { return (before_ & ~kStatusBits) != kDefault; }
 
-    const Mode before_;
+private:
+    bool differs() const { return (before_ ^ mode_) & ~kStatusBits; }
+
+    const Bits mode_, before_;
+};
+
+struct DefaultFloatMode : FloatMode {
+    DefaultFloatMode() : FloatMode(kDefault) {}
 };
 
 }  // namespace hpcai::cpu

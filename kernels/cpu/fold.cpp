@@ -7,6 +7,7 @@
 #include "fold_table.hpp"
 #include "fold_types.hpp"
 #include "hpcai/fold_ranks.hpp"
+#include "parallel.hpp"
 #include "simd.hpp"
 
 // Every such processor has NEON, so its folds need no file with compiler options of its own.
@@ -66,7 +67,9 @@ void scale_loop(float* out, const void* x, std::size_t n, float weight) {
 
 template <class T>
 void divide_as(void* x, long divisor, std::size_t n) {
-    vectorized<hpcai::divide<T>>(static_cast<T*>(x), T(divisor), n);
+    parallel_for(n, sizeof(T), [=](std::size_t i, std::size_t count) {
+        vectorized<hpcai::divide<T>>(static_cast<T*>(x) + i, T(divisor), count);
+    });
 }
 
 // Types that fold_simd.hpp has need only the baseline here.
@@ -163,10 +166,18 @@ const Reductions& reductions(Type type) {
     return type <= F32 ? folds().reductions[type] : kOtherTypes[type - F64];
 }
 
+void in_parallel(Fold kernel, Type to, void* out, Type from, const void* x, std::size_t n) {
+    parallel_for(n, std::max(itemsize_of(to), itemsize_of(from)),
+                 [=](std::size_t i, std::size_t count) {
+                     kernel(static_cast<char*>(out) + i * itemsize_of(to),
+                            static_cast<const char*>(x) + i * itemsize_of(from), count);
+                 });
+}
+
 }  // namespace
 
 std::size_t itemsize_of(Type type) {
-    constexpr std::size_t kBytes[] = {2, 2, 4, 8, 4, 8, 1, 2, 1, 2, 4, 8, 8, 16, 1};
+    static constexpr std::size_t kBytes[] = {2, 2, 4, 8, 4, 8, 1, 2, 1, 2, 4, 8, 8, 16, 1};
     static_assert(sizeof kBytes / sizeof *kBytes == BYTES + 1, "one for each type");
     return kBytes[type];
 }
@@ -192,7 +203,7 @@ bool fold(Type type, Op op, void* acc, const void* x, std::size_t n) {
         n *= 2;
     }
     if (!is_known(type, op)) return false;
-    reductions(type).fold[op](acc, x, n);
+    in_parallel(reductions(type).fold[op], type <= BF16 ? F32 : type, acc, type, x, n);
     return true;
 }
 
@@ -203,25 +214,31 @@ bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* con
         from *= 2;
         to *= 2;
     }
-    if (!is_known(type, op)) {
+    FoldRanks kernel;
+    if (is_known(type, op)) {
+        // the SIMD kernels would copy them to fill a register
+        const bool few_floats = type == F32 && to - from <= 8;
+        kernel = (few_floats ? kReductions<float> : reductions(type)).fold_ranks[op];
+    } else {
         if (op < BAND || op > BXOR || type < I32 || type > UI64) return false;
-        kBitwise.fold_ranks[op - BAND](outs, n_outs, xs, ranks, 1, from * itemsize_of(type),
-                                       to * itemsize_of(type));
-        return true;
+        kernel = kBitwise.fold_ranks[op - BAND];
+        divisor = 1;
+        from *= itemsize_of(type);
+        to *= itemsize_of(type);
+        type = UI8;
     }
-    // the SIMD kernels would copy them to fill a register
-    const bool few_floats = type == F32 && to - from <= 8;
-    const Reductions& table = few_floats ? kReductions<float> : reductions(type);
-    table.fold_ranks[op](outs, n_outs, xs, ranks, divisor, from, to);
+    parallel_for(to - from, itemsize_of(type), [=](std::size_t i, std::size_t count) {
+        kernel(outs, n_outs, xs, ranks, divisor, from + i, from + i + count);
+    });
     return true;
 }
 
 bool cast(Type to, Type from, void* out, const void* x, std::size_t n) {
     const DefaultFloatMode mode;  // Arm rounds to fp16 as the mode says
     if (to == F32 && from <= BF16)
-        folds().widen[from](out, x, n);
+        in_parallel(folds().widen[from], to, out, from, x, n);
     else if (from == F32 && to <= BF16)
-        folds().narrow[to](out, x, n);
+        in_parallel(folds().narrow[to], to, out, from, x, n);
     else
         return false;
     return true;
@@ -229,13 +246,17 @@ bool cast(Type to, Type from, void* out, const void* x, std::size_t n) {
 
 bool cast_keeping(Type to, void* out, const float* x, float* memory, std::size_t n) {
     if (to > BF16) return false;
-    folds().keep[to](out, x, memory, n);
+    parallel_for(n, 4, [=](std::size_t i, std::size_t count) {
+        folds().keep[to](static_cast<char*>(out) + 2 * i, x + i, memory + i, count);
+    });
     return true;
 }
 
 bool widen_scaled(Type from, bool add, float* out, const void* x, std::size_t n, float weight) {
     if (from > BF16) return false;
-    folds().scaled[add][from](out, x, n, weight);
+    parallel_for(n, 4, [=](std::size_t i, std::size_t count) {
+        folds().scaled[add][from](out + i, static_cast<const char*>(x) + 2 * i, count, weight);
+    });
     return true;
 }
 

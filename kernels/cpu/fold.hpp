@@ -1,5 +1,5 @@
 // Entry points of the CPU kernels: element types and operations as small integers, memory as
-// pointers.
+// pointers. Long arrays take the rank's threads.
 #pragma once
 #include <cstddef>
 

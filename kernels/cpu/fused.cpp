@@ -8,6 +8,7 @@
 #include <type_traits>
 
 #include "fused_loops.hpp"
+#include "parallel.hpp"
 #include "simd.hpp"
 
 namespace nb = nanobind;
@@ -34,10 +35,12 @@ struct Parameter {
     using Passed = T;
     static bool accepts(T) { return true; }
     static T from(T number) { return number; }
+    static T rows(T number, Index, Index) { return number; }
 };
 
-template <class T>
-struct Parameter<Array<T>> {
+template <class T, bool kIsTable>
+struct Parameter<Array<T, kIsTable>> {
+    using Converted = Array<T, kIsTable>;
     using Passed = nb::handle;
 
     static bool accepts(nb::handle x) {
@@ -48,22 +51,44 @@ struct Parameter<Array<T>> {
         return PyArray_CHKFLAGS(array, std::is_const_v<T> ? NPY_ARRAY_CARRAY_RO : NPY_ARRAY_CARRAY);
     }
 
-    static Array<T> from(nb::handle x) {
+    static Converted from(nb::handle x) {
         auto* array = reinterpret_cast<PyArrayObject*>(x.ptr());
-        Index size = 1;
-        for (int axis = 0; axis < PyArray_NDIM(array); axis++) size *= PyArray_DIM(array, axis);
-        return {static_cast<T*>(PyArray_DATA(array)), PyArray_DIMS(array), size};
+        Converted whole{static_cast<T*>(PyArray_DATA(array)), {}, 1, 0};
+        std::copy_n(PyArray_DIMS(array), std::min(kMaxDims, PyArray_NDIM(array)), whole.shape);
+        for (int axis = 0; axis < PyArray_NDIM(array); axis++)
+            whole.size *= PyArray_DIM(array, axis);
+        return whole;
+    }
+
+    static Converted rows(Converted x, Index first, Index count) {
+        if (kIsTable || count == x.shape[0]) return x;
+        const Index row_length = x.size / x.shape[0];
+        x.data += first * row_length;
+        x.size = count * row_length;
+        x.shape[0] = count;
+        x.first_row = first;
+        return x;
     }
 };
 
-template <auto Loop, class... Arguments>
-auto without_gil(Arguments... arguments) {
+// BY_ROWS: threads share the rows of a loop's arrays, which all have the same number of them.
+enum Threads { ONE, BY_ROWS };
+
+template <Threads kThreads, auto Loop, class... Arguments>
+auto without_gil(Out out, Arguments... arguments) {
     nb::gil_scoped_release released;
-    return vectorized<Loop>(arguments...);
+    if constexpr (kThreads == ONE) {
+        return vectorized<Loop>(out, arguments...);
+    } else if (out.size) {
+        parallel_for(out.shape[0], 4 * out.size / out.shape[0], [&](Index first, Index count) {
+            vectorized<Loop>(Parameter<Out>::rows(out, first, count),
+                             Parameter<Arguments>::rows(arguments, first, count)...);
+        });
+    }
 }
 
 // Runs the first of the loops that accepts the arrays. The loops differ only in dtypes.
-template <auto... Loops>
+template <Threads kThreads, auto... Loops>
 struct FirstOf {
     template <class... Passed>
     static nb::object call(Passed...) {
@@ -71,43 +96,46 @@ struct FirstOf {
     }
 };
 
-template <class Result, class... Parameters, Result (*Loop)(Parameters...), auto... Others>
-struct FirstOf<Loop, Others...> {
+template <Threads kThreads, class Result, class... Parameters, Result (*Loop)(Parameters...),
+          auto... Others>
+struct FirstOf<kThreads, Loop, Others...> {
     static nb::object call(typename Parameter<Parameters>::Passed... passed) {
         if (!(Parameter<Parameters>::accepts(passed) && ...))
-            return FirstOf<Others...>::call(passed...);
+            return FirstOf<kThreads, Others...>::call(passed...);
         if constexpr (std::is_void_v<Result>) {
-            without_gil<Loop>(Parameter<Parameters>::from(passed)...);
+            without_gil<kThreads, Loop>(Parameter<Parameters>::from(passed)...);
             return nb::none();
         } else {
-            return nb::cast(without_gil<Loop>(Parameter<Parameters>::from(passed)...));
+            return nb::cast(without_gil<kThreads, Loop>(Parameter<Parameters>::from(passed)...));
         }
     }
 };
 
 void add_loops(nb::module_ module) {
     ndarray = reinterpret_cast<PyTypeObject*>(nb::module_::import_("numpy").attr("ndarray").ptr());
-    module.def("gather", &FirstOf<gather<float>, gather<std::uint8_t>, gather<double>>::call);
-    module.def("embed", &FirstOf<embed>::call);
-    module.def("embed_backward", &FirstOf<embed_backward>::call);
-    module.def("im2col", &FirstOf<im2col>::call);
-    module.def("gelu_f32", &FirstOf<gelu_f32>::call);
-    module.def("gelu_backward_f32", &FirstOf<gelu_backward_f32>::call);
-    module.def("relu_backward", &FirstOf<relu_backward>::call);
-    module.def("dropout", &FirstOf<dropout>::call);
-    module.def("gate", &FirstOf<gate>::call);
-    module.def("gate_backward", &FirstOf<gate_backward>::call);
-    module.def("rotary", &FirstOf<rotary<false>>::call);
-    module.def("rotary_backward", &FirstOf<rotary<true>>::call);
-    module.def("softmax_cross_entropy", &FirstOf<softmax_cross_entropy>::call);
-    module.def("weighted_softmax_cross_entropy", &FirstOf<weighted_softmax_cross_entropy>::call);
-    module.def("cross_entropy_backward", &FirstOf<cross_entropy_backward>::call);
-    module.def("sgd", &FirstOf<sgd>::call);
-    module.def("momentum", &FirstOf<momentum>::call);
-    module.def("nesterov", &FirstOf<nesterov>::call);
-    module.def("adam", &FirstOf<adam>::call);
-    module.def("lamb_direction", &FirstOf<lamb_direction>::call);
-    module.def("lamb_step", &FirstOf<lamb_step>::call);
+    module.def("gather",
+               &FirstOf<BY_ROWS, gather<float>, gather<std::uint8_t>, gather<double>>::call);
+    module.def("embed", &FirstOf<BY_ROWS, embed>::call);
+    module.def("embed_backward", &FirstOf<ONE, embed_backward>::call);
+    module.def("im2col", &FirstOf<ONE, im2col>::call);
+    module.def("gelu_f32", &FirstOf<BY_ROWS, gelu_f32>::call);
+    module.def("gelu_backward_f32", &FirstOf<BY_ROWS, gelu_backward_f32>::call);
+    module.def("relu_backward", &FirstOf<BY_ROWS, relu_backward>::call);
+    module.def("dropout", &FirstOf<BY_ROWS, dropout>::call);
+    module.def("gate", &FirstOf<BY_ROWS, gate>::call);
+    module.def("gate_backward", &FirstOf<BY_ROWS, gate_backward>::call);
+    module.def("rotary", &FirstOf<BY_ROWS, rotary<false>>::call);
+    module.def("rotary_backward", &FirstOf<BY_ROWS, rotary<true>>::call);
+    module.def("softmax_cross_entropy", &FirstOf<ONE, softmax_cross_entropy>::call);
+    module.def("weighted_softmax_cross_entropy",
+               &FirstOf<ONE, weighted_softmax_cross_entropy>::call);
+    module.def("cross_entropy_backward", &FirstOf<BY_ROWS, cross_entropy_backward>::call);
+    module.def("sgd", &FirstOf<BY_ROWS, sgd>::call);
+    module.def("momentum", &FirstOf<BY_ROWS, momentum>::call);
+    module.def("nesterov", &FirstOf<BY_ROWS, nesterov>::call);
+    module.def("adam", &FirstOf<BY_ROWS, adam>::call);
+    module.def("lamb_direction", &FirstOf<BY_ROWS, lamb_direction>::call);
+    module.def("lamb_step", &FirstOf<BY_ROWS, lamb_step>::call);
 }
 
 }  // namespace

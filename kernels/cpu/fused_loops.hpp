@@ -22,17 +22,22 @@ namespace hpcai::cpu::fused {
 
 using Index = std::ptrdiff_t;
 
-// A contiguous array of numpy.
-template <class T>
+constexpr int kMaxDims = 5;
+
+// A contiguous array of numpy, or a thread's rows of it. Every thread gets all rows of a Table.
+template <class T, bool kIsTable = false>
 struct Array {
     T* data;
-    const Index* shape;
+    Index shape[kMaxDims];
     Index size;
+    Index first_row;  // in the whole array
 
     HPCAI_TILE T& operator[](Index i) const { return data[i]; }
     HPCAI_TILE T* row(Index i) const { return data + i * shape[1]; }
 };
 
+template <class T = float>
+using Table = Array<const T, true>;
 using Out = Array<float>;
 using In = Array<const float>;
 using Integers = Array<const std::int64_t>;
@@ -41,7 +46,7 @@ using Doubles = Array<const double>;
 // Data.
 
 template <class T>
-HPCAI_TILE void gather(Out out, Array<const T> rows, Integers index, float scale, float shift) {
+HPCAI_TILE void gather(Out out, Table<T> rows, Integers index, float scale, float shift) {
     const Index width = out.shape[1];
     for (Index i = 0; i < out.shape[0]; i++) {
         float* to = out.row(i);
@@ -51,7 +56,8 @@ HPCAI_TILE void gather(Out out, Array<const T> rows, Integers index, float scale
     }
 }
 
-HPCAI_TILE void embed(Out y, Integers tokens, In table, Index first, In positions, Index begin) {
+HPCAI_TILE void embed(Out y, Integers tokens, Table<> table, Index first, Table<> positions,
+                      Index begin) {
     const Index width = y.shape[1];
     for (Index i = 0; i < tokens.size; i++) {
         float* to = y.row(i);
@@ -60,7 +66,7 @@ HPCAI_TILE void embed(Out y, Integers tokens, In table, Index first, In position
         else
             std::fill_n(to, width, 0.0f);
         if (positions.shape[1] == 0) continue;
-        const float* position = positions.row((begin + i) % positions.shape[0]);
+        const float* position = positions.row((begin + y.first_row + i) % positions.shape[0]);
         for (Index j = 0; j < width; j++) to[j] += position[j];
     }
 }
@@ -171,7 +177,7 @@ HPCAI_TILE void dropout(Out y, In x, std::uint64_t key, std::uint64_t first, std
     HPCAI_INDEPENDENT
     for (Index i = 0; i < x.size; i++) {
         const float kept = x[i] * scale;
-        y[i] = splitmix_bits(key, first + std::uint64_t(i)) >= limit ? kept : 0.0f;
+        y[i] = splitmix_bits(key, first + std::uint64_t(x.first_row + i)) >= limit ? kept : 0.0f;
     }
 }
 
@@ -258,12 +264,13 @@ HPCAI_TILE void add_rotated_back(float* out, const float* in, const float* c, co
 
 // Forward, `out` is y and `in` is x. Backward, `out` is dx and `in` is dy.
 template <bool kBackward>
-HPCAI_TILE void rotary(Out out, In in, In cos, In sin, float scale) {
+HPCAI_TILE void rotary(Out out, In in, Table<> cos, Table<> sin, float scale) {
     const Index* shape = kBackward ? out.shape : in.shape;
     if (kBackward) std::fill_n(out.data, out.size, 0.0f);
     for (Index row = 0; row < shape[0]; row++) {
-        const float* c = cos.row(row % cos.shape[0]);
-        const float* s = sin.row(row % cos.shape[0]);
+        const Index position = (in.first_row + row) % cos.shape[0];
+        const float* c = cos.row(position);
+        const float* s = sin.row(position);
         for (Index kv_head = 0; kv_head < shape[1]; kv_head++) {
             for (Index query = 0; query < shape[2] - 2; query++) {
                 for (int kind = QUERY; kind < KINDS; kind++) {

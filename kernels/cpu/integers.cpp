@@ -1,6 +1,7 @@
 #include "integers.hpp"
 
 #include "hpcai/integers.hpp"
+#include "parallel.hpp"
 #include "simd.hpp"
 
 namespace hpcai::cpu {
@@ -42,28 +43,43 @@ HPCAI_TILE void find_absmaxes(float* absmaxes, const float* x, float* memory, st
 }  // namespace
 
 void block_tops(float* absmaxes, const float* x, float* memory, std::size_t n) {
-    vectorized<find_absmaxes>(absmaxes, x, memory, n);
+    parallel_for(n, 4, [&](std::size_t i, std::size_t count) {
+        vectorized<find_absmaxes>(absmaxes + i / kBlock, x + i, memory + i, count);
+    });
 }
 
 void encode_lanes(int lane_bytes, void* lanes, const float* scales, float* memory, std::size_t n,
                   int limit) {
-#define ENCODE(NAME, LANE) \
-    if (lane_bytes == sizeof(LANE)) vectorized<encode<LANE>>(lanes, scales, memory, n, limit);
-    HPCAI_LANE_TYPES(ENCODE)
+    parallel_for(n, 4, [&](std::size_t i, std::size_t count) {
+        void* const out = static_cast<char*>(lanes) + i * lane_bytes;
+#define ENCODE(NAME, LANE)          \
+    if (lane_bytes == sizeof(LANE)) \
+        vectorized<encode<LANE>>(out, scales + i / kBlock, memory + i, count, limit);
+        HPCAI_LANE_TYPES(ENCODE)
+    });
 }
 
 void decode_lanes(int lane_bytes, float* out, const void* lanes, const float* scales, std::size_t n,
                   int offset, float factor) {
-#define DECODE(NAME, LANE) \
-    if (lane_bytes == sizeof(LANE)) vectorized<decode<LANE>>(out, lanes, scales, n, offset, factor);
-    HPCAI_LANE_TYPES(DECODE)
+    parallel_for(n, 4, [&](std::size_t i, std::size_t count) {
+        const void* const in = static_cast<const char*>(lanes) + i * lane_bytes;
+#define DECODE(NAME, LANE)          \
+    if (lane_bytes == sizeof(LANE)) \
+        vectorized<decode<LANE>>(out + i, in, scales + i / kBlock, count, offset, factor);
+        HPCAI_LANE_TYPES(DECODE)
+    });
 }
 
 void add_fixed(std::int64_t* sums, const float* x, std::size_t n, double per_unit) {
-    vectorized<hpcai::add_fixed>(sums, x, n, per_unit);
+    parallel_for(n, 8, [&](std::size_t i, std::size_t count) {
+        vectorized<hpcai::add_fixed>(sums + i, x + i, count, per_unit);
+    });
 }
+
 void from_fixed(float* out, const std::int64_t* sums, std::size_t n, double unit) {
-    vectorized<hpcai::from_fixed>(out, sums, n, unit);
+    parallel_for(n, 8, [&](std::size_t i, std::size_t count) {
+        vectorized<hpcai::from_fixed>(out + i, sums + i, count, unit);
+    });
 }
 
 }  // namespace hpcai::cpu

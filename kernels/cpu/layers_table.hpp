@@ -14,10 +14,26 @@ struct Matrix {
     std::ptrdiff_t row, column;
 };
 
+// These are static, so that each instruction set has its own copy.
+
+// The part of a matrix from element (i, j) on.
+static inline Matrix submatrix(Matrix x, Offset i, Offset j) {
+    return {x.at + i * x.row + j * x.column, x.row, x.column};
+}
+
+constexpr Offset kMaxDepth = 384;
+
+// How many of a product's k terms are added up between two writes of sums: a multiple of 8.
+static inline Offset depth(Offset k) {
+    if (k == 0) return 8;
+    const Offset slices = (k + kMaxDepth - 1) / kMaxDepth;
+    return ((k + slices - 1) / slices + 7) / 8 * 8;
+}
+
 struct Layers {
-    // out (m, n), contiguous, = a b + bias; a: (m, k). bias: a row, or null.
-    void (*product)(float* out, Matrix a, Matrix b, const float* bias, Offset m, Offset n,
-                    Offset k);
+    // out (m, n), in rows of ld floats, = a b + bias; a: (m, k). bias: a row, or null.
+    void (*product)(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m,
+                    Offset n, Offset k);
     // y = gelu(y + bias) in place, and slope = its derivative there; by_tanh: of the approximation
     // by tanh.
     void (*bias_gelu)(float* y, float* slope, const float* bias, bool by_tanh, std::size_t rows,
@@ -48,13 +64,15 @@ struct Layers {
     // Causal self-attention, one head of one sequence at a time, without ever writing the matrix of
     // probabilities to memory. Sequences of `context` rows are stacked: x (sequences * context, 3 *
     // heads * width) holds queries, keys and values; y (.., heads * width) gets the outputs, norms
-    // (sequences, heads, context) the logarithms of the rows' sums of exponentials.
-    void (*attention)(float* y, float* norms, const float* x, std::size_t sequences,
+    // (sequences, heads, context) the logarithms of the rows' sums of exponentials. It does
+    // the heads from `first` to `end`, counted through all sequences.
+    void (*attention)(float* y, float* norms, const float* x, std::size_t first, std::size_t end,
                       std::size_t context, std::size_t heads, std::size_t width, float scale);
     // dx (like x) from dy and the arrays of the forward pass.
     void (*attention_backward)(float* dx, const float* dy, const float* y, const float* norms,
-                               const float* x, std::size_t sequences, std::size_t context,
-                               std::size_t heads, std::size_t width, float scale);
+                               const float* x, std::size_t first, std::size_t end,
+                               std::size_t context, std::size_t heads, std::size_t width,
+                               float scale);
     // packed = the matrix (k, n) whose element (i, j) is weight[i * row + j * column], as
     // packed_product reads it: k * round_up(n, 16) floats.
     void (*pack)(float* packed, const float* weight, Offset row, Offset column, Offset n, Offset k);
@@ -132,5 +150,7 @@ struct Layers {
 
 // The kernels for the newest instruction set that this processor has and HPCAI_LANES allows.
 const Layers& layers();
+// The same, with those of training on the rank's threads.
+const Layers& parallel_layers();
 
 }  // namespace hpcai::cpu

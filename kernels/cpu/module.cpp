@@ -32,6 +32,7 @@
 #include "network/python.hpp"
 #include "node/node.hpp"
 #include "node/python.hpp"
+#include "parallel.hpp"
 #include "signal_filter.hpp"
 #include "simd.hpp"
 #include "sparse.hpp"
@@ -60,11 +61,12 @@ static void product(nb::handle out, nb::handle a, nb::handle b, nb::handle bias)
     const hpcai::cpu::Matrix right = matrix(b);
     const void* start =
         bias.is_none() ? nullptr : PyArray_DATA(reinterpret_cast<PyArrayObject*>(bias.ptr()));
+    const std::size_t n = PyArray_DIM(array, 1);
     const std::size_t k = PyArray_DIM(reinterpret_cast<PyArrayObject*>(a.ptr()), 1);
     nb::gil_scoped_release released;
-    hpcai::cpu::layers().product(static_cast<float*>(PyArray_DATA(array)), left, right,
-                                 static_cast<const float*>(start), PyArray_DIM(array, 0),
-                                 PyArray_DIM(array, 1), k);
+    hpcai::cpu::parallel_layers().product(static_cast<float*>(PyArray_DATA(array)), n, left, right,
+                                          static_cast<const float*>(start), PyArray_DIM(array, 0),
+                                          n, k);
 }
 
 // A kernel's parameter as Python passes it: a pointer is an address.
@@ -103,7 +105,7 @@ static void add_codec(nb::module_& m, const char* name, Result (*kernel)(Paramet
 
 template <class Kernel>
 static void add_layer(nb::module_& m, const char* name, Kernel hpcai::cpu::Layers::* kernel) {
-    add_kernel(m, name, &hpcai::cpu::layers, kernel);
+    add_kernel(m, name, &hpcai::cpu::parallel_layers, kernel);
 }
 
 // shape: slots and columns. counts: all rows, the rows that a rank takes at a time, and the ranks.
@@ -129,6 +131,15 @@ static void run_sparse_steps(const std::array<Address, 4>& tables,
                                        counts[1],
                                        counts[2]};
     hpcai::cpu::sparse_steps<T>(model, rows, steps);
+}
+
+// functions: those of OpenMp, or zeros.
+static void use_functions(int threads, const std::array<Address, 3>& functions, Address owner) {
+    using hpcai::cpu::OpenMp;
+    const OpenMp openmp{from_python<decltype(OpenMp::parallel)>(functions[0]),
+                        from_python<int (*)()>(functions[1]), from_python<int (*)()>(functions[2]),
+                        pthread_t(owner)};
+    hpcai::cpu::use_team(threads, openmp);
 }
 
 static nb::tuple string_tuple(std::initializer_list<const char*> all) {
@@ -221,6 +232,8 @@ NB_MODULE(_native, m) {
         const DefaultFloatMode mode;
         return function(*arguments, **named);
     });
+    m.def("use_team", &use_functions, nb::call_guard<nb::gil_scoped_release>());
+    m.def("mark_as_background", &mark_as_background);
     add_node(m);
     add_executor(m);
     add_fused(m);

@@ -8,7 +8,8 @@
 #include <numpy/ndarraytypes.h>
 
 #include <algorithm>
-#include <cstring>
+
+#include "copy.hpp"
 
 namespace hpcai::cpu {
 
@@ -44,7 +45,7 @@ inline bool match_nest(PyObject* skeleton, PyObject* nest, PyObject* leaves) {
 }
 
 // Copies if both are writable, C-contiguous arrays of one shape, and both of f32 or both of f64.
-// Returns whether it has copied.
+// They must not overlap. Returns whether it has copied.
 inline bool copy_plain_array(PyArrayObject* target, PyArrayObject* source) {
     const int type = PyArray_TYPE(target);
     const int dims = PyArray_NDIM(target);
@@ -56,7 +57,7 @@ inline bool copy_plain_array(PyArrayObject* target, PyArrayObject* source) {
         return false;
     std::size_t bytes = type == NPY_FLOAT ? sizeof(float) : sizeof(double);
     for (int axis = 0; axis < dims; axis++) bytes *= PyArray_DIM(target, axis);
-    std::memmove(PyArray_DATA(target), PyArray_DATA(source), bytes);
+    copy(PyArray_DATA(target), PyArray_DATA(source), bytes);
     return true;
 }
 

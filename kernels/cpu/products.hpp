@@ -13,7 +13,6 @@
 namespace hpcai::cpu::LAYERS {
 namespace {
 
-constexpr Offset kMaxDepth = 384;   // the maximum number of terms between two writes of sums
 constexpr Offset kRight = 1 << 16;  // the maximum floats of a block of the right factor
 // rows of the left factor that are prefetched together, and copied unless they are contiguous
 constexpr Offset kStripRows = 48;
@@ -89,12 +88,6 @@ void block_into(float* out, Offset ld, Matrix a, const float* panels, const floa
     }
 }
 
-// How many of k products are added up between two writes of sums.
-Offset depth(Offset k) {
-    const Offset slices = larger<Offset>((k + kMaxDepth - 1) / kMaxDepth, 1);
-    return larger<Offset>(round_up((k + slices - 1) / slices, 8), 8);
-}
-
 // The floats of a block of the right factor: at most half of the L2 cache. Results do not depend on
 // it.
 Offset block_floats() {
@@ -105,7 +98,8 @@ Offset block_floats() {
     return kRight;
 }
 
-void product(float* out, Matrix a, Matrix b, const float* bias, Offset m, Offset n, Offset k) {
+void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m, Offset n,
+             Offset k) {
     const Offset slice_depth = depth(k);
     const Offset wide = block_floats() / slice_depth / kTileColumns * kTileColumns;
     float* strip = scratch_panels.of(kStripRows * kMaxDepth + kRight);
@@ -120,7 +114,7 @@ void product(float* out, Matrix a, Matrix b, const float* bias, Offset m, Offset
                                         smaller(wide, n - next_j))
                          : Prefetcher2d();
             pack_panels(panels, submatrix(b, done, j), terms, columns);
-            block_into(out + j, n, submatrix(a, 0, done), panels,
+            block_into(out + j, ld, submatrix(a, 0, done), panels,
                        bias && done == 0 ? bias + j : nullptr, m, columns, terms, done > 0, strip,
                        ahead);
         }

@@ -46,11 +46,6 @@ private:
     Offset size_ = 0;
 };
 
-// The part of a matrix from element (i, j) on.
-INLINE Matrix submatrix(Matrix x, Offset i, Offset j) {
-    return {x.at + i * x.row + j * x.column, x.row, x.column};
-}
-
 // Memory to prefetch: `runs` runs of `bytes` bytes, at a distance of `stride` bytes.
 struct Prefetcher2d {
     std::uintptr_t at = 0;

@@ -4,6 +4,7 @@
 #include <algorithm>
 
 #include "hpcai/wire.hpp"
+#include "parallel.hpp"
 #include "simd.hpp"
 
 namespace hpcai::cpu {
@@ -184,24 +185,53 @@ HPCAI_TILE float absmax_loop(const float* x, std::size_t n) {
     return float_of(top);
 }
 
+// Call code(piece) for all pieces of a step. Threads share its blocks, so they may cut a piece.
+template <class Code>
+void each_piece(Table table, const Code& code) {
+    const auto blocks_of = [](Piece piece) { return (piece.length + kBlock - 1) / kBlock; };
+    std::int64_t blocks = 0;
+    for (std::int64_t i = 0; i < table.piece_count(); ++i) blocks += blocks_of(table.piece(i));
+    parallel_for(blocks, 4 * kBlock, [&](std::int64_t to_skip, std::int64_t to_code) {
+        for (std::int64_t i = 0; to_code > 0; ++i) {
+            const Piece piece = table.piece(i);
+            const std::int64_t skipped = std::min(to_skip, blocks_of(piece));
+            const std::int64_t coded = std::min(to_code, blocks_of(piece) - skipped);
+            const std::int64_t at = skipped * kBlock;
+            if (coded)
+                code({piece.first_block + skipped, piece.offset + at, piece.position + at,
+                      std::min(coded * kBlock, piece.length - at)});
+            to_skip -= skipped;
+            to_code -= coded;
+        }
+    });
+}
+
 }  // namespace
 
 void encode_wire(int format, const std::int64_t* numbers, const unsigned char* scratch,
                  const float* x, float* residual, unsigned char* out, std::uint32_t key) {
     const Table table{numbers};
     const Terms terms{scratch, table.terms(), table.term_count()};
-    for (std::int64_t i = 0; i < table.piece_count(); ++i)
-        kCoders[format].encode[residual != nullptr](table.piece(i), terms, x, residual, out, key);
+    const auto encode = kCoders[format].encode[residual != nullptr];
+    each_piece(table, [&](Piece piece) { encode(piece, terms, x, residual, out, key); });
 }
 
 void decode_wire(int format, const std::int64_t* numbers, const unsigned char* scratch, float* x,
                  long divisor) {
     const Table table{numbers};
     const Terms terms{scratch, table.terms(), table.term_count()};
-    for (std::int64_t i = 0; i < table.piece_count(); ++i)
-        kCoders[format].decode(table.piece(i), terms, x, 1.0f / float(divisor));
+    const float weight = 1.0f / float(divisor);
+    each_piece(table, [&](Piece piece) { kCoders[format].decode(piece, terms, x, weight); });
 }
 
-float absmax(const float* x, std::size_t n) { return vectorized<absmax_loop>(x, n); }
+float absmax(const float* x, std::size_t n) {
+    float of_parts[kMaxParts];
+    const int parts = parts_for(n, 4);
+    run_parts(parts, [&](int part) {
+        const auto [first, end] = cut(n, kBlock, parts, part);
+        of_parts[part] = vectorized<absmax_loop>(x + first, end - first);
+    });
+    return vectorized<absmax_loop>(of_parts, parts);
+}
 
 }  // namespace hpcai::cpu

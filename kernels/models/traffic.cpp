@@ -129,7 +129,10 @@ extern "C" {
     void __tsan_unaligned_read##BYTES(void* x) { touch(x, BYTES); } \
     void __tsan_unaligned_write##BYTES(void* x) { touch(x, BYTES); }
 HPCAI_ACCESS(1)
-HPCAI_ACCESS(2) HPCAI_ACCESS(4) HPCAI_ACCESS(8) HPCAI_ACCESS(16)
+HPCAI_ACCESS(2)
+HPCAI_ACCESS(4)
+HPCAI_ACCESS(8)
+HPCAI_ACCESS(16)
 #define HPCAI_ATOMIC(BITS, T)                                                                      \
     T __tsan_atomic##BITS##_load(const volatile T* x, int) {                                       \
         touch(x, sizeof(T));                                                                       \

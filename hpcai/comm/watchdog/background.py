@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -18,12 +19,12 @@ from typing import Any
 
 from hpcai.comm.watchdog import streams
 from hpcai.errors import UsageError
-from hpcai.ops import native
+from hpcai.ops import native, threads
 
 computing = False
 """True while a thread computes during its background collectives.
 
-Waits then yield the core to it (transport/mpi/requests.py).
+Waits then yield the core to it (transport/mpi/requests.py), and kernels leave it the other cores.
 """
 
 ABANDON_TIMEOUT_S = 3.0
@@ -255,12 +256,52 @@ class Background:
             self._idle.notify_all()
 
 
+class _HandingBack(Background):
+    """A Background whose `wait` itself runs the calls that have not begun, if that is faster.
+
+    Only the main thread can use a team of OpenMP, so there they get all cores of the rank.
+    """
+
+    _handed_back: list[Callable[[], Any]] | None = None
+
+    def wait(self) -> None:
+        """As `Background.wait`."""
+        if self._caller is threading.current_thread() and is_faster_here():
+            calls: list[Callable[[], Any]] = []
+            self._handed_back = calls
+            try:
+                super().wait()
+            finally:
+                self._handed_back = None
+            for call in calls:
+                call()
+        super().wait()
+
+    def _run_call(
+        self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None
+    ) -> BaseException | None:
+        calls = self._handed_back
+        if calls is None:
+            return super()._run_call(call, arguments, mark)
+        calls.append(partial(call, *arguments))
+        return None
+
+
+def is_faster_here() -> bool:
+    """Return whether collectives have more cores on this thread than in the background."""
+    if not threads.team.openmp or "cupy" in sys.modules:
+        return False
+    return threading.current_thread() is threading.main_thread()
+
+
 Calls = queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]
 """The queue of a background thread: functions that run and finish a call. None ends the thread."""
 
 
 def _run_calls(calls: Calls) -> None:
     """Run the calls of a Background, without keeping it alive between calls."""
+    if native.is_native():
+        native.kernels().mark_as_background()
     while (entry := calls.get()) is not None:
         run, finish = entry
         error = run()
@@ -356,7 +397,7 @@ def of_this_thread() -> Background:
     """Return the Background that runs this thread's requests."""
     background: Background | None = getattr(_thread_local, "background", None)
     if background is None:
-        background = Background()
+        background = _HandingBack()
         _thread_local.background = background
     return background
 

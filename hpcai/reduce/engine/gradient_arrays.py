@@ -16,7 +16,7 @@ from hpcai import ops
 from hpcai.core.text import one_line
 from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
 from hpcai.errors import UsageError
-from hpcai.ops import foreign, native
+from hpcai.ops import foreign, native, threads
 from hpcai.ops.gpu import copy_launches
 from hpcai.reduce.engine.gradient_nest import MISSING_ADVICE, UNCHANGED_ADVICE
 
@@ -212,6 +212,7 @@ def _torch_views(leaves: list[Any]) -> list[Any] | None:
     """
     if not foreign.is_torch(leaves[0]) or not leaves[0].is_cpu:
         return None
+    threads.follow_torch()
     torch = sys.modules["torch"]
 
     def view(tensor: Any) -> Any:

@@ -215,14 +215,9 @@ void Executor::advance() {
 
 Status Executor::fetch(const Routine& routine, const Step& step) {
     if (node_differs_) return DONE;
-    const Fetch work{at(step.place),
-                     std::size_t(step.nbytes),
-                     std::size_t(step.right),
-                     step.kind != 0,
-                     step.peer != 0,
-                     routine.pieces.data() + step.slot,
-                     std::size_t(step.owners),
-                     buffers_};
+    const Fetch work{
+        at(step.place), std::size_t(step.nbytes),          std::size_t(step.right),  step.kind != 0,
+        step.peer != 0, routine.pieces.data() + step.slot, std::size_t(step.owners), buffers_};
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     return ended_on_node(node_->fetch(work, node_key_), waited_before);
 }

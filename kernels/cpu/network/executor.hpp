@@ -6,6 +6,7 @@
 #include <memory>
 
 #include "../node/node.hpp"
+#include "../parallel.hpp"
 #include "link.hpp"
 #include "tcp_link.hpp"
 
@@ -123,9 +124,6 @@ public:
     // are for transfers.
     std::atomic<double> waiting_since{0}, waited_s{0};
     double coding_s = 0;  // in all steps ENCODE and DECODE
-    // Whether a thread of this process computes beside the collectives, so that waits must leave it
-    // the core.
-    static inline std::atomic<bool> computing{false};
 
 private:
     unsigned char* at(std::int64_t place) const {
@@ -148,7 +146,7 @@ private:
     Status wait_long(int slot, double& begin);
     void count_wait(double seconds);
     bool yields_core() const {
-        return !has_spare_core_ && computing.load(std::memory_order_relaxed);
+        return !has_spare_core_ && is_computing.load(std::memory_order_relaxed);
     }
 
     const std::unique_ptr<Link> messages_;

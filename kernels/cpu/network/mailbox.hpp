@@ -58,7 +58,7 @@ public:
                     if (poll()) return true;
                 const double polled_at = now();
                 if (begin == 0) begin = polled_at;
-                if (error_ || Executor::computing || polled_at - begin > kWaitSeconds) return false;
+                if (error_ || is_computing || polled_at - begin > kWaitSeconds) return false;
                 if (polled_at - begin > kSpinSeconds) sched_yield();
             }
         }));

@@ -4,8 +4,11 @@
 
 #include <algorithm>
 #include <chrono>
+#include <memory>
+#include <new>
 
 #include "../copy.hpp"
+#include "../parallel.hpp"
 
 namespace hpcai::cpu {
 namespace {
@@ -20,6 +23,27 @@ static_assert(kScratch / Attach::kMaxRanksToFold >= 2 * kShortestPiece, "see nex
 // bytes of one system call, which cannot be canceled once it has begun
 constexpr std::size_t kMaxCopyBytes = 16 << 20;
 
+// Room for a piece of each rank; null without memory. Its pages are mapped when they are first used.
+unsigned char* scratch_of_thread() {
+    thread_local const std::unique_ptr<unsigned char[]> scratch(
+        new (std::nothrow) unsigned char[kScratch + Attach::kMaxRanksToFold * kPage]);
+    return scratch.get();
+}
+
+// Share some bytes among the rank's threads. True if each copy(its bytes, copier) is.
+template <class Copy>
+bool on_threads(Range bytes, const Copy& copy) {
+    const std::size_t count = bytes.second - bytes.first;
+    const int copiers = std::min(kMaxCopiers, parts_for(count, 1));
+    std::atomic<bool> copied{true};
+    run_parts(copiers, [&](int copier) {
+        const auto [from, to] = cut(count, kPage, copiers, copier);
+        if (!scratch_of_thread() || !copy({bytes.first + from, bytes.first + to}, copier))
+            copied = false;
+    });
+    return copied;
+}
+
 }  // namespace
 
 bool allow_attach(int pid) {
@@ -33,9 +57,7 @@ Attach::Attach(int rank, int size, Slot* slots, const Barrier& barrier)
       barrier_(barrier),
       piece_bytes_(size > kMaxRanksToFold
                        ? kLongestPiece
-                       : std::min(kLongestPiece, kScratch / size / kPage * kPage)),
-      scratch_(new unsigned char[(size > kMaxRanksToFold ? 1 : size) * (piece_bytes_ + kPage)]),
-      pieces_(size) {
+                       : std::min(kLongestPiece, kScratch / size / kPage * kPage)) {
     const auto ticks = std::uint64_t(std::chrono::steady_clock::now().time_since_epoch().count());
     probe_ = reinterpret_cast<std::uintptr_t>(this) * 0x9e3779b97f4a7c15u ^ ticks;
     slots_[rank_].probe = probe_;
@@ -56,14 +78,18 @@ bool Attach::probe() {
 
 bool Attach::run(const Work& work, int announcement) {
     announcement_ = announcement;
-    if (work.reduces()) return reduce(work);
+    if (work.reduces())
+        return on_threads(work.part(rank_),
+                          [&](Range bytes, int copier) { return reduce(work, bytes, copier); });
     // the root of a broadcast writes these bytes, while the others fetch the rest
     const Range pushed = work.part(work.root);
     bool copied = true;
     for (int step = 1; step < size_ && copied; ++step) {
         const int r = work.peer(step);
         if (work.kind == ALLTOALL)
-            copied = swap_rows(work, r);
+            copied = on_threads(work.half_row(r), [&](Range bytes, int copier) {
+                return swap_rows(work, r, bytes, copier);
+            });
         else if (work.kind == ALLGATHER)
             copied = copy_range(READ, r, work.part(r), work.x);
         else if (rank_ == work.root)
@@ -108,36 +134,37 @@ bool Attach::deliver(const Fetch& fetch) {
     return true;
 }
 
-// Fetch each piece of this rank's chunk from all ranks, fold it, and write it back to all.
-bool Attach::reduce(const Work& work) {
-    const auto [first, last] = work.part(rank_);
+// Fetch each piece of the range from all ranks, fold it, and write it back to all.
+bool Attach::reduce(const Work& work, Range range, int copier) {
+    void* pieces[kMaxRanksToFold];
+    const auto [first, last] = range;
     for (std::size_t at = first, bytes; at < last; at += bytes) {
         bytes = next_piece(last - at);
-        void* mine = pieces_[rank_] = work.x + at;
+        void* mine = pieces[rank_] = work.x + at;
         for (int step = 1; step < size_; ++step) {
             const int r = work.peer(step);
-            pieces_[r] = scratch_for(r, array_of(r) + at);
-            if (!copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes)) return false;
+            pieces[r] = scratch_for(r, array_of(r) + at);
+            if (!copy_piece(READ, r, array_of(r) + at, pieces[r], bytes, copier)) return false;
         }
         void* result = work.result(at);
-        work.fold(&result, 1, pieces_.data(), {0, bytes / work.itemsize});
+        work.fold(&result, 1, pieces, {0, bytes / work.itemsize});
         for (int step = 1; step < size_ && work.kind == ALLREDUCE; ++step) {
             const int r = work.peer(step);
-            if (!copy_piece(WRITE, r, array_of(r) + at, mine, bytes)) return false;
+            if (!copy_piece(WRITE, r, array_of(r) + at, mine, bytes, copier)) return false;
         }
     }
     return true;
 }
 
-bool Attach::swap_rows(const Work& work, int other) {
-    const auto [from, to] = work.half_row(other);
+bool Attach::swap_rows(const Work& work, int other, Range range, int copier) {
+    const auto [from, to] = range;
     for (std::size_t at = from, bytes; at < to; at += bytes) {
         bytes = next_piece(to - at);
         const std::uint64_t theirs = array_of(other) + work.part(rank_).first + at;
         unsigned char* mine = work.x + work.part(other).first + at;
         unsigned char* fetched = scratch_for(0, theirs);
-        if (!copy_piece(READ, other, theirs, fetched, bytes) ||
-            !copy_piece(WRITE, other, theirs, mine, bytes))
+        if (!copy_piece(READ, other, theirs, fetched, bytes, copier) ||
+            !copy_piece(WRITE, other, theirs, mine, bytes, copier))
             return false;
         copy(mine, fetched, bytes);
     }
@@ -153,7 +180,7 @@ std::size_t Attach::next_piece(std::size_t rest) const {
 // Linux copies fastest between addresses with the same alignment but different page offsets (see
 // copy.cpp).
 unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
-    unsigned char* begin = scratch_.get() + index * (piece_bytes_ + kPage);
+    unsigned char* begin = scratch_of_thread() + index * (piece_bytes_ + kPage);
     return begin + (source + kPage / 2 - reinterpret_cast<std::uintptr_t>(begin)) % kPage;
 }
 
@@ -165,20 +192,22 @@ bool Attach::copy_range(Direction direction, int other, Range bytes, unsigned ch
 
 bool Attach::copy_long(Direction direction, int other, std::uint64_t remote, unsigned char* local,
                        std::size_t bytes) {
-    for (std::size_t at = 0; at < bytes; at += kMaxCopyBytes)
-        if (!copy_piece(direction, other, remote + at, local + at,
-                        std::min(kMaxCopyBytes, bytes - at)))
-            return false;
-    return true;
+    return on_threads({0, bytes}, [&](Range range, int copier) {
+        for (auto [at, end] = range; at < end; at += kMaxCopyBytes)
+            if (!copy_piece(direction, other, remote + at, local + at,
+                            std::min(kMaxCopyBytes, end - at), copier))
+                return false;
+        return true;
+    });
 }
 
 // This rank writes the length and then checks who has left; a rank leaves and then zeroes the
 // length. Linux reads the length when the system call begins, and stops a process only outside of
 // this call.
 bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, void* local,
-                        std::size_t bytes) {
+                        std::size_t bytes, int copier) {
     iovec here{local, bytes};
-    iovec& there = slots_[rank_].remote;
+    iovec& there = slots_[rank_].remote[copier];
     there.iov_base = reinterpret_cast<void*>(remote);
     __atomic_store_n(&there.iov_len, bytes, __ATOMIC_SEQ_CST);
     if (barrier_.anyone_left()) return false;
@@ -188,7 +217,8 @@ bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, vo
 
 void Attach::cancel_copies() {
     for (int r = 0; r < size_; ++r)
-        __atomic_store_n(&slots_[r].remote.iov_len, 0, __ATOMIC_SEQ_CST);
+        for (iovec& remote : slots_[r].remote)
+            __atomic_store_n(&remote.iov_len, 0, __ATOMIC_SEQ_CST);
 }
 
 }  // namespace hpcai::cpu

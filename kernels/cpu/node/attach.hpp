@@ -2,9 +2,6 @@
 // other ranks' memory. Nothing is copied twice, and an element is always folded by the same core,
 // whose cache may still hold it in the next call.
 #pragma once
-#include <memory>
-#include <vector>
-
 #include "barrier.hpp"
 
 namespace hpcai::cpu {
@@ -37,15 +34,16 @@ public:
 private:
     enum Direction { READ, WRITE };
 
-    bool reduce(const Work& work);
-    bool swap_rows(const Work& work, int other);
+    // `copier` numbers the threads that share a call.
+    bool reduce(const Work& work, Range range, int copier);
+    bool swap_rows(const Work& work, int other, Range range, int copier);
     std::size_t next_piece(std::size_t rest) const;
     unsigned char* scratch_for(int index, std::uint64_t source) const;
     bool copy_range(Direction direction, int other, Range bytes, unsigned char* x);
     bool copy_long(Direction direction, int other, std::uint64_t remote, unsigned char* local,
                    std::size_t bytes);
     bool copy_piece(Direction direction, int other, std::uint64_t remote, void* local,
-                    std::size_t bytes);
+                    std::size_t bytes, int copier = 0);
     std::uint64_t array_of(int other) const {
         return slots_[other].announcements[announcement_].address;
     }
@@ -56,9 +54,6 @@ private:
     const std::size_t piece_bytes_;  // that are fetched from a rank for a fold or a swap
     int announcement_ = 0;
     std::uint64_t probe_;
-    // a piece of each rank; its pages are mapped when they are first used
-    std::unique_ptr<unsigned char[]> scratch_;
-    std::vector<void*> pieces_;
 };
 
 }  // namespace hpcai::cpu

@@ -9,12 +9,13 @@ namespace {
 constexpr std::size_t kBarrierBytes = 4096;
 
 // Short segments take more barriers, and long ones keep the later domains waiting. The sum of both
-// times is least at sqrt(kBarrierBytes * bytes / hops).
-std::size_t segment_bytes_for(const Work& work, int domains) {
-    const std::size_t longest = work.widens() ? kSegment / 4 : kSegment / 2;
+// times is least at sqrt(threads * kBarrierBytes * bytes / hops).
+std::size_t segment_bytes_for(const Work& work, int domains, std::size_t threads) {
+    const std::size_t longest = threads * (work.widens() ? kSegment / 4 : kSegment / 2);
     const auto hops = std::size_t(domains - 1);
-    std::size_t bytes = kBarrierBytes;
-    while (bytes < longest && bytes * bytes * hops < kBarrierBytes * work.bytes()) bytes *= 2;
+    const std::size_t shortest = threads * kBarrierBytes;
+    std::size_t bytes = shortest;
+    while (bytes < longest && bytes * bytes * hops < shortest * work.bytes()) bytes *= 2;
     return std::min(bytes, (work.bytes() + kLine - 1) / kLine * kLine);
 }
 
@@ -35,7 +36,7 @@ void around(Range range, Range gap, Use use) {
 void Chain::prepare(const Work& work, std::ptrdiff_t stride) {
     position_ = int(std::find(neighbors().begin(), neighbors().end(), rank_) - neighbors().begin());
     stride_ = stride;
-    segment_bytes_ = segment_bytes_for(work, domains_.count());
+    segment_bytes_ = segment_bytes_for(work, domains_.count(), ring_.width());
     tick_bytes_ = segment_bytes_ * (work.widens() ? 3 : 2);
     writes_ = ring_.next(tick_bytes_);
 }

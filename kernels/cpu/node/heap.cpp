@@ -7,18 +7,21 @@
 #include <cstring>
 
 #include "../copy.hpp"
+#include "../parallel.hpp"
 
 namespace hpcai::cpu {
 namespace {
 
 void swap(unsigned char* a, unsigned char* b, std::size_t bytes) {
-    unsigned char held[4096];
-    for (std::size_t at = 0; at < bytes; at += sizeof held) {
-        const std::size_t count = std::min(sizeof held, bytes - at);
-        std::memcpy(held, a + at, count);
-        std::memcpy(a + at, b + at, count);
-        std::memcpy(b + at, held, count);
-    }
+    parallel_for(bytes, 1, [=](std::size_t first, std::size_t length) {
+        unsigned char held[4096];
+        for (std::size_t at = first, end = first + length; at < end; at += sizeof held) {
+            const std::size_t count = std::min(sizeof held, end - at);
+            std::memcpy(held, a + at, count);
+            std::memcpy(a + at, b + at, count);
+            std::memcpy(b + at, held, count);
+        }
+    });
 }
 
 void copy_range(unsigned char* out, const unsigned char* x, Range bytes) {

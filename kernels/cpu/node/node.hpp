@@ -16,7 +16,7 @@ public:
     // cores.
     Node(int rank, int size, void* slots, double timeout_s, bool crowded);
 
-    // Compare the key with the other ranks' keys, then do the work. Allocates nothing.
+    // Compare the key with the other ranks' keys, then do the work. Throws nothing.
     Status collective(const Work& work, const std::int64_t* key);
     Status fetch(const Fetch& fetch, const std::int64_t* key);
     bool in_call() const { return in_call_; }

@@ -355,6 +355,10 @@ void add_node(nb::module_& module) {
         .def_prop_rw(
             "both_ways", [](N& node) { return node.ring.both_ways; },
             [](N& node, bool on) { node.ring.both_ways = on; })
+        .def("widen_rings",
+             [](N& node, Address memory, int width) {
+                 node.ring.widen(reinterpret_cast<void*>(memory), width);
+             })
         .def("arrange", &N::arrange)
         .def_prop_rw(
             "unshared_bytes", [](N& node) { return node.unshared_bytes; },

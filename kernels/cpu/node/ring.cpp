@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cstring>
 
+#include "../parallel.hpp"
+
 namespace hpcai::cpu {
 namespace {
 
@@ -22,13 +24,23 @@ constexpr std::size_t kOneWay = 16 << 10;
 
 constexpr std::size_t kClaim = 1024;  // bytes that are claimed ahead
 
+// Call read(from, to) for pieces of x, whose cache lines this core claims ahead.
+template <class Read>
+void read_claiming(const unsigned char* x, std::size_t bytes, const Read& read) {
+    parallel_for(bytes, 1, [&](std::size_t first, std::size_t count) {
+        prefetch_for_write(x + first, std::min(kClaim, count));
+        for (std::size_t at = first, end = first + count; at < end; at += kClaim) {
+            const std::size_t next = std::min(at + kClaim, end);
+            prefetch_for_write(x + next, std::min(kClaim, end - next));
+            read(at, next);
+        }
+    });
+}
+
 void copy_claiming(unsigned char* out, const unsigned char* x, std::size_t bytes) {
-    prefetch_for_write(x, std::min(kClaim, bytes));
-    for (std::size_t at = 0; at < bytes; at += kClaim) {
-        if (at + kClaim < bytes)
-            prefetch_for_write(x + at + kClaim, std::min(kClaim, bytes - at - kClaim));
-        std::memcpy(out + at, x + at, std::min(kClaim, bytes - at));
-    }
+    read_claiming(x, bytes, [=](std::size_t from, std::size_t to) {
+        std::memcpy(out + from, x + from, to - from);
+    });
 }
 
 // bytes that are copied one way before the other way has its turn
@@ -48,6 +60,13 @@ void copy_both_ways(unsigned char* out, const unsigned char* theirs, std::size_t
 }
 
 }  // namespace
+
+void Ring::widen(void* memory, std::size_t width) {
+    rings_ = static_cast<Slot*>(memory)->ring;
+    stride_ = width * sizeof(Slot);
+    width_ = width;
+    both_ways = false;
+}
 
 bool Ring::run(const Work& work, bool has_first) {
     // as the loop below, in fewer instructions
@@ -76,7 +95,7 @@ bool Ring::run(const Work& work, bool has_first) {
 }
 
 std::size_t Ring::step(const Fetch& fetch) const {
-    return std::min(fetch.longest, size_ > 2 ? kSegment : kOneWay);
+    return std::min(fetch.longest, width_ * (size_ > 2 ? kSegment : kOneWay));
 }
 
 // The bytes of a rank's offer that a round passes. Ranks begin at different places, or one reader
@@ -152,7 +171,7 @@ bool Ring::gather_both_ways(const Work& work, bool has_first) {
 // The bytes of a segment (for each other rank, if each gets different data). Short segments let one
 // of two ranks copy in while the other copies out; with more ranks the barriers between segments
 // cost more than that saves.
-std::size_t Ring::step(const Work& work) const {
+std::size_t Ring::step_of_thread(const Work& work) const {
     if (size_ == 2 && work.owners == 1 && work.scatters()) return kOneWay;
     if (work.scatters()) return kSegment / unsigned(size_) / kLine * kLine;
     if (size_ > 2) return kSegment;
@@ -172,11 +191,11 @@ std::size_t Ring::segment_bytes(const Work& work, std::size_t at) const {
 
 // The next segment's offset in each ring: after the previous segment, which other ranks may still
 // read, else at the ring's start. Writing lines that are in another core's L1 cache is slow, so
-// short segments go round the ring too.
+// short segments go round the ring too, but in a wide ring only as far as one cache holds.
 std::size_t Ring::next(std::size_t bytes) const {
     const std::size_t begin =
         (ring_end_ + kSegmentAlignment - 1) / kSegmentAlignment * kSegmentAlignment;
-    return begin + bytes <= kRing ? begin : 0;
+    return begin + bytes <= kRing || bytes > ring_begin_ ? begin : 0;
 }
 
 // A rank's next segment. With two ranks, each claims the lines that it reads, and writes its own
@@ -185,7 +204,7 @@ std::size_t Ring::next(std::size_t bytes) const {
 unsigned char* Ring::segment(int rank, std::size_t bytes) const {
     const std::size_t begin = next(bytes);
     const bool swapped = claims() && swapped_ != (begin == 0 && ring_end_ > 0);
-    return slots_[swapped ? 1 - rank : rank].ring + begin;
+    return of(swapped ? 1 - rank : rank) + begin;
 }
 
 // Called on all ranks after they have read a segment. A rank that writes the segment after next has
@@ -193,6 +212,7 @@ unsigned char* Ring::segment(int rank, std::size_t bytes) const {
 void Ring::advance(std::size_t bytes) {
     const std::size_t begin = next(bytes);
     if (begin == 0 && ring_end_ > 0) swapped_ = !swapped_;
+    ring_begin_ = begin;
     ring_end_ = begin + bytes;
 }
 
@@ -204,13 +224,7 @@ void Ring::fold_segments(const Work& work, void* out, std::size_t bytes) const {
         work.fold(&out, 1, arrays_.data(), {from >> shift, to >> shift});
     };
     if (!claims()) return fold(0, bytes);
-    const auto* theirs = static_cast<const unsigned char*>(arrays_[1 - rank_]);
-    prefetch_for_write(theirs, std::min(kClaim, bytes));
-    for (std::size_t at = 0; at < bytes; at += kClaim) {
-        if (at + kClaim < bytes)
-            prefetch_for_write(theirs + at + kClaim, std::min(kClaim, bytes - at - kClaim));
-        fold(at, std::min(at + kClaim, bytes));
-    }
+    read_claiming(static_cast<const unsigned char*>(arrays_[1 - rank_]), bytes, fold);
 }
 
 void Ring::put(const Work& work, std::size_t at) {

@@ -19,10 +19,14 @@ public:
     Ring(int rank, int size, Slot* slots, const Domains& domains, Barrier& barrier)
         : rank_(rank),
           size_(size),
-          slots_(slots),
+          rings_(slots->ring),
           domains_(domains),
           barrier_(barrier),
           arrays_(size) {}
+
+    // Move the rings to shared memory of `width` Slots for each rank, and make segments as many
+    // times longer, so that several threads can share one. On all ranks, between two calls.
+    void widen(void* memory, std::size_t width);
 
     // Copy the data that other ranks need into this rank's next segment, from byte `at` on (of each
     // part, if the work scatters).
@@ -41,7 +45,8 @@ public:
     bool both_ways = on_amd();
 
     // The chain uses the rings of more than two ranks too.
-    unsigned char* of(int rank) const { return slots_[rank].ring; }
+    unsigned char* of(int rank) const { return rings_ + rank * stride_; }
+    std::size_t width() const { return width_; }
     std::size_t next(std::size_t bytes) const;
     void advance(std::size_t bytes);
 
@@ -53,17 +58,21 @@ private:
 
     std::size_t step(const Fetch& fetch) const;
     Range window(const Fetch& fetch, int rank, std::size_t round) const;
+    std::size_t step_of_thread(const Work& work) const;
     std::size_t total_bytes(const Work& work) const;
-    std::size_t step(const Work& work) const;
+    std::size_t step(const Work& work) const { return width_ * step_of_thread(work); }
     std::size_t segment_bytes(const Work& work, std::size_t at) const;
     unsigned char* segment(int rank, std::size_t bytes) const;
     bool claims() const { return size_ == 2; }
 
     const int rank_, size_;
-    Slot* const slots_;
+    unsigned char* rings_;
+    std::size_t stride_ = sizeof(Slot);
+    std::size_t width_ = 1;
     const Domains& domains_;
     Barrier& barrier_;
-    std::size_t ring_end_ = 0;   // of the segment that was used last
+    std::size_t ring_begin_ = 0;  // of the segment that was used last
+    std::size_t ring_end_ = 0;
     bool swapped_ = false;       // two ranks write into each other's rings, in this lap
     std::vector<void*> arrays_;  // one of each rank, in the order of a fold
 };

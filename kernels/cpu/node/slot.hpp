@@ -12,10 +12,12 @@ namespace hpcai::cpu {
 constexpr std::size_t kInline = 32;
 // bytes of a message that travels with a report; its partial sums may be twice as long
 constexpr std::size_t kReported = 512;
-constexpr std::size_t kSegment = 128 << 10;  // bytes of a segment, at most
+constexpr std::size_t kSegment = 128 << 10;  // bytes of a segment for each thread, at most
 constexpr std::size_t kSegmentAlignment = 128;
 constexpr std::size_t kRingOffset = 128;  // the ring's page offset: see copy.cpp
 constexpr std::size_t kRing = 3 * kSegment + 4096 - kRingOffset;
+
+constexpr int kMaxCopiers = 32;  // threads of a rank that copy by cross-memory attach
 
 using Word = std::atomic<std::uint32_t>;
 
@@ -65,8 +67,8 @@ struct Slot {
     std::uint64_t probe_address, probe;  // a word in the rank's own memory, and its value
     // in slot 0: when a sleeper last looked for processes that have ended
     alignas(2 * kLine) std::atomic<double> exits_checked_at;
-    // the argument of this rank's cross-memory copy, where other ranks can cancel it
-    alignas(2 * kLine) iovec remote;
+    // the argument of each thread's cross-memory copy, where other ranks can cancel it
+    alignas(2 * kLine) iovec remote[kMaxCopiers];
     Delivery delivery;
     Announcement announcements[2];
     Report report;

@@ -2,6 +2,8 @@
 
 #include <cstring>
 
+#include "../parallel.hpp"
+
 namespace hpcai::cpu {
 
 void Work::fold_link(void* result, const void* const* operands, int count, std::size_t length,
@@ -11,21 +13,26 @@ void Work::fold_link(void* result, const void* const* operands, int count, std::
         fold_ranks(type, op, &result, 1, operands, count, by, 0, length);
         return;
     }
-    constexpr std::size_t kTile = 2048;
-    float tile[kTile];
-    for (std::size_t at = 0; at < length; at += kTile) {
-        const std::size_t elements = std::min(kTile, length - at);
-        const auto halves = [&](int i) { return static_cast<const char*>(operands[i]) + 2 * at; };
-        float* const sum = is_last ? tile : static_cast<float*>(result) + at;
-        if (is_first)
-            cast(F32, type, sum, halves(0), elements);
-        else
-            std::memcpy(sum, static_cast<const float*>(operands[0]) + at, elements * sizeof(float));
-        for (int i = 1; i < count; ++i) cpu::fold(type, op, sum, halves(i), elements);
-        if (!is_last) continue;
-        if (by != 1) divide(F32, sum, by, elements);
-        cast(type, F32, static_cast<char*>(result) + 2 * at, sum, elements);
-    }
+    parallel_for(length, 4, [&](std::size_t first, std::size_t part_length) {
+        constexpr std::size_t kTile = 2048;
+        float tile[kTile];
+        for (std::size_t at = first, end = first + part_length; at < end; at += kTile) {
+            const std::size_t elements = std::min(kTile, end - at);
+            const auto halves = [&](int i) {
+                return static_cast<const char*>(operands[i]) + 2 * at;
+            };
+            float* const sum = is_last ? tile : static_cast<float*>(result) + at;
+            if (is_first)
+                cast(F32, type, sum, halves(0), elements);
+            else
+                std::memcpy(sum, static_cast<const float*>(operands[0]) + at,
+                            elements * sizeof(float));
+            for (int i = 1; i < count; ++i) cpu::fold(type, op, sum, halves(i), elements);
+            if (!is_last) continue;
+            if (by != 1) divide(F32, sum, by, elements);
+            cast(type, F32, static_cast<char*>(result) + 2 * at, sum, elements);
+        }
+    });
 }
 
 }  // namespace hpcai::cpu

@@ -108,7 +108,7 @@ FAULTS = (
     Fault(ATTACH, "copy_range(READ, r, {0, pushed.first}, work.x) &&", "", "a broadcast without the part before the root's"),
     Fault(HEAP, "copy_range(work.x, theirs, {pushed.second, work.bytes()});", "", "a symmetric broadcast without its end"),
     Fault(WORK, "Range{half, row_bytes}", "Range{row_bytes - half, row_bytes}", "the middle byte of a row is not swapped"),
-    Fault(RING, "<= kRing ? begin : 0", "<= kRing ? 0 : 0", "a segment over the one that others read"),
+    Fault(RING, "ring_begin_ ? begin : 0", "ring_begin_ ? 0 : 0", "a segment over the one that others read"),
     Fault(RING, "segment(r, bytes) + offset;", "segment(r, bytes);", "each rank folds what is for rank 0"),
     Fault(CHAIN, "Range{gap.second, range.second}}", "Range{}}", "what lies behind a rank's own share"),
     Fault(CHAIN, " || neighbors().size() == 1)", ")", "a domain of one rank relays over its own sums"),

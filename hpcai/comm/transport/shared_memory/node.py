@@ -35,7 +35,7 @@ from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError
-from hpcai.ops import native
+from hpcai.ops import native, threads
 
 ENDING_S = 1.0
 """How long after a process's memory has vanished its end must become visible."""
@@ -45,6 +45,9 @@ MAX_RANKS = 2048
 
 IDLE_ROUNDS = 32
 """Rounds of MPI progress that a long wait makes every 50 ms, for the program's own requests."""
+
+MAX_RING_WIDTH = 16
+"""Segments grow with the threads of a rank up to this factor, at which its ring has 6 MiB."""
 
 STATUSES = (
     "DONE",
@@ -89,8 +92,12 @@ class Node:
 
         tuned = None
         if transport.rank == 0:
-            tuned = (staging.limits(transport.size), barriers.plan(domains))
-        (limits, self.staged_by), (plan, self.planned_by) = transport.broadcast_object(tuned)
+            width = min(threads.team.threads, MAX_RING_WIDTH)
+            tuned = (staging.limits(transport.size), barriers.plan(domains), width)
+        (limits, self.staged_by), (plan, self.planned_by), width = transport.broadcast_object(tuned)
+        self._rings = transport.shared(width * native.slot_bytes()) if width > 1 else None
+        if self._rings is not None:
+            self.native.widen_rings(native.address(self._rings), width)
         self._probe_abilities(may_interrupt=ranks_on_node <= 2)
 
         # The kernels read the count of messages in flight by its address.

@@ -1,0 +1,374 @@
+// The kernels of layers on a rank's threads. Each function cuts its arrays, and calls the kernel of
+// layers_table.hpp for each part. Only the bits of conv2d_gradients depend on the threads.
+#include <numeric>
+#include <vector>
+
+#include "fold.hpp"
+#include "layers_table.hpp"
+#include "parallel.hpp"
+
+namespace hpcai::cpu {
+namespace {
+
+using std::size_t;
+using Byte = std::uint8_t;
+
+// multiply-adds that take as long as a byte of parallel.hpp
+constexpr size_t kProductsPerByte = 8;
+
+// Sums.
+
+// A long sum has up to so many parts of at least so many bytes, whatever the threads: ranks with
+// different numbers of cores must get the same norms and biases.
+constexpr size_t kMaxSumParts = 64;
+constexpr size_t kSumPartBytes = 128 << 10;
+constexpr size_t kSumPartRows = 64;
+
+int fixed_parts(size_t rows, size_t columns) {
+    const size_t parts = std::min(rows / kSumPartRows, 4 * rows * columns / kSumPartBytes);
+    return int(std::clamp<size_t>(parts, 1, kMaxSumParts));
+}
+
+// An array that is a sum over items; null if it is not wanted.
+struct Total {
+    float* at = nullptr;
+    size_t length = 0;
+};
+
+// Memory for the partial results of a sum, which the calling thread keeps.
+float* partial_sums(size_t floats) {
+    thread_local std::vector<float> kept;
+    kept.resize(std::max(kept.size(), floats + 16));
+    return kept.data() + -reinterpret_cast<std::uintptr_t>(kept.data()) % 64 / sizeof(float);
+}
+
+// Add up so many partial results, which lie `pitch` floats apart, in their order.
+void add_up(Total total, const float* partial, int parts, size_t pitch) {
+    const void* terms[kMaxParts];
+    for (int part = 0; part < parts; ++part) terms[part] = partial + part * pitch;
+    if (void* out = total.at) fold_ranks(F32, SUM, &out, 1, terms, parts, 1, 0, total.length);
+}
+
+// body(a, b, first, count) writes two sums over some items.
+template <class Body>
+void sum_parts(size_t count, int parts, Total a, Total b, const Body& body) {
+    if (parts == 1) return body(a.at, b.at, 0, count);
+    const size_t pitch = a.length + b.length + 32;  // parts share no cache line
+    float* const partial = partial_sums(parts * pitch);
+    run_parts(parts, [&](int part) {
+        const auto [first, end] = cut(count, 1, parts, part);
+        body(partial + part * pitch, partial + part * pitch + a.length, first, end - first);
+    });
+    add_up(a, partial, parts, pitch);
+    add_up(b, partial + a.length, parts, pitch);
+}
+
+double sum_of_squares(const float* x, size_t n) {
+    double sums[kMaxSumParts];
+    const int parts = fixed_parts(n, 1);
+    run_parts(parts, [&](int part) {
+        const auto [first, end] = cut(n, 256, parts, part);
+        sums[part] = layers().sum_of_squares(x + first, end - first);
+    });
+    return std::accumulate(sums, sums + parts, 0.0);
+}
+
+void column_sums(float* sums, const float* x, size_t rows, size_t columns) {
+    const auto of_rows = [&](float* out, float*, size_t i, size_t count) {
+        layers().column_sums(out, x + i * columns, count, columns);
+    };
+    sum_parts(rows, fixed_parts(rows, columns), {sums, columns}, {}, of_rows);
+}
+
+void multiply_and_sum(float* x, const float* by, float* sums, size_t rows, size_t columns) {
+    const auto of_rows = [&](float* out, float*, size_t i, size_t count) {
+        layers().multiply_and_sum(x + i * columns, by + i * columns, out, count, columns);
+    };
+    sum_parts(rows, fixed_parts(rows, columns), {sums, columns}, {}, of_rows);
+}
+
+void layer_norm_gradients(float* dweight, float* dbias, const float* dy, const float* x,
+                          const float* mean, const float* inverse, size_t rows, size_t columns) {
+    const auto of_rows = [&](float* weights, float* biases, size_t i, size_t count) {
+        layers().layer_norm_gradients(weights, biases, dy + i * columns, x + i * columns, mean + i,
+                                      inverse + i, count, columns);
+    };
+    sum_parts(rows, fixed_parts(rows, columns), {dweight, columns}, {dbias, columns}, of_rows);
+}
+
+// Products.
+
+constexpr Offset kBlockRows = 16;
+constexpr Offset kBlockColumns = 64;
+constexpr Offset kMaxPartialFloats = 1 << 22;
+
+Offset ceil_div(Offset a, Offset b) { return (a + b - 1) / b; }
+
+// A result in blocks, and the work of the largest in elements of the result.
+struct Grid {
+    int down = 1, across = 1;
+    Offset work = 0;
+};
+
+// The best cut of a result (m, n) into up to so many blocks. Each packs its columns of the right
+// factor, and reads its rows of the left one for every 128 columns.
+Grid grid_for(Offset m, Offset n, int blocks) {
+    Grid best;
+    for (int across = 1; across <= std::min<Offset>(blocks, ceil_div(n, kBlockColumns)); ++across) {
+        const int down = int(std::min<Offset>(blocks / across, ceil_div(m, kBlockRows)));
+        const Offset rows = ceil_div(m, down * kBlockRows) * kBlockRows;
+        const Offset columns = ceil_div(n, across * kBlockColumns) * kBlockColumns;
+        const Offset work = rows * columns + 8 * columns + 16 * rows * ceil_div(columns, 128);
+        if (across == 1 || work < best.work) best = {down, across, work};
+    }
+    return best;
+}
+
+// The finest cut into `fewest` to `most` blocks that adds under 4% of work.
+Grid balanced_grid(Offset m, Offset n, int fewest, int most) {
+    const Grid coarse = grid_for(m, n, std::min(fewest, most));
+    for (int times = most / fewest; times > 1; --times) {
+        const Grid fine = grid_for(m, n, fewest * times);
+        if (100 * times * fine.work < 104 * coarse.work) return fine;
+    }
+    return coarse;
+}
+
+// A long sum for a small result, as in a weight's gradient, is cut too: into the slices that the
+// kernel would add one after the other, so that no bit changes.
+void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m, Offset n,
+             Offset k) {
+    const int parts = parts_for(m * n, 4 + k / kProductsPerByte);
+    if (parts == 1 || k == 0) return layers().product(out, ld, a, b, bias, m, n, k);
+    const Offset most_slices = std::min<Offset>(kMaxParts, kMaxPartialFloats / (m * n));
+    const bool is_sliced = ld == n && k >= 2 * std::max(m, n) && k <= most_slices * depth(k);
+    const Offset terms = is_sliced ? depth(k) : k;
+    const int slices = int(ceil_div(k, terms));
+    const int threads = thread_count;
+    const int fewest = slices >= 4 * threads ? 1 : threads / std::gcd(threads, slices);
+    const Grid grid = balanced_grid(m, n, fewest, int(ceil_div(parts, slices)));
+    const int blocks = grid.down * grid.across;
+    float* const results = slices > 1 ? partial_sums(slices * m * n) : out;
+    run_parts(slices * blocks, [&](int part) {
+        const int slice = part / blocks;
+        const Offset done = slice * terms;
+        const auto [top, bottom] = cut(m, kBlockRows, grid.down, part % blocks / grid.across);
+        const auto [left, right] = cut(n, kBlockColumns, grid.across, part % grid.across);
+        layers().product(results + (slice * m + top) * ld + left, ld, submatrix(a, top, done),
+                         submatrix(b, done, left), slice ? nullptr : advanced(bias, left),
+                         bottom - top, right - left, std::min(terms, k - done));
+    });
+    if (slices > 1) add_up({out, size_t(m * n)}, results, slices, m * n);
+}
+
+// Rows.
+
+void relu(float* out, const float* x, size_t n) {
+    parallel_for(n, 4, [&](size_t i, size_t count) { layers().relu(out + i, x + i, count); });
+}
+
+void bias_gelu(float* y, float* slope, const float* bias, bool by_tanh, size_t rows,
+               size_t columns) {
+    parallel_for(rows, 4 * columns, [&](size_t i, size_t count) {
+        layers().bias_gelu(y + i * columns, slope + i * columns, bias, by_tanh, count, columns);
+    });
+}
+
+void row_max(float* top, const float* x, size_t rows, size_t columns) {
+    parallel_for(rows, 4 * columns, [&](size_t i, size_t count) {
+        layers().row_max(top + i, x + i * columns, count, columns);
+    });
+}
+
+void row_exponentials(float* out, double* sums, const float* x, const float* top, size_t rows,
+                      size_t columns) {
+    parallel_for(rows, 4 * columns, [&](size_t i, size_t count) {
+        const size_t at = i * columns;
+        layers().row_exponentials(out + at, sums + i, x + at, top + i, count, columns);
+    });
+}
+
+void layer_norm(float* y, float* mean, float* inverse, const float* x, const float* weight,
+                const float* bias, size_t rows, size_t columns, float epsilon) {
+    parallel_for(rows, 4 * columns, [&](size_t i, size_t count) {
+        const size_t at = i * columns;
+        layers().layer_norm(y + at, mean + i, inverse + i, x + at, weight, bias, count, columns,
+                            epsilon);
+    });
+}
+
+void layer_norm_backward(float* dx, const float* dy, const float* x, const float* mean,
+                         const float* inverse, const float* weight, bool centered, size_t rows,
+                         size_t columns) {
+    parallel_for(rows, 4 * columns, [&](size_t i, size_t count) {
+        const size_t at = i * columns;
+        layers().layer_norm_backward(dx + at, dy + at, x + at, mean + i, inverse + i, weight,
+                                     centered, count, columns);
+    });
+}
+
+// Heads.
+
+size_t head_bytes(size_t context, size_t width) {
+    return context * width * (16 + context / kProductsPerByte);
+}
+
+void attention(float* y, float* norms, const float* x, size_t first, size_t end, size_t context,
+               size_t heads, size_t width, float scale) {
+    parallel_for(end - first, head_bytes(context, width), 2 * context * width,
+                 [&](size_t i, size_t count) {
+                     layers().attention(y, norms, x, first + i, first + i + count, context, heads,
+                                        width, scale);
+                 });
+}
+
+void attention_backward(float* dx, const float* dy, const float* y, const float* norms,
+                        const float* x, size_t first, size_t end, size_t context, size_t heads,
+                        size_t width, float scale) {
+    parallel_for(end - first, head_bytes(context, width), 2 * context * width,
+                 [&](size_t i, size_t count) {
+                     layers().attention_backward(dx, dy, y, norms, x, first + i, first + i + count,
+                                                 context, heads, width, scale);
+                 });
+}
+
+// Images.
+
+// One image of a convolution: the floats of its input and its output, and its work.
+struct Image {
+    Image(Offset height, Offset width, Offset inputs, Offset outputs, Offset kernel, Offset pad,
+          Offset stride, Offset groups, Offset pool) {
+        const Offset rows = (height + 2 * pad - kernel) / stride + 1;
+        const Offset columns = (width + 2 * pad - kernel) / stride + 1;
+        in = height * width * inputs;
+        out = (rows / pool) * (columns / pool) * outputs;
+        weights = kernel * kernel * (inputs / groups) * outputs;
+        biases = outputs;
+        setup_bytes = 4 * weights;
+        bytes = 4 * (in + out) + rows * columns * weights / kProductsPerByte;
+    }
+    size_t in, out, weights, biases, bytes, setup_bytes;
+};
+
+void conv2d(float* y, Byte* winner, const float* x, const float* weight, const float* bias,
+            Offset images, Offset height, Offset width, Offset inputs, Offset outputs,
+            Offset kernel, Offset pad, Offset stride, Offset groups, Offset pool, bool rectify) {
+    const Image image(height, width, inputs, outputs, kernel, pad, stride, groups, pool);
+    parallel_for(images, image.bytes, image.setup_bytes, [&](size_t i, size_t count) {
+        const size_t at = i * image.out;
+        layers().conv2d(y + at, advanced(winner, at), x + i * image.in, weight, bias, count, height,
+                        width, inputs, outputs, kernel, pad, stride, groups, pool, rectify);
+    });
+}
+
+// Fixed parts would cost one thread a copy of the weights for each.
+template <class... Sizes>
+void conv2d_gradients(float* dweight, float* dbias, const float* dy, const Byte* winner,
+                      const float* rectified, const float* x, Offset images, Sizes... sizes) {
+    const Image image(sizes...);
+    const auto of_images = [&](float* weights, float* biases, size_t i, size_t count) {
+        const size_t at = i * image.out;
+        layers().conv2d_gradients(weights, biases, dy + at, advanced(winner, at),
+                                  advanced(rectified, at), x + i * image.in, count, sizes...);
+    };
+    const int parts = parts_for(images, image.bytes, image.setup_bytes);
+    sum_parts(images, parts, {dweight, image.weights}, {dbias, image.biases}, of_images);
+}
+
+template <class... Sizes>
+void conv2d_backward(float* dx, const float* dy, const Byte* winner, const float* rectified,
+                     const float* weight, Offset images, Sizes... sizes) {
+    const Image image(sizes...);
+    parallel_for(images, image.bytes, image.setup_bytes, [&](size_t i, size_t count) {
+        const size_t at = i * image.out;
+        layers().conv2d_backward(dx + i * image.in, dy + at, advanced(winner, at),
+                                 advanced(rectified, at), weight, count, sizes...);
+    });
+}
+
+void group_norm(float* y, float* mean, float* inverse, const float* x, const float* weight,
+                const float* bias, Offset images, Offset pixels, Offset channels, Offset groups,
+                float epsilon) {
+    parallel_for(images, 4 * pixels * channels, [&](size_t i, size_t count) {
+        const size_t row = i * channels;
+        const size_t at = row * pixels;
+        layers().group_norm(y + at, mean + row, inverse + row, x + at, weight, bias, count, pixels,
+                            channels, groups, epsilon);
+    });
+}
+
+void group_norm_gradients(float* dweight, float* dbias, const float* dy, const float* x,
+                          const float* mean, const float* inverse, Offset images, Offset pixels,
+                          Offset channels) {
+    parallel_for(images, 4 * pixels * channels, [&](size_t i, size_t count) {
+        const size_t row = i * channels;
+        const size_t at = row * pixels;
+        layers().group_norm_gradients(dweight + row, dbias + row, dy + at, x + at, mean + row,
+                                      inverse + row, count, pixels, channels);
+    });
+}
+
+void group_norm_backward(float* dx, const float* dy, const float* x, const float* mean,
+                         const float* inverse, const float* weight, Offset images, Offset pixels,
+                         Offset channels, Offset groups) {
+    parallel_for(images, 4 * pixels * channels, [&](size_t i, size_t count) {
+        const size_t row = i * channels;
+        const size_t at = row * pixels;
+        layers().group_norm_backward(dx + at, dy + at, x + at, mean + row, inverse + row, weight,
+                                     count, pixels, channels, groups);
+    });
+}
+
+void max_pool(float* out, Byte* winner, const float* x, Offset images, Offset height, Offset width,
+              Offset channels, Offset size) {
+    const size_t before = height * width * channels;
+    const size_t after = (height / size) * (width / size) * channels;
+    parallel_for(images, 4 * before, [&](size_t i, size_t count) {
+        layers().max_pool(out + i * after, winner + i * after, x + i * before, count, height, width,
+                          channels, size);
+    });
+}
+
+void max_pool_backward(float* dx, const float* dy, const Byte* winner, Offset images, Offset height,
+                       Offset width, Offset channels, Offset size) {
+    const size_t before = height * width * channels;
+    const size_t after = (height / size) * (width / size) * channels;
+    parallel_for(images, 4 * before, [&](size_t i, size_t count) {
+        layers().max_pool_backward(dx + i * before, dy + i * after, winner + i * after, count,
+                                   height, width, channels, size);
+    });
+}
+
+Layers with_threads(Layers table) {
+    table.sum_of_squares = sum_of_squares;
+    table.column_sums = column_sums;
+    table.multiply_and_sum = multiply_and_sum;
+    table.layer_norm_gradients = layer_norm_gradients;
+    table.product = product;
+    table.relu = relu;
+    table.bias_gelu = bias_gelu;
+    table.row_max = row_max;
+    table.row_exponentials = row_exponentials;
+    table.layer_norm = layer_norm;
+    table.layer_norm_backward = layer_norm_backward;
+    table.attention = attention;
+    table.attention_backward = attention_backward;
+    table.conv2d = conv2d;
+    table.conv2d_gradients = conv2d_gradients;
+    table.conv2d_backward = conv2d_backward;
+    table.group_norm = group_norm;
+    table.group_norm_gradients = group_norm_gradients;
+    table.group_norm_backward = group_norm_backward;
+    table.max_pool = max_pool;
+    table.max_pool_backward = max_pool_backward;
+    return table;
+}
+
+}  // namespace
+
+const Layers& parallel_layers() {
+    static const Layers table = with_threads(layers());
+    return table;
+}
+
+}  // namespace hpcai::cpu
