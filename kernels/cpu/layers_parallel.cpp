@@ -111,14 +111,14 @@ struct Grid {
 };
 
 // The best cut of a result (m, n) into up to so many blocks. Each packs its columns of the right
-// factor, and reads its rows of the left one for every 128 columns.
+// factor, and reads its rows of the left one for every 256 columns.
 Grid grid_for(Offset m, Offset n, int blocks) {
     Grid best;
     for (int across = 1; across <= std::min<Offset>(blocks, ceil_div(n, kBlockColumns)); ++across) {
         const int down = int(std::min<Offset>(blocks / across, ceil_div(m, kBlockRows)));
         const Offset rows = ceil_div(m, down * kBlockRows) * kBlockRows;
         const Offset columns = ceil_div(n, across * kBlockColumns) * kBlockColumns;
-        const Offset work = rows * columns + 8 * columns + 16 * rows * ceil_div(columns, 128);
+        const Offset work = rows * columns + 8 * columns + 16 * rows * ceil_div(columns, 256);
         if (across == 1 || work < best.work) best = {down, across, work};
     }
     return best;

@@ -13,7 +13,7 @@
 namespace hpcai::cpu::LAYERS {
 namespace {
 
-constexpr Offset kRight = 1 << 16;  // the maximum floats of a block of the right factor
+constexpr Offset kRight = 1 << 17;  // the maximum floats of a block of the right factor
 // rows of the left factor that are prefetched together, and copied unless they are contiguous
 constexpr Offset kStripRows = 48;
 
@@ -93,9 +93,9 @@ void block_into(float* out, Offset ld, Matrix a, const float* panels, const floa
 Offset block_floats() {
 #if defined(_SC_LEVEL2_CACHE_SIZE)
     static const Offset cache = sysconf(_SC_LEVEL2_CACHE_SIZE);
-    if (cache > 0) return smaller(kRight, larger<Offset>(cache / 2 / sizeof(float), kRight / 2));
+    if (cache > 0) return smaller(kRight, larger<Offset>(cache / 2 / sizeof(float), kRight / 4));
 #endif
-    return kRight;
+    return kRight / 2;
 }
 
 void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m, Offset n,

@@ -124,6 +124,12 @@ void tile_into(float* c, Offset ldc, const Factors& factors, bool add, Next& nex
             const R left = in_register(half[r % 3 * row]);
             for (int j = 0; j < REGISTERS; ++j) sum[r][j] += left * right[j];
         }
+        if constexpr (kRegister ==
+                      16) {  // such a tile reads the L2 cache faster than it prefetches
+            for (int j = 0; j < REGISTERS; ++j)
+                __builtin_prefetch(b + 6 * kTileColumns + j * kRegister);
+            __builtin_prefetch(lower + 8 * step);
+        }
         a += step;
         lower += step;
         b += ldb;

@@ -197,9 +197,10 @@ void multiply_planes(const Planes& out, const Planes& a, bool transposed, const 
 // Up to `count` images of x, which has `images` of `floats` each, from image `first` on.
 Prefetcher2d images_ahead(const float* x, Offset floats, Offset first, Offset count,
                           Offset images) {
-    return first < images ? Prefetcher2d({x + first * floats, 0, 1}, 1,
-                                         smaller(smaller(count, images - first) * floats, kRight))
-                          : Prefetcher2d();
+    return first < images
+               ? Prefetcher2d({x + first * floats, 0, 1}, 1,
+                              smaller(smaller(count, images - first) * floats, kRight / 2))
+               : Prefetcher2d();
 }
 
 // The convolution of x. For the input's gradient x is dy, which is why it comes as an

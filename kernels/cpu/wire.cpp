@@ -1,7 +1,12 @@
 // Plain loops of constant length, which the compiler vectorizes for each instruction set.
 #include "wire.hpp"
 
+#if defined(HPCAI_AVX2)
+#include <immintrin.h>
+#endif
+
 #include <algorithm>
+#include <type_traits>
 
 #include "hpcai/wire.hpp"
 #include "parallel.hpp"
@@ -14,12 +19,19 @@ using namespace wire;
 typedef std::uint32_t Word __attribute__((may_alias));
 constexpr int kBlock = kTileElements;
 
-// Hardware prefetching stops at each page, so prefetch so many elements ahead. Doing that for the
-// residual too was slower.
-constexpr int kAhead = 1024;
+// Hardware prefetching stops at each page, and rests while a block is rounded. So the loops prefetch
+// a share of a later block for each cache line of a record, and memory is busy all the time.
+constexpr int kAhead = 3 * kBlock;
+constexpr int kRecordsAhead = 4;
 
-HPCAI_TILE void prefetch(const float* x, int count) {
-    for (int i = 0; i < count; i += 16) __builtin_prefetch(x + i);
+template <class Format>
+constexpr int kLineWords = std::min(16, kWords<Format>);
+
+template <class Format>
+HPCAI_TILE void prefetch_share(const float* block, int word) {
+    constexpr int kFields = 32 / Format::kBits;
+    for (int i = 0; i < kLineWords<Format> * kFields; i += 16)
+        __builtin_prefetch(block + kAhead + word * kFields + i);
 }
 
 HPCAI_TILE std::int32_t magnitude_bits(float x) { return std::int32_t(bits_of(x) & ~kSignBit); }
@@ -35,20 +47,79 @@ struct Terms {
     }
 };
 
+#if defined(HPCAI_AVX2)
+// Fields 2 * pair and 2 * pair + 1 of eight words as fp16, each in one half of the register. The
+// bits of an fp8, moved right by one, are those of an fp16 that is 256 times smaller.
+template <class Format>
+__attribute__((target(HPCAI_AVX2))) HPCAI_TILE __m256i as_fp16(const Word* words, int pair) {
+    const __m256i x = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(words));
+    const __m128i of_fp16 = _mm_setr_epi8(0, 1, 4, 5, 8, 9, 12, 13, 2, 3, 6, 7, 10, 11, 14, 15);
+    const __m128i of_fp8 =
+        pair ? _mm_setr_epi8(2, 2, 6, 6, 10, 10, 14, 14, 3, 3, 7, 7, 11, 11, 15, 15)
+             : _mm_setr_epi8(0, 0, 4, 4, 8, 8, 12, 12, 1, 1, 5, 5, 9, 9, 13, 13);
+    const __m256i order = _mm256_broadcastsi128_si256(Format::kBits == 16 ? of_fp16 : of_fp8);
+    const __m256i fields = _mm256_permute4x64_epi64(_mm256_shuffle_epi8(x, order), 0xd8);
+    if (Format::kBits == 16) return fields;
+    return _mm256_and_si256(_mm256_srai_epi16(fields, 1), _mm256_set1_epi16(short(0xbf80)));
+}
+
+// decode_records for small floats, which the processor converts in half the instructions.
+template <class Format, bool kAdds, class... Record>
+__attribute__((target(HPCAI_AVX2))) void decode_by_f16c(float* out, float weight,
+                                                        const Record*... records) {
+    constexpr int W = kWords<Format>;
+    constexpr float kUnit = Format::kBits == 8 ? 256 : 1;
+    const Word* const terms[] = {records...};
+    const float scales[] = {weight * float_of(records[0]) * kUnit...};
+    for (int w = 0; w < W; w += 8) {
+        if (w % kLineWords<Format> == 0) {
+            if (!kAdds) prefetch_share<Format>(out, w);
+            (__builtin_prefetch(records + w + kRecordsAhead * W), ...);
+        }
+        for (int pair = 0; pair < kBlock / W / 2; ++pair) {
+            float* const at = out + 2 * pair * W + w;
+            __m256 low = kAdds ? _mm256_loadu_ps(at) : _mm256_set1_ps(-0.0f);
+            __m256 high = kAdds ? _mm256_loadu_ps(at + W) : low;
+            for (std::size_t t = 0; t < sizeof...(Record); ++t) {
+                alignas(32) __m128i fields[2];
+                _mm256_store_si256(reinterpret_cast<__m256i*>(fields),
+                                   as_fp16<Format>(terms[t] + 1 + w, pair));
+                asm(""
+                    : "+m"(fields));  // from a register, a conversion would take two more shuffles
+                low += scales[t] * _mm256_cvtph_ps(fields[0]);
+                high += scales[t] * _mm256_cvtph_ps(fields[1]);
+            }
+            _mm256_storeu_ps(at, low);
+            _mm256_storeu_ps(at + W, high);
+        }
+    }
+}
+#endif
+
 // out = weight * the decoded records, added in their order; with kAdds, to what `out` holds.
 template <class Format, bool kAdds, class... Record>
 HPCAI_TILE void decode_records(float* __restrict out, float weight,
                                const Record* __restrict... records) {
     constexpr int W = kWords<Format>;
-    HPCAI_INDEPENDENT_LOOP
+#if defined(HPCAI_AVX2)
+    if constexpr (std::is_same_v<Format, E4m3> || std::is_same_v<Format, Half>)
+        if (simd() != Simd::BASELINE) return decode_by_f16c<Format, kAdds>(out, weight, records...);
+#endif
 #pragma GCC unroll 1
-    for (int w = 0; w < W; ++w) {
+    for (int line = 0; line < W; line += kLineWords<Format>) {
+        if (!kAdds) prefetch_share<Format>(out, line);
+        (__builtin_prefetch(records + line + kRecordsAhead * W), ...);
+        HPCAI_INDEPENDENT_LOOP
+#pragma GCC unroll 1
+        for (int w = line; w < line + kLineWords<Format>; ++w) {
 #pragma GCC unroll 32
-        for (int field = 0; field < kBlock / W; ++field) {
-            float sum = kAdds ? out[field * W + w] : -0.0f;
-            ((sum += weight * float_of(records[0]) * field_value<Format>(records[1 + w], field)),
-             ...);
-            out[field * W + w] = sum;
+            for (int field = 0; field < kBlock / W; ++field) {
+                float sum = kAdds ? out[field * W + w] : -0.0f;
+                ((sum +=
+                  weight * float_of(records[0]) * field_value<Format>(records[1 + w], field)),
+                 ...);
+                out[field * W + w] = sum;
+            }
         }
     }
 }
@@ -71,7 +142,6 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
     constexpr int W = kWords<Format>;
     alignas(64) float values[kBlock];
     std::int32_t top = 0;
-    prefetch(x + kAhead, kBlock);
 #pragma GCC unroll 8
     for (int e = 0; e < kBlock; ++e) {
         values[e] = kKeeps ? x[e] + residual[e] : x[e];
@@ -95,19 +165,27 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
     const float scale = wire::scale_of<Format>(statistic);
     const float inverse = inverse_of(scale);
     record[0] = bits_of(scale);
-    HPCAI_INDEPENDENT_LOOP
 #pragma GCC unroll 1
-    for (int w = 0; w < W; ++w) {
-        std::uint32_t word = 0;
+    for (int line = 0; line < W; line += kLineWords<Format>) {
+        prefetch_share<Format>(x, line);
+        if (kKeeps) prefetch_share<Format>(residual, line);
+        // Whoever sent the last records from here may still have their cache lines.
+        __builtin_prefetch(record + line + kRecordsAhead * W, 1);
+        HPCAI_INDEPENDENT_LOOP
+#pragma GCC unroll 1
+        for (int w = line; w < line + kLineWords<Format>; ++w) {
+            std::uint32_t word = 0;
 #pragma GCC unroll 32
-        for (int field = 0; field < kBlock / W; ++field) {
-            const int e = field * W + w;
-            const Level level = Format::round(values[e] * inverse, random_of(random, field * W));
-            word |= level.code << (Format::kBits * field);
-            if (kKeeps) residual[e] = values[e] - scale * level.value;
+            for (int field = 0; field < kBlock / W; ++field) {
+                const int e = field * W + w;
+                const Level level =
+                    Format::round(values[e] * inverse, random_of(random, field * W));
+                word |= level.code << (Format::kBits * field);
+                if (kKeeps) residual[e] = values[e] - scale * level.value;
+            }
+            record[1 + w] = word;
+            random = random_of(random, 1);
         }
-        record[1 + w] = word;
-        random = random_of(random, 1);
     }
 }
 
@@ -123,9 +201,6 @@ HPCAI_TILE void encode_piece(Piece piece, Terms terms, const float* x, float* re
         const int n = int(std::min<std::int64_t>(kBlock, piece.length - at));
         const float* const values = x + piece.offset + at;
         float* const errors = kKeeps ? residual + piece.position + at : nullptr;
-        // Whoever sent the last records from here may still have their cache lines.
-        for (int i = 0; i < kRecordBytes; i += 64)
-            __builtin_prefetch(out + 8 * kRecordBytes + i, 1);
         const bool is_short = n < kBlock;
         if (is_short) {
             std::memset(padded, 0, sizeof padded);
@@ -149,7 +224,6 @@ HPCAI_TILE void decode_piece(Piece piece, Terms terms, float* x, float weight) {
     for (std::int64_t at = 0; at < piece.length; at += kBlock) {
         float* const values = x + piece.offset + at;
         float* const out = piece.length - at < kBlock ? padded : values;
-        prefetch(values + kAhead, kBlock);
         if (terms.count == 1)
             decode_records<Format, false>(out, weight, terms[0]);
         else

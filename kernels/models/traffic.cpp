@@ -153,9 +153,11 @@ HPCAI_ACCESS(16)
         return __atomic_compare_exchange_n(x, old, value, false, __ATOMIC_SEQ_CST,                 \
                                            __ATOMIC_SEQ_CST);                                      \
     }
-    HPCAI_ATOMIC(8, std::uint8_t) HPCAI_ATOMIC(32, std::uint32_t) HPCAI_ATOMIC(64, std::uint64_t)
+HPCAI_ATOMIC(8, std::uint8_t)
+HPCAI_ATOMIC(32, std::uint32_t)
+HPCAI_ATOMIC(64, std::uint64_t)
 
-        void __tsan_read_range(void* x, std::size_t bytes) {
+    void __tsan_read_range(void* x, std::size_t bytes) {
     touch(x, bytes);
 }
 void __tsan_write_range(void* x, std::size_t bytes) { touch(x, bytes); }
