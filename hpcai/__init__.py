@@ -12,6 +12,7 @@ its first use.
 from __future__ import annotations
 
 import importlib
+import os
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -75,6 +76,10 @@ _HOME = {
 }
 _PACKAGES = ("comm", "compress", "data", "errors", "monitor", "nn", "optim", "reduce", "registry")
 __all__ = [*_HOME, *_PACKAGES]
+
+# OpenBLAS's idle threads spin for 2**28 cycles, on the cores that our kernels need next. It reads
+# this exponent when numpy is imported.
+os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "20")
 
 from hpcai.core import importing as _importing  # noqa: E402
 

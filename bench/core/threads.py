@@ -145,6 +145,36 @@ def compare_steps(comm: Communicator, count: int, rounds: int) -> None:
         )
 
 
+def compare_ddp(comm: Communicator, count: int, rounds: int) -> None:
+    """Print the gain of a DDP step, in which PyTorch always has all threads."""
+    import torch
+
+    import hpcai.torch
+
+    torch.set_num_threads(count)
+    torch.distributed.init_process_group("hpcai")
+    group: Any = torch.distributed.group.WORLD
+    pretend_peer(group.comm)
+    group.uses_thread = True  # as between nodes
+    x = torch.randn(64, 1024)
+    print_header("DDP", "hpcai on 1 thread", f"on {count} threads", "gain")
+    for codec in ("none", "fp8"):
+        layers = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(8)))
+        model = torch.nn.parallel.DistributedDataParallel(layers)
+        hpcai.torch.hook(model, compress=codec)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+
+        def ddp_step(model: Any = model, optimizer: Any = optimizer) -> None:
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+
+        sides = {(codec, each): ddp_step for each in (1, count)}
+        times = timed(comm, sides, lambda _, each: threads.limit(each), rounds, inner=3, rest_s=0)
+        gain = median_ratio(*times.values())
+        print_row(codec, *map(milliseconds, times.values()), f"{gain:.2f}")
+
+
 def timed(
     comm: Communicator, sides: Any, prepare: Any, rounds: int, inner: int, rest_s: float
 ) -> dict[tuple[str, int], list[float]]:
@@ -159,14 +189,15 @@ def milliseconds(seconds: list[float]) -> str:
 
 
 def main() -> None:
+    parts = {"core": compare_core, "steps": compare_steps, "ddp": compare_ddp}
     parser = new_parser("core.threads", __doc__)
     parser.add_argument("--threads", type=int, default=2)
-    parser.add_argument("--parts", default="core,steps", type=some_of("core", "steps"))
+    parser.add_argument("--parts", default=",".join(parts), type=some_of(*parts))
     parser.add_argument("--rounds", type=int, default=21)
     arguments = parser.parse_args()
     comm = hpcai.init()
     print(machine(comm))
-    for part, compare in (("core", compare_core), ("steps", compare_steps)):
+    for part, compare in parts.items():
         if part in arguments.parts:
             print()
             compare(comm, arguments.threads, arguments.rounds)

@@ -19,11 +19,12 @@ from hpcai.bench import forecast_cost, forecast_machine, forecast_report
 from hpcai.bench.forecast_machine import GivenLink, TargetMachine
 from hpcai.bench.forecast_memory import JobMemory
 from hpcai.bench.forecast_report import ForecastRow, StepForecast
-from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, require_modeled
+from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, require_modeled, with_coding
 from hpcai.bench.results import write_json
 from hpcai.comm import threads
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors import cost_model
 from hpcai.comm.jobs.command import asks_help, run_main
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
@@ -32,7 +33,7 @@ from hpcai.core.options import REQUIRED, option
 from hpcai.core.text import counted, one_line
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.ops import blas
+from hpcai.ops import blas, wire
 from hpcai.train.builders import parts
 from hpcai.train.options.help import ParserBeforeTraining
 from hpcai.train.options.options import Options
@@ -199,6 +200,9 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
     Raises: UsageError, DataError.
     """
     machine = forecast_machine.find(comm, request.ranks_per_node, request.link)
+    machine = machine._replace(
+        constants=cost_model.with_cores(machine.constants, request.speed.cores)
+    )
     rows = []
     draft: TrainingPlan | None = None
     for shape, options in request.jobs.items():
@@ -257,6 +261,9 @@ def _row(
 
     rehearsal = StepRehearsal(plan, dataset, shape, machine.chosen_by, speed)
     trace = rehearsal.trace(comm)
+    more_cores = min(speed.cores, cost_model.MAX_SHARING_CORES) / host.cores_per_rank()
+    if more_cores > 1 and speed.coding_s is None and plan.compression.codec in wire.BITS:
+        trace = with_coding(trace, trace.all_coding_s / more_cores)  # it was timed on fewer
     calls = trace.all_calls
     counts = {call: forecast_cost.count(call, machine.chosen_by) for call in set(calls)}
     step_time = forecast_cost.step_time(

@@ -124,7 +124,8 @@ def step_time(
 ) -> ForecastTime:
     """Return the time of a step.
 
-    spare_core: whether the thread that reduces early buckets has a core of its own.
+    spare_core: whether the thread that reduces early buckets can wait and send without holding up
+    backward. Its coding always takes cores from backward.
     """
     step_s = _step_s(trace, time_of, spare_core)
     free_communication_s = _step_s(trace, lambda call: CallTime(0.0, 0.0), spare_core)
@@ -141,7 +142,7 @@ def _step_s(
     for bucket in trace.early:
         calls_time = _sum(map(time_of, bucket.calls))
         local_work_s = HANDOVER_S + bucket.coding_s
-        busy_s = 0.0 if spare_core else local_work_s + calls_time.busy_s
+        busy_s = bucket.coding_s if spare_core else local_work_s + calls_time.busy_s
         early.append(ThreadWork(local_work_s + calls_time.seconds, busy_s, bucket.ready_s))
     waited_s = exposed_s(early, trace.backward_end_s)
     return trace.computing_s + waited_s + trace.coding_s + _sum(map(time_of, trace.calls)).seconds

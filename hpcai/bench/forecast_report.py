@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from hpcai.bench import forecast_cost
 from hpcai.bench.forecast_machine import ASSUMED, TargetMachine
 from hpcai.bench.forecast_step import RankSpeed
+from hpcai.comm.executors.cost_model import MAX_SHARING_CORES
 from hpcai.comm.executors.links import FAST_BYTES_PER_S, SLOW_BYTES_PER_S
 from hpcai.core.text import counted, format_bytes
 
@@ -128,6 +129,9 @@ def assumptions(forecast: StepForecast) -> list[str]:
         notes.append("coding: given")
     elif forecast.speed.computing_s is not None and any(row.coding_s for row in forecast.rows):
         notes.append(f"coding: measured on {forecast.timed_on}")
+    if forecast.speed.cores > 1:
+        cores = min(forecast.speed.cores, MAX_SHARING_CORES)
+        notes.append(f"{cores} cores of a rank share its sums and its coding in a wire format")
     max_batch = max(row.batch for row in forecast.rows)
     if max_batch > forecast.train_samples:
         samples = counted(forecast.train_samples, "sample")

@@ -132,6 +132,11 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
         if facts.processors.cpus > facts.processors.cores:
             # makes --cpus-per-task count cores on every site
             command.append("--threads-per-core=1")
+    ranks = max(facts.allocation.tasks, default=0)
+    fills_node = ranks > 2 and ranks * cores == facts.processors.cores
+    if fills_node and "SLURM_DISTRIBUTION" not in facts.variables:
+        # else consecutive ranks would lie on different sockets; an option of the user wins
+        variables["SLURM_DISTRIBUTION"] = "block:block"
     command.append("--cpu-bind=cores")
     return LaunchPlan(command, variables)
 

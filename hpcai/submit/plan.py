@@ -80,6 +80,9 @@ def statements(
     yield f"nodes={job_allocation.nodes}"
     for name, value in planned.variables.items():
         yield f"unset {name}" if value is None else f"export {name}={shlex.quote(value)}"
+    if timeout := variables.get("OPENBLAS_THREAD_TIMEOUT"):
+        # `import hpcai` has set it here. In a user's program that may come after numpy's import.
+        yield f"export OPENBLAS_THREAD_TIMEOUT={shlex.quote(timeout)}"
     for note in notes:
         yield f"say {shlex.quote(note)}"
 

@@ -9,6 +9,7 @@
 #include <thread>
 
 #include "../cpu/node/node.hpp"
+#include "../cpu/parallel.hpp"
 #include "../cpu/simd.hpp"
 
 using namespace hpcai::cpu;
@@ -43,7 +44,7 @@ void make_calls(Node& node, std::uint32_t* symmetric, int calls) {
     std::vector<std::uint32_t> private_array(kHeap / 4);
     for (int call = 0; call < calls; ++call) {
         const Kind kind = shared_random() % 3 ? Kind(ALLREDUCE + shared_random() % 5) : ALLREDUCE;
-        const std::size_t longest = kLengths[shared_random() % std::size(kLengths)];
+        const std::size_t longest = kLengths[shared_random() % std::size(kLengths)] * thread_count;
         const std::size_t rows = kind == ALLTOALL ? node.size : 1;
         const std::size_t n = shared_random() % longest / rows * rows;
         const int where = shared_random() % 4;
@@ -87,6 +88,7 @@ void run_ranks(int size, bool with_linux, int calls, int per_domain = 0) {
     }
     auto* slots = static_cast<Slot*>(zeroed(sizeof(Slot) * size));
     auto* heap = static_cast<std::uint32_t*>(zeroed(kHeap * size));
+    void* const wide_rings = zeroed(sizeof(Slot) * size * thread_count);
     std::vector<std::unique_ptr<Node>> nodes;
     for (int rank = 0; rank < size; ++rank) {
         Slot& slot = slots[rank];  // the counters wrap soon
@@ -100,6 +102,7 @@ void run_ranks(int size, bool with_linux, int calls, int per_domain = 0) {
         node->attaches = with_linux && node->attach.probe();
         node->barrier.uses_membarrier = with_linux && Barrier::register_membarrier();
         node->ring.both_ways = !with_linux;
+        if (thread_count > 1) node->ring.widen(wide_rings, thread_count);
         if (per_domain) {
             node->arrange(domains, parents, domains);
             node->unshared_bytes = with_linux ? 0 : 2048;
@@ -120,5 +123,8 @@ int main(int argc, char** argv) {
     run_ranks(7, false, calls, 3);
     run_ranks(33, true, calls, 33);
     run_ranks(16, true, calls, 4);
+    use_team(3);  // the ranks take turns at the one pool
+    for (bool with_linux : {false, true}) run_ranks(2, with_linux, calls);
+    run_ranks(4, true, calls, 2);
     std::printf("all results are right (%s)\n", simd_name());
 }

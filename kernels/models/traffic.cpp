@@ -157,9 +157,7 @@ HPCAI_ATOMIC(8, std::uint8_t)
 HPCAI_ATOMIC(32, std::uint32_t)
 HPCAI_ATOMIC(64, std::uint64_t)
 
-    void __tsan_read_range(void* x, std::size_t bytes) {
-    touch(x, bytes);
-}
+void __tsan_read_range(void* x, std::size_t bytes) { touch(x, bytes); }
 void __tsan_write_range(void* x, std::size_t bytes) { touch(x, bytes); }
 void __tsan_atomic_thread_fence(int) { __sync_synchronize(); }
 void __tsan_atomic_signal_fence(int) {}

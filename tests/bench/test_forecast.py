@@ -10,7 +10,7 @@ import pytest
 from hpcai.bench import forecast, forecast_cost
 from hpcai.bench.forecast_cost import CallTime
 from hpcai.bench.forecast_memory import PROCESS_BYTES
-from hpcai.bench.forecast_step import EarlyBucket, RankSpeed, StepRehearsal, StepTrace
+from hpcai.bench.forecast_step import EarlyBucket, RankSpeed, StepRehearsal, StepTrace, with_coding
 from hpcai.comm import threads
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
@@ -183,7 +183,7 @@ def test_a_step_is_the_sum_of_computing_latencies_bytes_and_folds(run):
 @pytest.mark.parametrize(
     ("seconds", "spare_core", "step_s"),
     [
-        (1.0, True, 10 + 0.5 + 1),  # both early buckets are hidden
+        (1.0, True, 10 + 3 * 0.5 + 1),  # both early buckets are hidden, but for their coding
         # they take the core for coding and sending
         (1.0, False, 10 + 2 * (0.5 + 0.25 + HANDOVER_S) + 0.5 + 1),
         # the thread is busy from the first bucket on
@@ -197,6 +197,16 @@ def test_early_buckets_hide_behind_backward(seconds, spare_core, step_s):
     )
     time = forecast_cost.step_time(trace, lambda call: CallTime(seconds, 0.25), spare_core)
     assert (time.step_s, time.communication_s) == pytest.approx((step_s, 3 * seconds))
+
+
+def test_the_cores_of_a_rank_share_its_coding_and_its_folds(run, monkeypatch):
+    real = StepRehearsal.trace
+    monkeypatch.setattr(StepRehearsal, "trace", lambda *its: with_coding(real(*its), 0.08))
+    monkeypatch.setattr(host, "cores_per_rank", lambda: 2)
+    job = "--nodes 2 --ranks-per-node 2 --compute-ms 6 --cores-per-rank"
+    rows = [run(f"{job} {cores}", "--compress fp8")["rows"][0] for cores in (2, 8, 64)]
+    assert [row["coding_s"] for row in rows] == pytest.approx([0.08, 0.02, 0.01])
+    assert rows[0]["communication_s"] > rows[1]["communication_s"] > rows[2]["communication_s"]
 
 
 def test_overlap_follows_the_cores_of_the_job_and_accumulation_shortens_it(run):

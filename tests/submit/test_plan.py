@@ -96,6 +96,18 @@ def test_srun_divides_the_jobs_cores(seen, variables, options, binding):
     )
 
 
+@pytest.mark.parametrize(
+    "variables, is_in_blocks",
+    [
+        (slurm_job("8", "64"), True),
+        (slurm_job("8", "64", CPUS_PER_TASK="2"), False),  # blocks would leave a socket idle
+        (slurm_job("8", "64", DISTRIBUTION="cyclic"), False),
+    ],
+)
+def test_srun_fills_a_whole_node_in_blocks(variables, is_in_blocks):
+    assert ("block:block" in planned(PLAIN, variables).values()) == is_in_blocks
+
+
 FOUR = slurm_job("4", "64", NTASKS_PER_NODE="4")
 
 

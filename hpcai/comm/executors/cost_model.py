@@ -88,6 +88,25 @@ def with_measured_node(constants: Constants) -> Constants:
     return constants._replace(**dict.fromkeys(ASSUMED, 0.0))
 
 
+MAX_SHARING_CORES = 16
+"""A step of a schedule is long enough for about so many threads of a rank."""
+
+
+def with_cores(constants: Constants, cores: int) -> Constants:
+    """Return the constants for ranks of so many cores, which share their folds and copies.
+
+    Measured constants include that already. These serve only forecasts: if they chose an algorithm,
+    sums would depend on the threads.
+    """
+    assumed = Constants()._asdict()
+    shared = {
+        name: assumed[name] / min(cores, MAX_SHARING_CORES)
+        for name in ("fold_byte_s", "node_byte_s")
+        if getattr(constants, name) == assumed[name]
+    }
+    return constants._replace(**shared)
+
+
 def _without_library(constants: Constants) -> Constants:
     """Return the constants with MPI_Allreduce marked as not measured."""
     return constants._replace(library_call_s=0.0, library_byte_s=0.0)

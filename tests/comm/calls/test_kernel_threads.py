@@ -1,0 +1,187 @@
+"""Collectives of ranks with several cores: the same bytes, shared work, and the background."""
+
+import subprocess
+import sys
+import threading
+import time
+from unittest import mock
+
+import numpy as np
+import pytest
+
+import hpcai
+from hpcai import ops
+from hpcai.comm.executors.links import Links, Way
+from hpcai.comm.watchdog import background
+from hpcai.core.xp import DTYPES
+from hpcai.ops import native
+from hpcai.reduce.reducers.wire import flat_call
+from tests.support.teams import watched_team, with_threads
+
+pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+
+LAYOUTS = {
+    "attach": {"HPCAI_STAGED_BYTES": "0"},
+    "rings": {"HPCAI_REACH": "0"},
+    "domains": {"HPCAI_RANKS_PER_NUMA": "2"},
+    "nodes": {"HPCAI_RANKS_PER_NODE": "1"},
+    "two levels": {"HPCAI_RANKS_PER_NODE": "2"},
+}
+
+
+def set_layout(monkeypatch, layout):
+    for name, value in LAYOUTS[layout].items():
+        monkeypatch.setenv(name, value)
+
+
+def results_of(comm):
+    """Make long calls with short ones between them, and return a hash of each result."""
+    rng = np.random.default_rng(comm.rank)
+    hashes = []
+    for n in (12 * 50_001, 12 * 100, 12 * 7000):
+        values = rng.standard_normal(n, np.float32)
+        for x in (np.empty_like(values), comm.symmetric_empty(n)):
+            for call in (
+                comm.allreduce,
+                comm.reduce_scatter,
+                comm.allgather,
+                lambda x: comm.broadcast(x, 1),
+                lambda x: comm.alltoall(x.reshape(comm.size, -1)),
+                lambda x: comm.allgatherv(x[comm.rank :]),
+                lambda x: comm.allreduce(x.astype(DTYPES["bf16"]), "mean"),
+                lambda x: comm.allreduce(x.view(np.int32), "bxor"),
+                hpcai.GradientReducer(comm, "fp8").mean,
+                hpcai.GradientReducer(comm, "int8sum").mean,
+            ):
+                x[:] = values
+                hashes.append(hash(call(x).tobytes()))
+    return hashes
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_ranks_with_any_threads_get_the_bytes_of_one(comm, layout, monkeypatch):
+    set_layout(monkeypatch, layout)
+    with with_threads(1):
+        expected = results_of(comm.split(0))
+    with with_threads((3, 5, 1)[comm.rank % 3]):
+        assert results_of(comm.split(0)) == expected
+
+
+@pytest.mark.slow
+def test_two_ranks_swap_wide_rings(monkeypatch):
+    set_layout(monkeypatch, "rings")
+    with with_threads(1):
+        expected = hpcai.run_threads(2, results_of)
+    with with_threads(3):
+        assert hpcai.run_threads(2, results_of) == expected
+
+
+def busiest_core(call, watched):
+    """Return the most elements of `watched` that one of 64 threads writes, by a sample of them.
+
+    Those that no thread of the team has written count for the calling thread.
+    """
+    sample = watched[::1024]
+    seen = sample.copy()
+    writers = np.zeros(len(sample), int)
+
+    def look():
+        seen[:] = sample
+
+    def after(thread):
+        writers[seen != sample] = thread
+        look()
+
+    with watched_team(64, after, before=look):
+        call()
+    return 1024 * np.bincount(writers).max()
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("layout", ["attach", "rings", "nodes"])
+def test_none_of_64_cores_folds_or_codes_over_a_sixteenth_of_a_bucket(comm, layout, monkeypatch):
+    set_layout(monkeypatch, layout)
+    with with_threads(64):
+        pair = comm.split(0 if comm.rank < 2 else None)
+    if pair is None:
+        return
+    # The way of a fabric, whatever a trial would find on a busy machine.
+    monkeypatch.setattr(Links, "way", lambda *_: Way())
+    n = 25 << 18
+    x, residual = np.random.default_rng(comm.rank).standard_normal((2, n), np.float32)
+
+    def mean():
+        pair.compressed_mean(flat_call("fp8", (), n), [x], residual)
+
+    counts = {
+        "fold": busiest_core(lambda: pair.reduce_scatter(x), x[pair.chunk(n)]),
+        "encode": busiest_core(mean, residual),
+    }
+    x += 1 + comm.rank
+    counts["decode"] = busiest_core(mean, x)
+    print(layout, {name: f"1/{n / count:.0f}" for name, count in counts.items()})
+    assert max(counts.values()) <= n / 16, counts
+
+
+def test_a_waiting_thread_takes_over_the_calls_that_would_lack_its_openmp():
+    executor = background.of_this_thread()
+    x = np.ones(1 << 18, np.float32)
+    has_begun = threading.Event()
+    regions = []
+    log = []
+
+    def double(name):
+        ops.fold_into(x, x, "sum")
+        log.append((name, threading.current_thread() is threading.main_thread(), len(regions)))
+
+    def until_the_wait():
+        has_begun.set()
+        while background.computing:
+            time.sleep(0.001)
+        double("first")
+
+    with watched_team(2, id, before=lambda: regions.append(1)), mock.patch.dict(sys.modules):
+        sys.modules.pop("cupy", None)
+        background.Request(executor, until_the_wait)
+        has_begun.wait()
+        second = background.Request(executor, double, "second")
+        failing = background.Request(executor, divmod, 1, 0)
+        background.Request(executor, double, "skipped")
+        second.wait()
+        with pytest.raises(ZeroDivisionError):
+            failing.wait()
+    assert log == [("first", False, 0), ("second", True, 1)]
+    assert (x == 4).all()
+
+
+IN_THE_BACKGROUND = """
+import os, threading, time, hpcai, numpy as np
+from hpcai import ops
+from hpcai.comm.watchdog import background
+from hpcai.ops import threads
+
+def fold():
+    before = len(os.listdir("/proc/self/task"))
+    ops.fold_into(*np.ones((2, 1 << 18), np.float32), "sum")
+    print(len(os.listdir("/proc/self/task")) - before)
+    has_folded.set()
+    while background.computing:
+        time.sleep(0.001)
+
+threads.limit(4)
+has_folded = threading.Event()
+executor = hpcai.Background()
+executor.start(fold)
+executor.start(fold)
+has_folded.wait()
+executor.wait()
+"""
+
+
+@pytest.mark.slow
+def test_the_background_starts_the_pool_only_once_the_program_waits():
+    output = subprocess.check_output([sys.executable, "-c", IN_THE_BACKGROUND], timeout=100)
+    assert output.split() == [b"0", b"3"]

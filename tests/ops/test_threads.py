@@ -1,0 +1,292 @@
+"""Kernels on several threads: the bytes of one thread, also after forks and signals."""
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+from hpcai import ops
+from hpcai.core.xp import DTYPES
+from hpcai.ops import blas, native, threads, wire
+from hpcai.reduce.reducers.reproducible import largest_magnitude
+from tests.comm.calls.test_same_bytes import other_mode
+from tests.support import command
+from tests.support.teams import watched_team, with_threads
+
+pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+
+N = 300_007
+ROWS = 1500, 102
+IMAGES = 21, 13, 12, 16
+POOLED = 21, 6, 6, 16
+
+
+class Random:
+    """Stands for a new array of random values."""
+
+    def __init__(self, *shape, dtype="f32", below=None):
+        self.shape = shape
+        self.dtype = DTYPES.get(dtype, dtype)
+        self.below = below
+
+    def draw(self, rng):
+        if self.below:
+            return (self.below * rng.random(self.shape)).astype(self.dtype)
+        return rng.standard_normal(self.shape, np.float32).astype(self.dtype)
+
+
+flat, positive, halves = Random(N), Random(N, below=1), Random(N, dtype="bf16")
+rows, by_row, by_column = Random(*ROWS), Random(ROWS[0]), Random(ROWS[1])
+wide, qkv, norms = Random(1500, 204), Random(1500, 306), Random(15, 3, 100)
+labels, doubles = Random(1500, dtype="i64", below=102), Random(1500, dtype="f64")
+grouped, turned, angles = Random(1500, 2, 4, 8), Random(1500, 96), Random(70, 4)
+images, pooled, winners = Random(*IMAGES), Random(*POOLED), Random(*POOLED, dtype="u1", below=4)
+filters, channels, by_image = Random(144, 16), Random(16), Random(21, 16)
+scales = Random(ops.block_count(N))
+levels = Random(ops.packed_bytes(N, "int4"), dtype="u1", below=256)
+
+CALLS = [
+    ("fold_into", flat, halves, "sum"),
+    ("fold_into", Random(N, dtype="f64"), Random(N, dtype="f64"), "max"),
+    ("cast_into", halves, flat),
+    ("cast_into", flat, halves),
+    ("cast_keeping_into", halves, flat, flat),
+    ("widen_scaled_into", flat, halves, 0.3, True),
+    ("divide_into", flat, 3),
+    ("add_into", flat, flat, flat),
+    ("sum_of_squares", flat),
+    ("sgd_into", flat, flat, 0.1, 1.0, 0.1),
+    ("momentum_into", flat, flat, flat, 0.1, 0.9, 1.0, 0.1),
+    ("relu_into", flat, flat),
+    ("relu_backward_into", flat, flat, flat),
+    ("gelu_into", flat, flat),
+    ("gather_into", rows, Random(102, 102), labels, 2.0, 1.0),
+    ("embed_into", rows, labels, Random(102, 102), 0, Random(70, 102)),
+    ("gate_into", rows, wide),
+    ("gate_backward_into", wide, rows, wide),
+    ("rotary_into", turned, grouped, angles, angles),
+    ("rotary_backward_into", grouped, turned, angles, angles),
+    ("bias_gelu_into", rows, rows, by_column),
+    ("column_sums_into", by_column, rows),
+    ("multiply_and_sum_into", rows, rows, by_column),
+    ("row_max_into", by_row, rows),
+    ("exponentials_into", rows, doubles, doubles, rows, by_row, labels),
+    ("layer_norm_into", rows, by_row, by_row, rows, by_column, by_column),
+    ("layer_norm_backward_into", rows, rows, rows, by_row, by_row, by_column),
+    ("layer_norm_gradients_into", by_column, by_column, rows, rows, by_row, by_row),
+    ("layer_norm_gradients_into", by_column, None, rows, rows, by_row, by_row),
+    ("attention_into", rows, norms, qkv, 3),
+    ("attention_backward_into", qkv, rows, rows, norms, qkv, 3),
+    ("conv2d_into", pooled, images, filters, channels, 3, 1, 1, 1, 2, winners, True),
+    ("conv2d_into", Random(21, 7, 6, 16), images, Random(72, 16), channels, 3, 1, 2, 2),
+    ("conv2d_backward_into", images, pooled, filters, 3, 1, 1, 1, 2, winners, pooled),
+    ("group_norm_into", images, by_image, by_image, images, channels, channels, 4),
+    ("group_norm_gradients_into", by_image, by_image, images, images, by_image, by_image),
+    ("group_norm_backward_into", images, images, images, by_image, by_image, channels, 4),
+    ("max_pool_into", pooled, winners, images, 2),
+    ("max_pool_backward_into", images, pooled, winners, 2),
+    ("adam_into", flat, flat, flat, positive, 0.1, 0.9, 0.99, 1e-8, 0.5, 0.5, 1.0, 0.1, True),
+    ("dropout_into", flat, flat, 7, 11, 0.5),
+    ("cross_entropy_backward_into", rows, doubles, labels, 0, 0.5),
+    ("encode_blocks_into", scales, levels, flat, "int4", flat, 7),
+    ("add_blocks_into", flat, scales, levels, "int4"),
+]
+
+
+def outcome(name, *described):
+    """Call an operation; return its arrays, and its result if that is a number."""
+    rng = np.random.default_rng(0)
+    arguments = [x.draw(rng) if isinstance(x, Random) else x for x in described]
+    result = getattr(ops, name)(*arguments)
+    return [np.asarray(x) for x in (*arguments, result) if isinstance(x, np.ndarray | float)]
+
+
+def assert_same_bytes_on_any_threads(compute):
+    def on(team):
+        with team:
+            return [x.tobytes() for x in compute()]
+
+    expected = on(with_threads(1))
+    assert on(with_threads(3)) == expected
+    seen = []
+    assert on(watched_team(64, seen.append)) == expected
+    assert seen, "the kernel took no threads"
+
+
+@pytest.mark.parametrize("call", CALLS, ids=lambda call: call[0])
+def test_operations_have_the_bytes_of_one_thread(call):
+    assert_same_bytes_on_any_threads(lambda: outcome(*call))
+
+
+def test_sums_in_parts_equal_those_of_numpy():
+    sums, x, _ = outcome("column_sums_into", by_column, rows)
+    np.testing.assert_allclose(sums, x.sum(0, "f8"), atol=2e-4)
+    x, total = outcome("sum_of_squares", flat)
+    assert total == pytest.approx(np.square(x, dtype="f8").sum(), rel=1e-12)
+    dweight, dbias, dy, x, mean, inverse = outcome(
+        "layer_norm_gradients_into", by_column, by_column, rows, rows, by_row, by_row
+    )
+    np.testing.assert_allclose(dbias, dy.sum(0, "f8"), atol=2e-4)
+    np.testing.assert_allclose(dweight, inverse @ (dy * (x - mean[:, None])), atol=5e-4)
+
+
+@pytest.mark.parametrize("count", [3, 8])
+def test_the_gradients_of_a_convolution_repeat_with_as_many_threads(count):
+    call = (
+        "conv2d_gradients_into",
+        filters,
+        channels,
+        pooled,
+        images,
+        3,
+        1,
+        1,
+        1,
+        2,
+        winners,
+        pooled,
+    )
+    results = []
+    for team in (with_threads(1), with_threads(count), watched_team(count, id)):
+        with team:
+            results.append(np.vstack(outcome(*call)[:2]))
+    np.testing.assert_allclose(results[1], results[0], atol=2e-4)
+    np.testing.assert_array_equal(results[1], results[2])
+
+
+@pytest.mark.parametrize("m, n, k", [(500, 333, 70), (9, 900, 800), (70, 65, 3001), (3000, 1, 500)])
+@pytest.mark.parametrize("view", [np.asarray, np.asfortranarray, np.flip])
+def test_products_have_the_bytes_of_one_thread(m, n, k, view):
+    rng = np.random.default_rng(0)
+    a, b, bias = (Random(*shape).draw(rng) for shape in ((m, k), (k, n), (n,)))
+
+    def multiply():
+        out = np.full((m, n), np.nan, np.float32)
+        native.kernels().product(out, view(a), view(b), bias)
+        return [out]
+
+    assert_same_bytes_on_any_threads(multiply)
+
+
+@pytest.mark.parametrize("form", wire.BITS)
+def test_wire_formats_have_the_bytes_of_one_thread(form):
+    pieces = np.array([[0, 3, 9, 1], [1, 5, 200_000, 70_001], [275, 80_000, 20, 150_000]])
+    nbytes = 861 * wire.record_bytes(form)
+
+    def code():
+        x, residual = Random(2, N).draw(np.random.default_rng(0))
+        scratch = np.zeros(2 * nbytes, np.uint8)
+        wire.encode(form, wire.table(pieces, []), scratch, x, residual, scratch, 1)
+        wire.encode(form, wire.table(pieces, [0]), scratch, x, residual, scratch[nbytes:], 2)
+        wire.decode(form, wire.table(pieces, [0, nbytes]), scratch, x, 3)
+        return x, residual, scratch
+
+    assert_same_bytes_on_any_threads(code)
+
+
+def test_every_thread_finds_a_nan():
+    with with_threads(5):
+        for position in (*range(0, N, 9973), N - 1):
+            x = np.ones(N, np.float32)
+            x[position] = -7
+            assert largest_magnitude(x) == 7
+            x[position] = np.nan
+            assert np.isnan(largest_magnitude(x))
+
+
+def test_short_arrays_take_no_threads():
+    seen = []
+    with watched_team(64, seen.append):
+        outcome("fold_into", Random(30_000), Random(30_000), "sum")
+    assert not seen
+
+
+def test_threads_compute_in_the_mode_of_their_caller():
+    def update():
+        p, g = Random(2, 10 * N).draw(np.random.default_rng(0))
+        ops.sgd_into(p, g, 0.1, 1.0, 0.1)  # the threads start in the default mode
+        with other_mode(True):
+            ops.sgd_into(p, g, 0.1, 1.0, 0.1)
+        return [p]
+
+    assert_same_bytes_on_any_threads(update)
+
+
+def test_several_callers_share_the_team():
+    def count_up(step):
+        x, term = np.zeros(N, np.float32), np.full(N, step, np.float32)
+        for _ in range(50):
+            ops.fold_into(x, term, "sum")
+        return set(x.tolist())
+
+    with with_threads(4), ThreadPoolExecutor(3) as callers:
+        assert list(callers.map(count_up, (1, 2, 3))) == [{50}, {100}, {150}]
+
+
+def test_kernels_follow_blas_but_stay_within_the_share_of_the_rank(monkeypatch):
+    monkeypatch.setattr(blas, "threads", None)
+    monkeypatch.setenv("OMP_NUM_THREADS", "4")
+    monkeypatch.setattr(blas, "_pools", lambda: [{"num_threads": 4}])
+    with with_threads(1):
+        for share, expected in ((2, 2), (16, 4)):
+            blas.default_threads(share)
+            with blas.one_thread():
+                assert threads.team.threads == 1
+            assert threads.team.threads == expected
+
+
+FORKS_AND_SIGNALS = """
+import os, pathlib, signal, sys, threading
+import hpcai
+import numpy as np
+from hpcai import ops
+from hpcai.ops import threads
+
+if sys.argv[1] == "torch":
+    import torch
+    torch.set_num_threads(3)
+threads.limit(3)
+
+def add():
+    x = np.ones(1 << 19, np.float32)
+    for _ in range(20):
+        ops.fold_into(x, x, "sum")
+    assert (x == 2**20).all()
+
+signals = []
+signal.signal(signal.SIGALRM, lambda *_: signals.append(1))
+signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
+while len(signals) < 20:
+    add()
+signal.setitimer(signal.ITIMER_REAL, 0)
+
+for _ in range(5):
+    busy = threading.Thread(target=add)
+    busy.start()
+    if os.fork() == 0:
+        assert threads.team.threads == 1
+        add()
+        threads.limit(2)
+        add()
+        os._exit(0)
+    assert os.wait()[1] == 0
+    busy.join()
+    add()
+names = [path.read_text() for path in pathlib.Path("/proc/self/task").glob("*/comm")]
+print(threads.team, names.count("hpcai kernels\\n"), os.environ["OPENBLAS_THREAD_TIMEOUT"])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "library, expected", [("numpy", "3 threads 2 20"), ("torch", "3 threads of OpenMP 0 20")]
+)
+def test_teams_survive_forks_and_signals(library, expected):
+    pytest.importorskip(library)
+    variables = command.environment()
+    variables.pop("OPENBLAS_THREAD_TIMEOUT")
+    program = [sys.executable, "-c", FORKS_AND_SIGNALS, library]
+    done = subprocess.run(program, env=variables, capture_output=True, text=True, timeout=100)
+    assert done.stdout.strip() == expected, done.stderr
