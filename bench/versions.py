@@ -8,7 +8,7 @@ order, so that both see the same machine. A block's time is the slowest rank's; 
 medians, and the median of the ratios of neighboring blocks with its 95 % interval, from a bootstrap
 over pairs.
 
-    step mlp|gpt [options]         a step of bench.training.step's model; options of hpcai.train
+    step mlp|cnn|gpt [options]     a step of bench.training.step's model; options of hpcai.train
     allreduce BYTES [symmetric | staged | reached]
                                    f32, in place, as for the other collectives; BYTES may end in K
                                    or M; the latter two: an ordinary array through shared segments,
@@ -189,6 +189,7 @@ def make_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:
 
     shape = {
         "mlp": ["--hidden=1024,1024", "--optimizer=momentum", "--lr=0.01"],
+        "cnn": ["--model=cnn", "--channels=32,64", "--optimizer=momentum", "--lr=0.01"],
         "gpt": [
             "--data=text:random",
             "--layers=4",
@@ -199,7 +200,10 @@ def make_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:
             "--lr=1e-3",
         ],
     }
-    x, y, dataset = step.random_batch(comm, *{"mlp": (128, 0), "gpt": (8, 128)}[model])
+    x, y, dataset = step.random_batch(comm, *((8, 128) if model == "gpt" else (128, 0)))
+    if model == "cnn":
+        x = x.reshape(-1, 28, 28)
+        dataset = dataset._replace(shape=(28, 28))
     return step.hpcai_side(parse([*shape[model], *options]), comm, x, y, dataset)[0]
 
 

@@ -118,7 +118,7 @@ Grid grid_for(Offset m, Offset n, int blocks) {
         const int down = int(std::min<Offset>(blocks / across, ceil_div(m, kBlockRows)));
         const Offset rows = ceil_div(m, down * kBlockRows) * kBlockRows;
         const Offset columns = ceil_div(n, across * kBlockColumns) * kBlockColumns;
-        const Offset work = rows * columns + 8 * columns + 16 * rows * ceil_div(columns, 256);
+        const Offset work = rows * columns + 8 * (columns + rows * ceil_div(columns, 256));
         if (across == 1 || work < best.work) best = {down, across, work};
     }
     return best;

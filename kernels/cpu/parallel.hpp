@@ -84,9 +84,12 @@ inline void parallel_for(std::size_t count, std::size_t item_bytes, std::size_t 
     });
 }
 
+// The copy lets a short call keep what its body captures in registers.
 template <class Body>
-inline void parallel_for(std::size_t count, std::size_t item_bytes, const Body& body) {
-    parallel_for(count, item_bytes, 0, body);
+__attribute__((always_inline)) inline void parallel_for(std::size_t count, std::size_t item_bytes,
+                                                        const Body& body) {
+    if (count * item_bytes < kShortestParallel) return body(std::size_t(0), count);
+    parallel_for(count, item_bytes, 0, Body(body));
 }
 
 // x + offset, for an array that may be null.

@@ -5,6 +5,7 @@
 // Names: m rows and n columns of the result, k products in each sum.
 #pragma once
 #include <new>
+#include <type_traits>
 
 #include "layers_table.hpp"
 #include "vector.hpp"
@@ -98,8 +99,11 @@ alignas(kLine) constexpr float kZeros[kTileColumns] = {};
 // whatever the tile's shape.
 template <int ROWS, int REGISTERS, class Next>
 void tile_into(float* c, Offset ldc, const Factors& factors, bool add, Next& next) {
+    // With AVX-512 a tile reads its panel from the L2 cache faster than the processor prefetches it.
+    // Packed weights wait for memory instead.
+    constexpr bool kWaitsForCache = kRegister == 16 && std::is_same_v<Next, PrefetcherPair>;
     // products of each sum between two prefetches: about 100 cycles
-    constexpr Offset kTermsPerPrefetch = kRegister == 16 ? 4 : 16;
+    constexpr Offset kTermsPerPrefetch = kWaitsForCache ? 8 : (kRegister == 16 ? 4 : 16);
     const Offset row = factors.a.row;
     const Offset step = factors.a.column;
     const Offset ldb = factors.ldb;
@@ -124,8 +128,7 @@ void tile_into(float* c, Offset ldc, const Factors& factors, bool add, Next& nex
             const R left = in_register(half[r % 3 * row]);
             for (int j = 0; j < REGISTERS; ++j) sum[r][j] += left * right[j];
         }
-        if constexpr (kRegister ==
-                      16) {  // such a tile reads the L2 cache faster than it prefetches
+        if constexpr (kWaitsForCache) {
             for (int j = 0; j < REGISTERS; ++j)
                 __builtin_prefetch(b + 6 * kTileColumns + j * kRegister);
             __builtin_prefetch(lower + 8 * step);

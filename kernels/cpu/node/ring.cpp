@@ -27,13 +27,15 @@ constexpr std::size_t kClaim = 1024;  // bytes that are claimed ahead
 // Call read(from, to) for pieces of x, whose cache lines this core claims ahead.
 template <class Read>
 void read_claiming(const unsigned char* x, std::size_t bytes, const Read& read) {
-    parallel_for(bytes, 1, [&](std::size_t first, std::size_t count) {
-        prefetch_for_write(x + first, std::min(kClaim, count));
-        for (std::size_t at = first, end = first + count; at < end; at += kClaim) {
-            const std::size_t next = std::min(at + kClaim, end);
-            prefetch_for_write(x + next, std::min(kClaim, end - next));
-            read(at, next);
+    parallel_for(bytes, 1, [=](std::size_t at, std::size_t count) {
+        const std::size_t end = at + count;
+        prefetch_for_write(x + at, std::min(kClaim, count));
+        for (; at + 2 * kClaim <= end; at += kClaim) {
+            prefetch_for_write(x + at + kClaim, kClaim);
+            read(at, at + kClaim);
         }
+        if (at + kClaim < end) prefetch_for_write(x + at + kClaim, end - at - kClaim);
+        read(at, end);
     });
 }
 
