@@ -136,12 +136,17 @@ def test_one_thread_takes_the_kernel_where_it_is_faster_for_every_object_that_sa
         (True, 1, own, (8, 51), 0),
         (True, 1, np.float64, (8, 32), 0),
         (True, 2, own, (8, 32), 0),
+        (True, 3, own, (8, 51), 1),  # as many threads as BLAS
+        (True, 3, own, (7, 32), 0),
         (True, None, own, (8, 32), 0),
         (False, 1, own, (8, 32), 0),
     ]:
         taken.clear()
         monkeypatch.setattr(products, "HAS_KERNEL", has_kernel)
         monkeypatch.setattr(blas, "threads", threads)
+        monkeypatch.setattr(
+            products.threads, "team", products.threads.Team(3 if threads == 3 else 1)
+        )
         m, n = shape
         products.matmul_into(np.ones((m, n), dtype), np.ones((m, 2), dtype), np.ones((2, n), dtype))
         assert len(taken) == expected

@@ -86,7 +86,7 @@ asan: $(VENV)/dev-$(MPI)
 	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
 	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or node" $(CHECKED)
 	cd build/asan/tree && mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors/test_executors.py \
-	    $(patsubst %,tests/comm/calls/test_%.py,fuzz out_of_place message)
+	    $(patsubst %,tests/comm/calls/test_%.py,fuzz out_of_place message kernel_threads)
 
 # The node's collectives with ThreadSanitizer, on ranks that are threads.
 tsan:
