@@ -264,8 +264,9 @@ OTHERS = {
     "examples/burgers": "group-size",
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "mpi4py": "mpi-lib-version",
-    "mpirun": "with-ft mca prtemca bind-to",
+    "mpirun": "with-ft mca prtemca bind-to map-by",
     "Slurm": "cpu-bind gpus-per-task multi-prog mpi ntasks-per-node exclude pty qos signal",
+    "srun": "cpus-per-task distribution",
 }
 """The options that the pages name besides those of training, by program."""
 
