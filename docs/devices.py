@@ -1,14 +1,12 @@
 """The table of what runs where in core/gpu.md, from the rules that refuse a GPU.
 
-`python docs/devices.py` rewrites it.
+`python docs/tables.py` rewrites it.
 """
 
 from __future__ import annotations
 
 import collections
-import re
 from collections.abc import Iterator
-from pathlib import Path
 
 from hpcai.core.choices import Requirements, allowed
 from hpcai.nn.table import MODELS
@@ -17,8 +15,6 @@ from hpcai.reduce.reducers.codec_table import CODECS
 from hpcai.strategies.named import STRATEGIES
 from hpcai.train.options import compatibility
 
-PAGE = Path(__file__).with_name("core") / "gpu.md"
-HEAD = "| option | on GPUs too | on the CPU only |\n|---|---|---|\n"
 TABLES = {"model": MODELS, "optimizer": OPTIMIZERS, "compress": CODECS, "strategy": STRATEGIES}
 
 
@@ -57,13 +53,6 @@ def _reason(requires: Requirements) -> str:
     return allowed(requires["device"]).reason
 
 
-def with_current_table(page: str) -> str:
-    """Return the page's text with today's table."""
-    table = HEAD + "".join(f"| {' | '.join(row)} |\n" for row in rows())
-    updated, count = re.subn(re.escape(HEAD) + r"(\|.*\n)*", lambda match: table, page)
-    assert count == 1, "the page has no such table"
-    return updated
-
-
-if __name__ == "__main__":
-    PAGE.write_text(with_current_table(PAGE.read_text()))
+def table() -> tuple[tuple[str, ...], list[tuple[str, str, str]]]:
+    """Return the header and the rows."""
+    return ("option", "on GPUs too", "on the CPU only"), list(rows())

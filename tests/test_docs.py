@@ -176,11 +176,13 @@ def test_every_public_name_is_in_the_reference(listed):
     assert not lacking
 
 
-def test_the_table_of_what_runs_on_gpus_follows_the_rules():
-    import devices
+def test_the_tables_that_come_from_the_code_are_current():
+    import tables
 
-    page = devices.PAGE.read_text()
-    assert page == devices.with_current_table(page), "run python docs/devices.py"
+    for path in pages.pages():
+        page = path.read_text()
+        assert page == tables.with_current_tables(page), "run python docs/tables.py"
+    assert "`--lr`" in tables.with_current_tables("<!-- table: options optimizer -->\n| old |\n")
 
 
 def test_makers_are_found():
@@ -213,7 +215,7 @@ def test_every_public_name_is_documented(listed):
 
 def test_every_group_of_options_is_on_the_page():
     text = (pages.DOCS / "reference/options.md").read_text()
-    assert re.findall(r"```\{options\} (\w+)", text) == list(GROUPS)
+    assert re.findall(r"<!-- table: options (\w+)", text) == list(GROUPS)
 
 
 def test_pages_name_no_option_that_there_is_not():
@@ -417,10 +419,10 @@ def test_docstrings_become_fields():
 
 def test_every_table_that_an_option_names_is_on_the_page():
     """A table of entries: a name in capitals, whose rows have `about`."""
-    source = (pages.DOCS / "extension.py").read_text()
+    source = (pages.DOCS / "tables.py").read_text()
     text = (pages.DOCS / "reference/options.md").read_text()
     tables = re.findall(r'^    "([a-z-]+)": [A-Z]+,$', source, re.MULTILINE)
-    assert tables == re.findall(r"```\{entries\} (\S+)", text)
+    assert tables == re.findall(r"<!-- table: entries (\S+)", text)
     defined = []
     for path in Path(hpcai.__file__).parent.rglob("*.py"):
         defined += re.findall(

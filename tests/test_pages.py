@@ -115,3 +115,19 @@ def test_a_page_that_fails_is_noticed(tmp_path):
     )
     assert not pages.run_page(tmp_path / "page.md", tmp_path)
     assert shutil.which("mpirun", path=pages.with_this_python()["PATH"])
+
+
+@pytest.mark.parametrize(
+    "shown, is_true",
+    [
+        ("epoch 3 loss 0.52 1.2 s", True),
+        ("epoch 3 ... 7 ms", True),
+        ("epoch 4 loss 0.52", False),
+        ("epoch 3 loss 0.62", False),
+        ("steps 3", False),
+    ],
+)
+def test_output_that_a_program_does_not_print_is_noticed(shown, is_true, tmp_path):
+    program = "echo 'epoch   3  loss 0.5123  0.4 s'; echo steps 36"
+    (tmp_path / "page.md").write_text(f"```shell\n{program}\n```\n```output\n{shown}\n```\n")
+    assert bool(pages.run_page(tmp_path / "page.md", tmp_path)) != is_true

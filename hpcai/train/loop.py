@@ -385,8 +385,6 @@ def _explain_errors(training: Training) -> Iterator[None]:
                 f"--exclude={','.join(error.hosts)}",
             )
             raise
-        uses_fp16 = "fp16" in training.plan.compression.all_codecs
-        advice = "--compress bf16, since fp16 ends at 65504, or " if uses_fp16 else ""
         raise NonFiniteError(
-            f"{error}; {checkpoint}. Try {advice}a smaller --lr or --clip-norm 1"
+            f"{error}; {checkpoint}. Try a smaller --lr or --clip-norm 1"
         ) from None

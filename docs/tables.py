@@ -1,0 +1,160 @@
+"""Writes the manual's tables that come from the code: python docs/tables.py
+
+A page asks for one by a comment such as `<!-- table: options data -->`, above the table.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import costs
+import devices
+
+from hpcai import errors
+from hpcai.comm.algorithms.table import ALGORITHMS
+from hpcai.core.options import declaration_of
+from hpcai.data.augment import AUGMENTATIONS
+from hpcai.data.sources import SOURCES
+from hpcai.monitor import metrics
+from hpcai.nn.table import MODELS
+from hpcai.optim.optimizers import OPTIMIZERS
+from hpcai.reduce.reducers.codec_table import CODECS
+from hpcai.reduce.reducers.robust import RULES
+from hpcai.strategies.named import STRATEGIES
+from hpcai.train.options import parser, readers
+from hpcai.train.options.options import Options
+
+Table = tuple[Sequence[str], Sequence[Sequence[str]]]
+"""A header and rows, whose cells are Markdown."""
+
+REQUEST = re.compile(r"^(<!-- table: (.+) -->\n)(?:\|.*\n)*", re.MULTILINE)
+
+ENTRIES: dict[str, Any] = {
+    "data": SOURCES,
+    "augment": AUGMENTATIONS,
+    "model": MODELS,
+    "optimizer": OPTIMIZERS,
+    "strategy": STRATEGIES,
+    "compress": CODECS,
+    "robust": RULES,
+    "allreduce-algorithm": ALGORITHMS,
+}
+
+
+def options(group: str) -> Table:
+    """Return the options of a group, from the dataclass that also makes --help-all."""
+    fields = [
+        field for field in dataclasses.fields(Options) if declaration_of(field).group == group
+    ]
+    return ("option", "effect", "values", "default"), [_option_row(field) for field in fields]
+
+
+def _option_row(field: Any) -> tuple[str, ...]:
+    reader = parser.readers_of(Options)[field.name]
+    return (
+        f"`--{field.name.replace('_', '-')}`",
+        as_markdown(declaration_of(field).help),
+        as_markdown(_values(field, reader)),
+        _default(field.default),
+    )
+
+
+def _default(value: Any) -> str:
+    """Return a default as one would type it; empty for None and False."""
+    text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
+    return "" if value is None or value is False or not text else f"`{text}`"
+
+
+def _values(field: Any, reader: Any) -> str:
+    if typing.get_type_hints(Options)[field.name] is bool:
+        return "true or false"
+    return "" if reader in (readers.text, readers.optional_text) else reader.__doc__ or ""
+
+
+def as_markdown(text: str) -> str:
+    """Escape the characters of a help text that Markdown would take for markup.
+
+    >>> as_markdown("a*b <c>")
+    'a\\\\*b \\\\<c>'
+    """
+    return re.sub(r"([*_<`\[])", r"\\\1", text)
+
+
+def entries(option: str) -> Table:
+    """Return what an option can name, without the columns that are empty in all rows."""
+    rows = [_entry_row(name, choice) for name, choice in ENTRIES[option].items()]
+    head = (option, "description", "options and defaults", "source")
+    filled = [i for i in range(len(head)) if any(row[i] for row in rows)]
+    return [head[i] for i in filled], [[row[i] for i in filled] for row in rows]
+
+
+def _entry_row(name: str, choice: Any) -> tuple[str, ...]:
+    options = getattr(choice, "options", {})  # a data source lists only names
+    defaults = options if isinstance(options, Mapping) else dict.fromkeys(options)
+    flags = [
+        f"--{key.replace('_', '-')} {_default(value).strip('`')}".strip()
+        for key, value in defaults.items()
+    ]
+    return (
+        f"`{name}`",
+        as_markdown(choice.about),
+        ", ".join(f"`{flag}`" for flag in flags),
+        as_markdown(getattr(choice, "source", "")),
+    )
+
+
+def exit_codes() -> Table:
+    """Return the exit codes of programs that end with an error."""
+    names: dict[int, list[str]] = {}
+    types = (member for member in vars(errors).values() if isinstance(member, type))
+    for kind in dict.fromkeys(types):  # an old name repeats its class
+        # The exit code of Preempted depends on the signal.
+        if issubclass(kind, errors.HpcaiError) and kind is not errors.Preempted:
+            names.setdefault(kind.exit_code, []).append(f"`{kind.__name__}`")
+    return ("exit code", "errors"), [(str(code), ", ".join(names[code])) for code in sorted(names)]
+
+
+def prometheus_metrics(source: str) -> Table:
+    """Return what runs ("training") or servers ("serving") tell Prometheus."""
+    table = {"training": metrics.TRAINING, "serving": metrics.SERVING}[source]
+    rows = [
+        (f"`{name}`", metric.kind, as_markdown(metric.about), ", ".join(metric.labels))
+        for name, metric in table.items()
+    ]
+    return ("metric", "kind", "description", "labels"), rows
+
+
+TABLES: dict[str, Callable[..., Table]] = {
+    "options": options,
+    "entries": entries,
+    "exit-codes": exit_codes,
+    "metrics": prometheus_metrics,
+    "costs": costs.table,
+    "devices": devices.table,
+}
+
+
+def with_current_tables(page: str) -> str:
+    """Return a page's text with today's tables."""
+
+    def line(cells: Sequence[str]) -> str:
+        return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n"
+
+    def answer(request: re.Match[str]) -> str:
+        name, *arguments = request[2].split()
+        head, rows = TABLES[name](*arguments)
+        return request[1] + line(head) + "|---" * len(head) + "|\n" + "".join(map(line, rows))
+
+    return REQUEST.sub(answer, page)
+
+
+if __name__ == "__main__":
+    for path in Path(__file__).parent.rglob("*.md"):
+        text = path.read_text()
+        if (current := with_current_tables(text)) != text:
+            path.write_text(current)
