@@ -293,7 +293,8 @@ def check_pair(name: str, pair: NamedArrays, min_rows: int = 2, impute: Any = No
     if x.ndim < 1 or y.ndim < 1 or len(x) != len(y) or not prod(y.shape[1:]):
         raise DataError(
             f"{name}: {x_name} of shape {x.shape} and {y_name} of shape {y.shape} do not belong "
-            "together; expected (n, ...) and (n, ...)"
+            "together; expected the same number of rows in both, and a label in each row of "
+            f"{y_name}"
         )
     if len(x) < min_rows:
         held_out = ", of which two are for testing" if min_rows > 2 else ""
@@ -533,7 +534,7 @@ def user_dataset(
     """Return the `raw_dataset` of the arguments of `from_arrays`."""
     if (x_test is None) != (y_test is None):
         missing = "x_test" if x_test is None else "y_test"
-        raise DataError(f"{name}: {missing} is given alone; give both, or neither")
+        raise DataError(f"{name}: {missing} is missing; pass both x_test and y_test, or neither")
     columns = column_names(x)
     parts = {"x": x, "y": y}
     if x_test is not None:

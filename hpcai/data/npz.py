@@ -58,7 +58,8 @@ def load_raw(path: Path, options: DataOptions) -> Dataset:
         named, unread = _read(path, (UNSPLIT, SPLIT, SPLIT_SHORT), VALIDATION)
         if "x_validation" in named and options.validation is not None:
             raise DataError(
-                f"{path} has x_validation and y_validation; leave --validation out, or these arrays"
+                f"{path} has x_validation and y_validation; leave --validation out, or remove both "
+                "arrays from the file"
             )
         dataset = arrays.raw_dataset(f"npz:{path}", named, options)
         if unread:
@@ -209,8 +210,8 @@ def _read_header(
     shape, is_fortran, dtype = reader(member)
     if dtype.hasobject:
         raise DataError(
-            f"{where} has Python objects, which only pickle could read; write numbers or, of y, "
-            "texts: y.astype(str)"
+            f"{where} has Python objects, which only pickle could read; save numbers, as in "
+            "x.astype(float), or text labels, as in y.astype(str)"
         )
     promised = prod(shape) * dtype.itemsize
     actual = size - member.tell()

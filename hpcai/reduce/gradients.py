@@ -190,7 +190,8 @@ class GradientReducer:
         """Return the structure of a new part. Raises: UsageError unless it fits the state."""
         if ROOT in self._parts or (root == ROOT and self._parts):
             raise UsageError(
-                "expected either mean or start in all steps, got both; take a reducer for each"
+                "expected either mean() or start() on this reducer, got calls of both; create a "
+                "separate GradientReducer for each method"
             )
         gradients = _describe_gradients(grads, root)
         restored = self._engine.restored.shapes
@@ -231,8 +232,8 @@ class GradientReducer:
         """
         if like is None and not self._parts:
             raise UsageError(
-                "owed: expected a call of mean before, got none; pass like=, a nest such as the "
-                "gradients"
+                "owed() does not know the structure of the gradients yet; call mean() first, or "
+                "pass like=grads"
             )
         parts = self._parts
         if not parts:
@@ -251,7 +252,7 @@ class GradientReducer:
     def _state(self) -> EngineState:
         if self._started:
             raise UsageError(
-                "expected no part under way, got one that was started; call wait first"
+                "the reducer's state cannot be read between start() and wait(); call wait first"
             )
         return self._engine.state()
 
@@ -280,8 +281,9 @@ class GradientReducer:
         if not is_this_rank and loaded.meta["shapes"] is not None:
             raise CheckpointError(
                 f"expected the reducer's state of rank {self.comm.rank} of {self.comm.size}, got "
-                f"that of rank {state['rank']} of {counted(state['meta']['ranks'], 'rank')}; load "
-                "each rank's own, or use Run.track for other numbers of ranks"
+                f"the state of rank {state['rank']} of {counted(state['meta']['ranks'], 'rank')}; "
+                "save and load a state_dict on each rank, or use Run.track to resume with a "
+                "different number of ranks"
             )
         self.restore(loaded)
 
@@ -344,7 +346,7 @@ def _describe_gradients(grads: Any, root: str) -> _PartSpec:
 def _checked_counts(**counts: Any) -> dict[str, Any]:
     for name, count in counts.items():
         if isinstance(count, bool) or not isinstance(count, (int, np.integer)) or count < 0:
-            raise UsageError(f"{name}: expected an integer from 0, got {short_repr(count)}")
+            raise UsageError(f"{name}: expected a non-negative integer, got {short_repr(count)}")
     return {name: int(count) for name, count in counts.items()}
 
 

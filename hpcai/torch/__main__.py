@@ -150,7 +150,8 @@ def _refuse_torchrun() -> None:
     if "TORCHELASTIC_RUN_ID" in os.environ:
         ranks = os.environ.get("WORLD_SIZE", "1")
         raise LaunchError(
-            f"torchrun started this process, but MPI must: {backends.command(int(ranks))}"
+            "torchrun started this process, but hpcai needs an MPI launcher. Run: "
+            f"{backends.command(int(ranks))}"
         )
 
 

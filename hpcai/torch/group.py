@@ -419,8 +419,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         require_like([output], x)
         if x.numel() % self.comm.size:
             raise InvalidCall(
-                f"all_to_all_single without split sizes expected a multiple of {self.comm.size}, "
-                f"got {x.numel()}"
+                "all_to_all_single without split sizes expected the number of elements to be a "
+                f"multiple of {self.comm.size}, got {x.numel()}; for uneven parts, pass "
+                "input_split_sizes= and output_split_sizes="
             )
         if is_viewable(output) and is_viewable(x):
             array(output)[:] = array(x)

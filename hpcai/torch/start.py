@@ -206,14 +206,14 @@ def _require_same_rank(rank: int, size: int, world: Communicator) -> None:
         return
     if world.size == 1:
         raise LaunchError(
-            f"torch.distributed takes this process for rank {rank} of {size}, but MPI started it "
-            f"alone. Start the program with mpirun -n {size} python ... instead of torchrun; then "
-            "RANK, WORLD_SIZE and MASTER_ADDR need not be set"
+            f"torch.distributed was told that this process is rank {rank} of {size}, but the MPI "
+            f"job has only 1 rank. Start the program with mpirun -n {size} python ... instead of "
+            "torchrun; then RANK, WORLD_SIZE and MASTER_ADDR need not be set"
         )
     raise LaunchError(
-        f"torch.distributed takes this process for rank {rank} of {size} (RANK and WORLD_SIZE, or "
-        f"the arguments of init_process_group), but for MPI it is rank {world.rank} of "
-        f"{world.size}: leave them out, and MASTER_ADDR too"
+        f"torch.distributed was told that this process is rank {rank} of {size}, but for MPI it is "
+        f"rank {world.rank} of {world.size}. Unset RANK, WORLD_SIZE and MASTER_ADDR, and call "
+        "init_process_group without rank= and world_size="
     )
 
 

@@ -166,9 +166,9 @@ def require_cpu(x: torch.Tensor) -> None:
     """Raise InvalidCall for a tensor that is not in the host's memory."""
     if not x.is_cpu:
         raise InvalidCall(
-            f'the backend "hpcai" takes tensors in the host\'s memory, got one on {x.device}: '
-            'use a group of its own for them, as by torch.distributed.new_group(backend="nccl"), '
-            "or first assign x = x.cpu(). A backend for each device in one group, as in "
+            f'the backend "hpcai" expected a CPU tensor, got a tensor on {x.device}: first assign '
+            "x = x.cpu(), or send GPU tensors through a separate group, "
+            'torch.distributed.new_group(backend="nccl"). Mixing backends in one group, as in '
             '"cpu:hpcai,cuda:nccl", does not work with process groups written in Python'
         )
 

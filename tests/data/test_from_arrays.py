@@ -43,7 +43,7 @@ def test_lists_texts_and_images_are_accepted():
 @pytest.mark.parametrize(
     "arrays, words",
     [
-        ((X, Y, X), "y_test is given alone|y_test"),
+        ((X, Y, X), "y_test is missing"),
         ((X[:3], Y[:3]), "x has 3 rows; expected at least 10"),
         ((X, Y[:9]), r"x of shape \(20, 3\) and y of shape \(9,\) do not belong together"),
         ((np.full((20, 3), np.nan), Y), "expected finite numbers"),

@@ -265,12 +265,18 @@ def test_one_ranks_other_nest_is_one_error_on_all_and_changes_nothing(
 
 
 @pytest.mark.parametrize("compress", ["none", "int8"])
-@pytest.mark.parametrize(
-    "weights", [(1, None), (0, 0), (1, -1), (1, float("nan")), (1, "2"), (1, np.ones(2))]
-)
+@pytest.mark.parametrize("weights", [(0, 0), (1, -1), (1, float("nan")), (1, "2"), (1, np.ones(2))])
 def test_wrong_weights(compress, weights):
     assert "weight: expected" in errors_of(
         2, lambda comm: GradientReducer(comm, compress).mean(good(), weights[comm.rank])
+    )
+
+
+@pytest.mark.parametrize("compress", ["none", "int8"])
+def test_ranks_that_passed_a_weight_are_named(compress):
+    weights = (1, None, 0)
+    assert "only ranks 0, 2 passed it" in errors_of(
+        3, lambda comm: GradientReducer(comm, compress).mean(good(), weights[comm.rank])
     )
 
 
@@ -470,7 +476,7 @@ def test_mistakes_with_started_parts():
             reducer.wait()
 
     assert "rank 1: grads[1]" in errors_of(2, invalid_part)
-    assert "either mean or start" in errors_of(2, both_ways)
+    assert "either mean() or start()" in errors_of(2, both_ways)
     assert "call wait first" in errors_of(2, early_state)
 
 

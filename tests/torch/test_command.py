@@ -277,7 +277,7 @@ def test_torchrun_by_habit_is_one_line(monkeypatch, capsys):
     monkeypatch.setenv("WORLD_SIZE", "4")
     assert runner.main(["train.py"]) == 1
     assert capsys.readouterr().err.endswith(
-        "but MPI must: mpirun -n 4 python -m hpcai.torch PROGRAM.py ARGUMENTS\n"
+        "needs an MPI launcher. Run: mpirun -n 4 python -m hpcai.torch PROGRAM.py ARGUMENTS\n"
     )
 
 

@@ -301,7 +301,7 @@ REFUSED = {
         "twice",
     ),
     "other things": (lambda: hvd.broadcast_parameters("model", 0), "state_dict"),
-    "a device": (lambda: hvd.allreduce(torch.ones(1, device="meta")), "host's memory"),
+    "a device": (lambda: hvd.allreduce(torch.ones(1, device="meta")), "a CPU tensor"),
     "compression": (
         lambda: hvd.DistributedOptimizer(sgd(), compression="int9"),
         "expected one of none",

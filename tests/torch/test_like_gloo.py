@@ -316,7 +316,7 @@ def test_each_refusal_is_a_runtime_error_and_a_usage_error(world):
     check_refused(
         lambda: dist.all_reduce(x.int(), dist._make_nccl_premul_sum(0.5)), "no reduction PREMUL_SUM"
     )
-    check_refused(lambda: dist.all_reduce(x.to("meta")), "got one on meta")
+    check_refused(lambda: dist.all_reduce(x.to("meta")), "got a tensor on meta")
     check_refused(
         lambda: dist.all_reduce(DTensor.from_local(x, DeviceMesh.from_group(world, "cpu"))),
         "to_local",

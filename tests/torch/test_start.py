@@ -162,7 +162,7 @@ def test_torchrun_without_mpirun_is_refused(tmp_path):
 
 
 def test_tensors_of_gpus_are_refused_by_name():
-    with pytest.raises(UsageError, match=r'got one on meta.*new_group\(backend="nccl"\)'):
+    with pytest.raises(UsageError, match=r'got a tensor on meta.*new_group\(backend="nccl"\)'):
         tensors.require_cpu(torch.empty(3, device="meta"))
 
 
@@ -199,7 +199,7 @@ hvd.barrier()
 def test_ranks_may_be_numbered_in_any_order_but_each_once():
     assert threads.run(2, lambda comm: start.has_mpi_order(comm.rank, comm)) == [True, True]
     assert threads.run(2, lambda comm: start.has_mpi_order(1 - comm.rank, comm)) == [False, False]
-    with pytest.raises(LaunchError, match=r"for rank 0 of 2 .* for MPI it is rank 1 of 2"):
+    with pytest.raises(LaunchError, match=r"is rank 0 of 2, but for MPI it is rank 1 of 2"):
         threads.run(2, lambda comm: start.has_mpi_order(0, comm))
 
 

@@ -84,8 +84,8 @@ def text(tmp_path):
         (
             2,
             ["--micro-batches", "16"],
-            "--batch 16 does not divide into 16 micro-batches on each of dp=2 ranks; --batch 32 "
-            "divides",
+            "--batch 16 does not divide into 16 micro-batches on each of dp=2 ranks; use a "
+            "multiple of 32",
         ),
         (
             2,

@@ -84,8 +84,8 @@ def writable(kind: str, out: Any) -> Array:
     """Return `out` as an array of numpy or cupy. Raises: TypeError, ValueError."""
     if foreign.is_jax(out):
         raise TypeError(
-            f"{kind} expected an out that it can write to, got an array of JAX; drop out, and "
-            "take the result"
+            f"{kind} expected a writable array as out=, got a JAX array, which is immutable; omit "
+            "out= and use the return value"
         )
     borrowed = foreign.borrow(out)
     view: Array = out if borrowed is None else borrowed.view
@@ -97,7 +97,7 @@ def writable(kind: str, out: Any) -> Array:
     if problem := checks.type_problem(f"out of {kind}", view):
         raise problem
     if not getattr(view.flags, "writeable", True):
-        raise ValueError(f"{kind} expected an out that it can write to, got a read-only array")
+        raise ValueError(f"{kind} expected a writable array as out=, got a read-only array")
     if not view.flags.c_contiguous and checks.may_overlap_itself(view):
         raise ValueError(
             f"{kind} expected an out whose elements do not overlap, got strides {view.strides}"
@@ -113,7 +113,7 @@ def checked_out(kind: str, out: Any, shape: tuple[int, ...], dtype: np.dtype) ->
     view = writable(kind, out)
     if view.shape != shape or view.dtype != dtype:
         raise ValueError(
-            f"{kind} expected out of {dtype}{list(shape)}, got {view.dtype}{list(view.shape)}"
+            f"{kind} expected out= to be {dtype}{list(shape)}, got {view.dtype}{list(view.shape)}"
         )
     return view
 
@@ -127,7 +127,7 @@ def chunk_shape(out: Any, source: Array, chunk: slice) -> tuple[int, ...]:
     length = chunk.stop - chunk.start
     if view.size != length or view.dtype != source.dtype:
         raise ValueError(
-            f"reduce_scatter expected out of {source.dtype}[{length}], got "
+            f"reduce_scatter expected out= to be {source.dtype}[{length}], got "
             f"{view.dtype}{list(view.shape)}"
         )
     return view.shape
@@ -161,8 +161,9 @@ def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
     view = writable("allgather", out)
     if view.size != size * source.size or view.dtype != source.dtype:
         raise ValueError(
-            f"allgather expected out of {source.dtype}{[size, *source.shape]} or of as many "
-            f"elements, got {view.dtype}{list(view.shape)}; for uneven parts, call allgatherv(x)"
+            f"allgather expected out= to be {source.dtype}{[size, *source.shape]} (or another "
+            f"shape of the same size), got {view.dtype}{list(view.shape)}; for uneven parts, call "
+            "allgatherv(x)"
         )
     with gpu_of(view):
         in_c_order = view if view.flags.c_contiguous else view.copy()

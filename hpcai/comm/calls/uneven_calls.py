@@ -185,7 +185,7 @@ def _checked_counts(counts: Any, rows: int, size: int) -> Sequence[int]:
         for count in listed:
             if not checks.is_integer(count) or count < 0:
                 raise ValueError(
-                    f"alltoallv expected counts that are integers from 0, got {count!r}"
+                    f"alltoallv expected counts that are non-negative integers, got {count!r}"
                 )
         listed = list(map(int, listed))
     if sum(listed) != rows:

@@ -376,8 +376,8 @@ class Listing:
         named = self.named_splits
         if split is None and {*named} > {"train"}:
             raise DataError(
-                f"{self.name} has the splits {name_list(self.splits)}; expected one: name it, as "
-                "in split='train', or 'all'"
+                f"{self.name} has the splits {name_list(self.splits)}; choose a split, as in "
+                "split='train', or read every split with split='all'"
             )
         if split is None:
             return self.files
@@ -485,7 +485,8 @@ def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str,
         ]
         if not paths:
             raise DataError(
-                f"{place}: expected a file, or a folder or pattern with files, but there is none"
+                f"{place}: no files found; expected a file, a folder with files, or a pattern that "
+                "matches files"
             )
         for path in paths:
             if path in seen:

@@ -157,8 +157,8 @@ def loader(
     window = feed.default_window() if shuffle is True else min(int(shuffle), index.samples)
     if drop_last and batch > index.samples:
         raise UsageError(
-            "with drop_last expected a batch of at most the "
-            f"{counted(index.samples, 'sample')}, got {batch:,}"
+            f"drop_last=True would drop every sample: batch={batch}, but the dataset has only "
+            f"{counted(index.samples, 'sample')}; use a smaller batch, or drop_last=False"
         )
     decoder = Decoder(index, _transform_list(transform))
     if ranks.rank == 0:
@@ -198,8 +198,8 @@ def _ranks_of(comm: Any) -> WorkGroup:
     is_torchrun_job = "RANK" in os.environ and world_size.isdecimal() and int(world_size) > 1
     if comm is None and communicator.size == 1 and is_torchrun_job:
         raise UsageError(
-            f"expected ranks of MPI, got 1 of the {world_size} that $WORLD_SIZE names, so each "
-            "would get all samples; under torchrun give comm=hpcai.torch.data.ranks()"
+            f"$WORLD_SIZE is {world_size}, but the MPI job has only 1 rank, so every process would "
+            "get all samples; under torchrun give comm=hpcai.torch.data.ranks()"
         )
     return WorkGroup(communicator)
 
@@ -535,14 +535,15 @@ class Loader:
         if not is_same_count or state["files"] != current["files"]:
             saved = "other names or sizes" if is_same_count else counted(state["samples"], "sample")
             raise DataError(
-                f"{self.feed.index.name}: expected the files of the state, with {saved}, got "
-                f"{counted(self.samples, 'sample')}; restore the files, or begin a new epoch with "
-                "set_epoch"
+                f"{self.feed.index.name}: the files changed after the loader's state was saved: "
+                f"they had {saved}, and now have {counted(self.samples, 'sample')}; restore the "
+                "files, or begin a new epoch with set_epoch"
             )
         if state.get("digest", current["digest"]) != current["digest"]:  # the digest is optional
             raise DataError(
-                f"{self.feed.index.name}: expected the files of the state, got other content "
-                "under the same names; restore the files, or begin a new epoch with set_epoch"
+                f"{self.feed.index.name}: the files changed after the loader's state was saved: "
+                "same names, different content; restore the files, or begin a new epoch with "
+                "set_epoch"
             )
         limits = {
             "seed": MAX_SEED,

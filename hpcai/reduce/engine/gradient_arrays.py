@@ -110,7 +110,8 @@ class GradientArrays:
         except foreign.EXPORT_ERRORS as error:
             got = type(self._leaves[index]).__name__
             raise UsageError(
-                f"{name}: expected an array that can take the mean, got {got}: {one_line(error)}"
+                f"{name}: expected an array that can be averaged in place, got {got}: "
+                f"{one_line(error)}"
             ) from None
         if array.dtype not in FLOAT_NAMES:
             raise UsageError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm import name_ranks
 from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
 from hpcai.comm.base import votes
 from hpcai.comm.base.levels import has_two_levels
@@ -63,17 +65,20 @@ class MeanVotes(NamedTuple):
     weight: float
     nonfinite: float
 
-    def require_valid_weights(self) -> None:
-        """Raise UsageError if these averaged votes show a mistake in the ranks' weights."""
+    def require_valid_weights(self, comm: Communicator, weight: float | None) -> None:
+        """Raise UsageError if these averaged votes show a mistake in the weights. Collective."""
         if self.weighted and self.unweighted:
+            ranks = sorted(
+                comm.allreduce_object([] if weight is None else [comm.rank], operator.add)
+            )
             raise UsageError(
-                "weight: expected one on all ranks or on none, got one on some; a rank without "
-                "samples gives 0"
+                f"pass weight= on every rank or on none; only {name_ranks(ranks)} passed it. A "
+                "rank without samples passes weight=0"
             )
         if self.weighted and not self.weight:
             raise UsageError(
-                "weight: expected one above 0 on some rank, got 0 on all; skip a step without "
-                "samples"
+                "weight: expected a positive weight on at least one rank, got 0 on all ranks; "
+                "skip the step if no rank has samples"
             )
 
 
@@ -277,7 +282,7 @@ class GradientGroup:
                 raise_first_problem(self._comm, problem)
                 self._comm.require_same(OVERLAP_ADVICE, **overlaps)
                 self._overlaps = overlaps
-            mean.require_valid_weights()
+            mean.require_valid_weights(self._comm, weight)
             if weight is not None:
                 buffer[:-VOTE_COUNT] /= mean.weight
         return 1.0 if weight is None else weight / mean.weight, not mean.nonfinite

@@ -37,7 +37,7 @@ def open_for(path: str, full_model: Model, fetch: bool = True) -> CheckpointRead
     for name in expected | stored:
         if expected.get(name) != stored.get(name):
             raise CheckpointError(
-                f"--weights {path} has {_describe(stored, name)}, but the model of this run "
+                f"--weights {path} has {_describe(stored, name)}, but the model of this run has "
                 f"{_describe(expected, name)}; give the options that made the checkpoint's model"
             )
     return checkpoint

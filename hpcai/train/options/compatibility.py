@@ -569,7 +569,8 @@ def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
     if is_fresh and batch % parts and options.micro_batches > 1 and options.elastic == "never":
         raise UsageError(
             f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each "
-            f"of dp={workers} ranks; --batch {round_up(batch, parts)} divides"
+            f"of dp={workers} ranks; use a multiple of {parts}, such as --batch "
+            f"{round_up(batch, parts)}"
         )
     if is_fresh and batch < workers:
         raise UsageError(

@@ -66,8 +66,8 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
     for name, value in loader_options.items():
         if options.get(name, value) != value:
             raise UsageError(
-                f"{name}: expected the training loader's {value}, got {options[name]}; give it to "
-                "the loader only"
+                f"fit got {name}={options[name]}, but the training loader has {name}={value}; pass "
+                f"{name}= to the loader only"
             )
     return options | loader_options
 

@@ -393,7 +393,7 @@ DIFFERENT = {
 }
 INVALID = {
     "counts that sum to len": lambda comm, is_wrong: comm.alltoallv(ONES, [1, 1 + is_wrong]),
-    "integers from 0, got -1": lambda comm, is_wrong: comm.alltoallv(
+    "non-negative integers, got -1": lambda comm, is_wrong: comm.alltoallv(
         ONES, [3, -1] if is_wrong else [1, 1]
     ),
     "a count for each of 2 ranks": lambda comm, is_wrong: comm.alltoallv(
@@ -403,13 +403,13 @@ INVALID = {
         ONES, None if is_wrong else [1, 1]
     ),
     "a row for each of 2 ranks": lambda comm, is_wrong: comm.scatter(ONES.T, 1),
-    r"out of float64\[3\], got": lambda comm, is_wrong: comm.scatter(
+    r"out= to be float64\[3\], got": lambda comm, is_wrong: comm.scatter(
         ONES, out=np.empty(3 + is_wrong)
     ),
-    r"out of float64\[4, 3\], got": lambda comm, is_wrong: comm.allgatherv(
+    r"out= to be float64\[4, 3\], got": lambda comm, is_wrong: comm.allgatherv(
         ONES, out=np.empty((4 + is_wrong, 3))
     ),
-    r"out of float64\[2, 3\], got": lambda comm, is_wrong: comm.allreduce(
+    r"out= to be float64\[2, 3\], got": lambda comm, is_wrong: comm.allreduce(
         ONES, out=np.empty((2, 3), "f4" if is_wrong else "f8")
     ),
     "a first axis": lambda comm, is_wrong: comm.alltoallv(np.ones(() if is_wrong else 1), [1, 0]),
@@ -552,7 +552,7 @@ def test_an_unfit_out_on_one_rank_is_an_error_on_all(kind):
     unfit = {
         r"got float32\[": fit.astype(np.float32),
         r"got float64\[3, 4\]": np.zeros((3, 4)),
-        "out that it can write to": np.broadcast_to(fit, shape),
+        "a writable array as out=": np.broadcast_to(fit, shape),
         f"out of {kind} expected a numpy array": fit.tolist(),
     }
 

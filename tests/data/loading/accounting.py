@@ -72,7 +72,7 @@ def only_touched_and_moved(write, folder, capsys, **options):
 def require_no_resume(folder, before, options):
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "did not find")
-        with pytest.raises(DataError, match="expected the files of the state|is broken"):
+        with pytest.raises(DataError, match="the files changed after|is broken"):
             files.alone(folder, **options).from_state(before.state())
 
 

@@ -241,7 +241,7 @@ def test_folders_of_images_have_the_same_classes_in_all_splits(tmp_path, place):
     batch = files.whole(f"{place}/train")
     assert (batch["file"][0], batch["label"].tolist()) == ("10/000.png", [2, 2, 0, 0, 1, 1])
     assert np.array_equal(batch["image"][0], files.picture(0))
-    with pytest.raises(DataError, match="has the splits train, validation; expected one"):
+    with pytest.raises(DataError, match="has the splits train, validation; choose a split"):
         files.whole(place)
 
 
@@ -369,7 +369,7 @@ def test_token_windows_predict_each_token_once(tmp_path, place, form):
 
 
 def test_sources_without_one_format_are_refused(tmp_path):
-    with pytest.raises(DataError, match="but there is none"):
+    with pytest.raises(DataError, match="no files found"):
         files.whole(tmp_path / "*.parquet")
     (tmp_path / "a.csv").write_text("a\n1\n")
     with pytest.raises(

@@ -208,7 +208,7 @@ def test_a_failed_batch_is_tried_again_and_not_lost(source):
         ({"split": "holdout"}, "split: expected None or 'train'"),
         ({"transform": "flip"}, "transform: expected a Transform"),
         ({"workers": -1}, "workers: expected"),
-        ({"drop_last": True, "batch": 101}, "expected a batch of at most the 100 samples"),
+        ({"drop_last": True, "batch": 101}, "the dataset has only 100 samples"),
         ({"source": "nosuchscheme://a/b"}, "cannot be opened"),
     ],
 )
@@ -235,7 +235,7 @@ def test_ranks_of_torchrun_are_not_taken_for_one_rank(source, monkeypatch):
     monkeypatch.setattr(hpcai.comm.jobs.job, "default", lambda comm: threads.alone())
     monkeypatch.setenv("WORLD_SIZE", "4")
     monkeypatch.setenv("RANK", "0")
-    with pytest.raises(UsageError, match=r"each would get all samples.*hpcai.torch.data.ranks"):
+    with pytest.raises(UsageError, match=r"would get all samples.*hpcai.torch.data.ranks"):
         hpcai.data.loader(source, 4)
 
 
@@ -255,7 +255,7 @@ def test_a_state_is_for_its_files_wherever_they_lie(source, tmp_path):
         with pytest.raises(UsageError):
             loader.from_state(wrong)
     (moved / "part-000.parquet").rename(moved / "part-009.parquet")
-    with pytest.raises(DataError, match="expected the files of the state"):
+    with pytest.raises(DataError, match="the files changed after"):
         files.alone(moved).from_state(state)
 
 

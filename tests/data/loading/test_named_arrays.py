@@ -197,7 +197,7 @@ def test_a_rewritten_file_is_read_anew_and_refuses_old_states(tmp_path, kind):
     next(iter(old))
     path = write(tmp_path / kind, x=-X)
     assert_gives(path, {"x": -X})
-    with pytest.raises(DataError, match="expected the files of the state"):
+    with pytest.raises(DataError, match="the files changed after"):
         files.alone(path).from_state(old.state())
 
 

@@ -114,7 +114,7 @@ def test_loaders_with_transforms_train_alike_on_any_ranks_and_skip_broken_images
     assert_same(fit(1, loaders, tmp_path / "a", batch=6), trained)
     assert (trained.history[0]["step"], trained.options.seed) == (4, 3)
     assert trained.predict(files.picture(0)[None, :, :4])[0] in ("cat", "dog")
-    with pytest.raises(UsageError, match="batch: expected the training loader's 6, got 100"):
+    with pytest.raises(UsageError, match="batch=100, but the training loader has batch=6"):
         fit(1, loaders, tmp_path / "c")
     with pytest.raises(UsageError, match="data from loaders"):
         fit(2, loaders, tmp_path / "c", batch=6, private="noise_multiplier=1,delta=1e-5")

@@ -50,7 +50,7 @@ def test_a_loader_of_other_files_is_refused(tmp_path, source):
     program = tracking(tmp_path / "run", lambda comm: {"loader": loader_of(source, comm)})
     threads.run(2, program)
     np.save(source, np.arange(11))
-    assert "expected the files of the state, with 10 samples" in refusal(2, program)
+    assert "state was saved: they had 10 samples" in refusal(2, program)
 
 
 @pytest.mark.parametrize("settings", [{}, {"drop_last": True}, {"cache": False, "shuffle": False}])

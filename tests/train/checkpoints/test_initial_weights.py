@@ -48,7 +48,7 @@ def test_a_resumed_run_ignores_weights(tmp_path):
     "hidden, words",
     [
         ((9,), r"has linear1\.weight of shape \(64, 8\)"),
-        ((8, 8), r"but the model of this run linear2\.weight of shape \(8, 8\)"),
+        ((8, 8), r"but the model of this run has linear2\.weight of shape \(8, 8\)"),
     ],
 )
 def test_another_model_is_refused(tmp_path, hidden, words):
