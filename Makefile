@@ -1,5 +1,5 @@
 # Short targets; README, .ci/run and people use the same ones. Variables: MPI (mpich, openmpi or intel), VENV, PYTHON, RANKS,
-# JOBS (processes of pytest for slow tests, many of which wait).
+# JOBS (processes of pytest for slow tests, many of which wait), LOCK (empty for the newest versions of all packages).
 PYTHON ?= python3
 MPI ?= mpich
 VENV ?= .venv$(if $(filter mpich,$(MPI)),,-$(MPI))
@@ -7,6 +7,10 @@ EXTRAS ?= dev
 RANKS ?= 2
 JOBS ?= 3
 MPI_RANKS ?= 4
+LOCK ?= constraints.txt
+# The variables also reach the environment in which pip builds the kernels. Python compiles a module at its first import.
+INSTALL = $(if $(LOCK),PIP_CONSTRAINT=$(LOCK) PIP_BUILD_CONSTRAINT=$(LOCK)) pip install -q --no-compile
+unexport PYTHONDONTWRITEBYTECODE
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 # More ranks than cores, and root in a container, are fine for a trial. Open MPI needs these variables to allow them.
 export PRTE_MCA_rmaps_default_mapping_policy ?= :oversubscribe
@@ -22,7 +26,7 @@ export I_MPI_PIN ?= 0
 export I_MPI_THREAD_YIELD ?= 2
 endif
 
-SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/cpu/*.?pp kernels/cpu/*/*.?pp kernels/include/*/*.hpp)
+SOURCES := setup.py pyproject.toml CMakeLists.txt $(LOCK) $(wildcard kernels/cpu/*.?pp kernels/cpu/*/*.?pp kernels/include/*/*.hpp)
 
 # The cupy that runs on the simulated GPU of tests/standin, and the files of the tests that use it.
 CUPY_VERSION := 14.2
@@ -36,7 +40,7 @@ OPEN_MPI = $(MAKE) MPI=openmpi VENV=.venv-openmpi EXTRAS=test,serve,encrypt
 PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
 .PHONY: train doctor test test-all ci-install ci-tests lint types slow-test mpi-test openmpi-test torch-test cupy-test cupy-wheel \
-    openmpi-install docs slurm-scripts bench bench-mpis gpu-check gpu-wheels clean help
+    openmpi-install docs slurm-scripts bench bench-mpis gpu-check gpu-wheels lock clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -44,7 +48,7 @@ train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 doctor: $(VENV)/run-$(MPI)  ## check MPI, the launcher and memory on this machine
 	mpirun -n $(RANKS) python -m hpcai.doctor
 
-test: $(VENV)/dev-$(MPI)  ## the core and training in depth, and each tool once; 3 minutes
+test: $(VENV)/test-$(MPI)  ## the core and training in depth, and each tool once; 3 minutes
 	pytest -q -n 2 --dist worksteal -m "not slow" $(END_HANGS)
 	mpirun -n 2 pytest -q -m "not slow"
 
@@ -97,7 +101,7 @@ slurm-scripts: $(VENV)/run-$(MPI)  ## write slurm/* again from hpcai/submit/scri
 cupy-wheel: $(CUPY)  ## only install cupy for the simulated GPU, into build/cupy
 
 bench: $(VENV)/dev-$(MPI)  ## speed against MPIs, Gloo and DDP (installs torch and JAX)
-	pip install -q torch==2.13.0 jax
+	$(INSTALL) torch==2.13.0 jax
 	mpirun -n 2 python -m bench.training.step
 	for model in gpt cnn resnet; do mpirun -n 2 python -m bench.training.step --model $$model || exit 1; done
 	mpirun -n 4 python -m bench.training.pipeline
@@ -126,6 +130,13 @@ gpu-wheels:  ## download its packages into WHEELS, for Python FOR (3.12)
 	$(PYTHON) -m pip download -q -d $(or $(WHEELS),gpu-wheels) -r $(or $(WHEELS),gpu-wheels)/names.txt --only-binary=:all: \
 	    --python-version $(or $(FOR),3.12) --platform manylinux_2_28_x86_64 --platform manylinux_2_17_x86_64 --platform manylinux2014_x86_64
 
+lock: $(VENV)/bin/python  ## renew constraints.txt with the newest versions, for every Python and processor
+	pip install -q uv
+	python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["build-system"]["requires"], \
+	    "cmake", "ninja", "cupy-cuda13x==$(CUPY_VERSION).*", sep="\n")' \
+	| uv pip compile -q --upgrade --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
+	    --extra dev --extra mpich --extra openmpi pyproject.toml docs/requirements.txt tests/frameworks.txt - -o constraints.txt
+
 clean:
 	rm -rf $(VENV) build *.egg-info hpcai/_native*.so
 
@@ -137,22 +148,27 @@ $(VENV)/bin/python:
 
 $(VENV)/run-$(MPI): $(VENV)/bin/python $(SOURCES)
 	@echo "Installing into $(VENV), which takes some minutes the first time"
-	pip install -q -e '.[$(MPI)]'
+	$(INSTALL) -e '.[$(MPI)]'
 	touch $@
+
+$(VENV)/test-$(MPI): $(VENV)/bin/python $(SOURCES)
+	@echo "Installing the packages of the tests into $(VENV)"
+	$(INSTALL) -e '.[$(MPI),quicktest]'
+	touch $@ $(VENV)/run-$(MPI)
 
 # Not in the environments themselves, whose tests see a machine without cupy. Where there is no such wheel, GPU tests are skipped.
 $(CUPY): | $(VENV)/bin/python
-	-pip install -q --upgrade --no-deps --no-compile --target build/cupy 'cupy-cuda13x==$(CUPY_VERSION).*' cuda-pathfinder && touch $@
+	-$(INSTALL) --upgrade --no-deps --target build/cupy 'cupy-cuda13x==$(CUPY_VERSION).*' cuda-pathfinder && touch $@
 
 $(VENV)/dev-$(MPI): $(VENV)/bin/python $(SOURCES) | $(CUPY)
 	@echo "Installing into $(VENV), which takes some minutes the first time"
-	pip install -q -e '.[$(MPI),$(EXTRAS)]'
+	$(INSTALL) -e '.[$(MPI),$(EXTRAS)]'
 	touch $@ $(VENV)/run-$(MPI)
 
-$(VENV)/frameworks: $(VENV)/dev-$(MPI)
-	pip install -q --no-compile torch==2.13.0 expecttest transformers accelerate lightning torchdata peft jax flax equinox
+$(VENV)/frameworks: $(VENV)/dev-$(MPI) tests/frameworks.txt
+	$(INSTALL) -r tests/frameworks.txt
 	touch $@
 
 $(VENV)/docs-$(MPI): $(VENV)/run-$(MPI) docs/requirements.txt
-	pip install -q -r docs/requirements.txt
+	$(INSTALL) -r docs/requirements.txt
 	touch $@

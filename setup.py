@@ -4,10 +4,13 @@ Otherwise the package installs, numpy does their work, and programs say why.
 """
 
 import contextlib
+import hashlib
 import os
+import platform
 import re
 import shutil
 import sys
+import sysconfig
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,10 +55,27 @@ def first_error(output: str, error: BaseException) -> str:
     return " ".join(text.split())[:400]
 
 
+def fingerprint(package: Path) -> str:
+    """Return a digest of the built kernels, their sources and the compiler's settings."""
+    files = [
+        Path("CMakeLists.txt"),
+        *Path("kernels/cpu").rglob("*.?pp"),
+        *Path("kernels/include").rglob("*.?pp"),
+        *package.glob(f"_native{sysconfig.get_config_var('EXT_SUFFIX')}"),
+    ]
+    settings = [os.environ.get(name) for name in ("CXX", "CXXFLAGS", "LDFLAGS", "CMAKE_ARGS")]
+    settings += [shutil.which(os.environ.get("CXX", "c++")), *platform.libc_ver()]
+    digest = hashlib.sha256(repr(settings).encode())
+    for path in sorted(files):
+        digest.update(bytes(path) + path.read_bytes())
+    return digest.hexdigest()
+
+
 class BuildNative(BuildCMake):
     """The CMake build, made optional.
 
-    The reason for a failure goes into the package, where hpcai.ops.native.remedy reads it.
+    The reason for a failure goes into the package, where hpcai.ops.native.remedy reads it. The
+    environments of a checkout share its kernels, so an editable install keeps current ones.
     """
 
     def run(self):
@@ -67,6 +87,9 @@ class BuildNative(BuildCMake):
         note = package / "build_error.txt"
         output = [""]
         note.unlink(missing_ok=True)
+        stamp = Path("build", f"kernels-{sys.implementation.cache_tag}.sha256")
+        if self.editable_mode and stamp.exists() and stamp.read_text() == fingerprint(package):
+            return
         try:
             with capture_output(output):
                 super().run()
@@ -85,6 +108,10 @@ class BuildNative(BuildCMake):
                 "hpcai: installing without native kernels: numpy does their work, slower "
                 f"({reason}). They need {NEEDED}"
             )
+            return
+        if self.editable_mode:
+            stamp.parent.mkdir(exist_ok=True)
+            stamp.write_text(fingerprint(package))
 
 
 def warn(message: str) -> None:

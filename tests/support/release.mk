@@ -8,7 +8,7 @@ FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and col
 KILLS ?= 1000
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
-PARTS := long-test intel-test ucx-test lowest-test compilers asan tsan volta-test numba-cuda-test gpu-histories \
+PARTS := long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories \
     torch-versions torch-suite oracle-test big fuzz fuzz-inputs dist
 OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
 
@@ -69,6 +69,11 @@ $(LOWEST)/installed: $(SOURCES)
 	$(AT_SITE) OMPI_CC=gcc CFLAGS=-O0 MPICC=mpicc pip install -q --no-cache-dir --no-binary mpi4py -c $(LOWEST)/versions.txt mpi4py
 	$(AT_SITE) pip install -q -c $(LOWEST)/versions.txt -e '.[test,serve,encrypt]'
 	touch $@
+
+# The newest versions of all packages, as users get them without constraints.txt.
+newest-test:
+	rm -rf build/newest
+	$(MAKE) LOCK= VENV=build/newest build/newest/frameworks test slow-test
 
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
 compilers: $(VENV)/dev-$(MPI) $(filter $(GCC_9),$(COMPILERS))

@@ -455,7 +455,7 @@ def test_recorded_options_are_json():
     "compress, words",
     [("fp16", "Try a smaller --lr"), ("none", "Try a smaller --lr")],
 )
-def test_an_fp16_overflow_advises_bf16(tmp_path, compress, words):
+def test_an_overflow_advises_a_smaller_rate_also_in_fp16(tmp_path, compress, words):
     rng = np.random.default_rng(0)
     np.savez(tmp_path / "d.npz", x=rng.normal(size=(64, 4)), y=rng.normal(size=64))
     flags = [
