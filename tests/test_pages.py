@@ -47,6 +47,7 @@ README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [No
 
 @pytest.mark.slow
 def test_readme_runs(tmp_path):
+    pytest.importorskip("torch")
     assert not (failed := pages.run_page(README, tmp_path)), failed
 
 
