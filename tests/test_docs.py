@@ -250,11 +250,12 @@ OTHERS = {
         "cpus-per-rank max-parallel scheduler sbatch qsub select queue partition"
     ),
     "hpcai bench": (
-        "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms"
+        "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms "
+        "parts begin end rounds"
     ),
     "hpcai serve": (
         "stall-s grace-s answer-s max-body-mib max-response-mib max-requests key-file "
-        "ssl-certfile ssl-keyfile host name registry audit policy"
+        "ssl-certfile ssl-keyfile host name registry audit policy port"
     ),
     "hpcai registry": "folder key public-key head keep identity",
     "hpcai generate": "prompt max-tokens chat speculate",
@@ -269,6 +270,7 @@ OTHERS = {
     "mpirun": "with-ft mca prtemca bind-to map-by",
     "Slurm": "cpu-bind gpus-per-task multi-prog mpi ntasks-per-node exclude pty qos signal",
     "srun": "cpus-per-task distribution",
+    "sbatch": "requeue",
 }
 """The options that the pages name besides those of training, by program."""
 

@@ -19,8 +19,8 @@ from hpcai.ops.signature import takes
 HAS_KERNEL = native.lanes().startswith("AVX")
 """Whether f32 products use hpcai's kernel, where it has as many threads as BLAS.
 
-The kernel and BLAS round differently. So processor and shape decide, never a timing, which could
-differ between ranks and after resuming.
+The kernel and BLAS round differently. So processor, shape and threads decide, never a timing, which
+could differ between ranks and after resuming.
 """
 
 ROWS = 8

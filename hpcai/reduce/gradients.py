@@ -168,6 +168,7 @@ class GradientReducer:
         """
         started = self._started
         self._started = []
+        background.of_this_thread().take_over(request for _, request in started)
         for _, request in started:
             request.wait()
         return [call.result() for call, _ in started]

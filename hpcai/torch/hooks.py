@@ -123,6 +123,7 @@ class Hook:
         self._waiting: list[tuple[Future, torch.Tensor, list[torch.Tensor]]] = []
         self._ready: dict[torch.Tensor, Array] = {}
         self._started: list[Future] = []
+        self._submitted: list[Future] = []
         self._seen: set[int] = set()
 
     def reduce(self, bucket: Any) -> Future:
@@ -162,13 +163,16 @@ class Hook:
         if is_last:
             if self._waiting:
                 self._submit(self._finish, self._waiting, self._started, self._divisor())
+            submitted = self._submitted
             self._begin_step()
-            if background.is_faster_here():  # backward has ended, so the cores are free
-                background.of_this_thread().wait()
+            background.of_this_thread().take_over(submitted)  # backward has freed the cores
         return future
 
     def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
-        return self._group.submit(partial(call, written, *arguments), written).get_future()
+        future = self._group.submit(partial(call, written, *arguments), written).get_future()
+        if not self._skips_buckets:
+            self._submitted.append(future)
+        return future
 
     def _start_own_buckets(self, has_all: bool) -> None:
         """Start the next buckets of compression, as far as their gradients are ready."""

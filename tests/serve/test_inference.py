@@ -47,7 +47,6 @@ def request_body(name, **more):
     } | more
 
 
-@pytest.mark.smoke
 def test_tritons_package_talks_to_it(server, name):
     triton = pytest.importorskip("tritonclient.http")
     client = triton.InferenceServerClient(server.url.removeprefix("http://"))

@@ -13,7 +13,7 @@ import queue
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -256,42 +256,55 @@ class Background:
             self._idle.notify_all()
 
 
-class _HandingBack(Background):
-    """A Background whose `wait` itself runs the calls that have not begun, if that is faster.
-
-    Only the main thread can use a team of OpenMP, so there they get all cores of the rank.
-    """
+class OwnBackground(Background):
+    """The Background of a thread's requests, from which that thread can take calls back."""
 
     _handed_back: list[Callable[[], Any]] | None = None
 
-    def wait(self) -> None:
-        """As `Background.wait`."""
-        if self._caller is threading.current_thread() and is_faster_here():
-            calls: list[Callable[[], Any]] = []
-            self._handed_back = calls
-            try:
-                super().wait()
-            finally:
-                self._handed_back = None
+    def take_over(self, handles: Iterable[Any]) -> None:
+        """Run the calls that have not begun on this thread, if only here they get OpenMP's cores.
+
+        handles: the requests or futures of the caller's own calls, which also get their errors.
+        While any other call is pending, nothing is taken: its callbacks may depend on the thread.
+        """
+        is_main = threading.current_thread() is threading.main_thread()
+        if not (threads.team.openmp and is_main and self._pending) or "cupy" in sys.modules:
+            return
+        if self._pending != sum(not handle.done() for handle in handles):
+            return
+        calls = self._take_back()
+        try:
+            self.wait()
             for call in calls:
                 call()
-        super().wait()
+        except Exception as error:
+            if not getattr(error, "is_of_background_call", False):
+                raise
+
+    def _take_back(self) -> list[Callable[[], Any]]:
+        """Wait for the running call, and return the later ones. After an interrupt they stay."""
+        calls: list[Callable[[], Any]] = []
+        with self._idle:
+            self._handed_back = calls
+            try:
+                self._idle.wait_for(self.idle)
+            except BaseException:
+                self._idle.wait_for(lambda: not calls or self.idle())
+                for call in calls:
+                    self.submit(call)
+                raise
+            finally:
+                self._handed_back = None
+        return calls
 
     def _run_call(
         self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None
     ) -> BaseException | None:
-        calls = self._handed_back
-        if calls is None:
-            return super()._run_call(call, arguments, mark)
-        calls.append(partial(call, *arguments))
-        return None
-
-
-def is_faster_here() -> bool:
-    """Return whether collectives have more cores on this thread than in the background."""
-    if not threads.team.openmp or "cupy" in sys.modules:
-        return False
-    return threading.current_thread() is threading.main_thread()
+        with self._idle:
+            if self._handed_back is not None:
+                self._handed_back.append(partial(call, *arguments))
+                return None
+        return super()._run_call(call, arguments, mark)
 
 
 Calls = queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]
@@ -393,11 +406,11 @@ def _mark_call_error(error: BaseException) -> BaseException:
     return error
 
 
-def of_this_thread() -> Background:
+def of_this_thread() -> OwnBackground:
     """Return the Background that runs this thread's requests."""
-    background: Background | None = getattr(_thread_local, "background", None)
+    background: OwnBackground | None = getattr(_thread_local, "background", None)
     if background is None:
-        background = _HandingBack()
+        background = OwnBackground()
         _thread_local.background = background
     return background
 

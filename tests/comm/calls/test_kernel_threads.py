@@ -4,7 +4,6 @@ import subprocess
 import sys
 import threading
 import time
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -126,35 +125,69 @@ def test_none_of_64_cores_folds_or_codes_over_a_sixteenth_of_a_bucket(comm, layo
     assert max(counts.values()) <= n / 16, counts
 
 
-def test_a_waiting_thread_takes_over_the_calls_that_would_lack_its_openmp():
+@pytest.fixture
+def held_up(monkeypatch):
+    """Yield the executor, and a request that runs until the executor hands calls back."""
+    monkeypatch.delitem(sys.modules, "cupy", raising=False)
     executor = background.of_this_thread()
-    x = np.ones(1 << 18, np.float32)
     has_begun = threading.Event()
-    regions = []
-    log = []
 
-    def double(name):
-        ops.fold_into(x, x, "sum")
-        log.append((name, threading.current_thread() is threading.main_thread(), len(regions)))
-
-    def until_the_wait():
+    def hold():
         has_begun.set()
-        while background.computing:
+        while background.computing and executor._handed_back is None:
             time.sleep(0.001)
-        double("first")
 
-    with watched_team(2, id, before=lambda: regions.append(1)), mock.patch.dict(sys.modules):
-        sys.modules.pop("cupy", None)
-        background.Request(executor, until_the_wait)
+    with watched_team(2, id):
+        request = background.Request(executor, hold)
         has_begun.wait()
-        second = background.Request(executor, double, "second")
-        failing = background.Request(executor, divmod, 1, 0)
-        background.Request(executor, double, "skipped")
-        second.wait()
-        with pytest.raises(ZeroDivisionError):
-            failing.wait()
-    assert log == [("first", False, 0), ("second", True, 1)]
-    assert (x == 4).all()
+        yield executor, request
+
+
+def test_the_main_thread_takes_over_calls_in_order_with_their_errors(held_up):
+    executor, first = held_up
+    second = background.Request(executor, threading.current_thread)
+    failing = background.Request(executor, divmod, 1, 0)
+    skipped = background.Request(executor, threading.current_thread)
+    executor.take_over([first, second, failing, skipped])
+    assert second.wait() is threading.main_thread()
+    with pytest.raises(ZeroDivisionError):
+        failing.wait()
+    with pytest.raises(hpcai.UsageError, match="left out"):
+        skipped.wait()
+
+
+def test_calls_of_others_stay_in_the_background(held_up):
+    executor, first = held_up
+    other = background.Request(executor, threading.current_thread)
+    executor.take_over([first])
+    assert other.wait() is not threading.main_thread()
+
+
+def test_an_interrupt_loses_no_call_that_was_handed_back(held_up, monkeypatch):
+    executor, first = held_up
+    done = []
+    later = [background.Request(executor, done.append, number) for number in range(3)]
+    interrupts = [KeyboardInterrupt]
+
+    def idle():
+        if executor._handed_back and interrupts:
+            raise interrupts.pop()
+        return executor._pending == 0
+
+    monkeypatch.setattr(executor, "idle", idle)
+    with pytest.raises(KeyboardInterrupt):
+        executor.take_over([first, *later])
+    executor.wait()
+    assert done == [0, 1, 2]
+
+
+def test_only_the_main_thread_uses_openmp():
+    seen = []
+    with watched_team(2, seen.append):
+        x = np.ones(1 << 18, np.float32)
+        background.Request(background.of_this_thread(), ops.fold_into, x, x, "sum").wait()
+    assert (x == 2).all()
+    assert not seen
 
 
 IN_THE_BACKGROUND = """

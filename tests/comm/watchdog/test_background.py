@@ -345,6 +345,7 @@ def test_the_kernels_know_who_calls_and_computes_until_a_wait_or_a_fork(monkeypa
     kernels = SimpleNamespace(
         set_acts_as=lambda idents: known.update(acts_as=dict(idents)),
         set_computing=lambda computing: known.update(computing=computing),
+        mark_as_background=lambda: None,
     )
     monkeypatch.setattr(background.native, "kernels", lambda: kernels)
     for name in ("acts_as", "outstanding", "deputies"):
