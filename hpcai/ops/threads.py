@@ -14,7 +14,6 @@ import threading
 from typing import NamedTuple
 
 from hpcai.core.text import counted
-from hpcai.ops import native
 
 OPENMP_FUNCTIONS = ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads")
 """Intel's and LLVM's runtimes have GNU's names too."""
@@ -57,10 +56,12 @@ def follow_torch(computes_with_torch: bool = True) -> None:
 def use(chosen: Team) -> None:
     """Hand a team to the kernels, if they are built."""
     global team
-    if native.is_native():
+    with contextlib.suppress(ImportError):
+        from hpcai._native import use_team  # not by native.py, whose imports lead back here
+
         team = chosen
         functions = team.openmp or [0] * len(OPENMP_FUNCTIONS)
-        native.kernels().use_team(team.threads, functions, threading.main_thread().ident)
+        use_team(team.threads, functions, threading.main_thread().ident)
 
 
 def _find_openmp() -> tuple[int, ...]:
@@ -75,4 +76,10 @@ def _find_openmp() -> tuple[int, ...]:
     return ()
 
 
-os.register_at_fork(after_in_child=lambda: use(Team()))
+def _forget_team() -> None:
+    """In a forked child, where the kernels have done so too."""
+    global team
+    team = Team()
+
+
+os.register_at_fork(after_in_child=_forget_team)

@@ -144,7 +144,7 @@ def test_tuning_recovers_the_constants_behind_the_times(monkeypatch, tmp_path, c
     """Times as a model with these constants has them; the choice of what was kept is hardly slower
     than the best.
     """
-    true = cost_model.Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10)
+    true = cost_model.with_measured_node(cost_model.Constants(2e-5, 8e-9, 3e-10, 1e-5, 4e-10))
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     shape = WorldShape(2, 2, 4)

@@ -354,7 +354,7 @@ def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(
 
 @pytest.mark.parametrize("n, stops", [(32_767, [32_767]), (32_768, [16_384, 32_768])])
 def test_a_rail_takes_8192_elements_for_each_node(n, stops):
-    assert [chunk.stop for chunk in by_node.rail_chunks(NodeLayout("aaabbb"), n)] == stops
+    assert [chunk.stop for chunk in by_node.rail_chunks(NodeLayout("aaabbb"), n).values()] == stops
 
 
 @pytest.mark.parametrize("hosts, kinds", [("aabb", ["reduce_scatter", "allgather"]), ("abb", [])])
