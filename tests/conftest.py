@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import importlib
 import logging
 import os
 import re
@@ -19,8 +20,10 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
+from hpcai.ops import blas, threads
 from tests.support import levels, owned
 
 LAUNCHED = launch()
@@ -90,6 +93,21 @@ def pytest_collection_modifyitems(config, items):
         (selected if runs else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup():
+    """Begin with the threads that `init` gives, whatever ran before: matmuls round by them."""
+    if (blas.threads, threads.team.threads) != _usual_threads():
+        blas.limit_threads(_usual_threads()[0])
+        threads.limit(_usual_threads()[1])
+
+
+@functools.cache
+def _usual_threads():
+    importlib.import_module("numpy")
+    blas.default_threads(host.cores_per_rank())
+    return blas.threads or 1, threads.team.threads
 
 
 def pytest_collection_finish():

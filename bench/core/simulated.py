@@ -92,7 +92,8 @@ NODES = ((8, 2), (128, 2), (128, 8))
 SCALING = """\
 Milliseconds of a step of GPT-2 small (124 million parameters), with the trainer's own buckets and
 calls as the forecast records them. Their times are SimGrid's, and in parentheses the counter's.
-**Assumed:** a node computes for {computing:.0f} ms, two thirds of that in backward, and sends meanwhile; coding holds backward up. The time of coding is measured: one core of this machine runs
+**Assumed:** a node computes for {computing:.0f} ms, two thirds of that in backward, and sends
+meanwhile; coding holds backward up. The time of coding is measured: one core of this machine runs
 the schedules' coding steps, in {fastest:.0f} to {slowest:.0f} ms. 16 cores are assumed to take a
 sixteenth of that. Coding is added to the transfers, although the schedules overlap them."""
 

@@ -21,6 +21,7 @@ import numpy as np
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base import descriptors, pickles, pipelined, sameness, votes
+from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, split_levels
 from hpcai.comm.base.protocols import Pending, Transport
 from hpcai.comm.calls import arrays, message, objects, operands, rooted_calls, scalars, uneven_calls
@@ -126,7 +127,7 @@ class Communicator:
             parent.layout.is_whole and (is_node or self.size == parent.size)
         )
         self.dispatch.connect(is_whole)
-        self.layout = self.dispatch.layout
+        self.layout: NodeLayout = self.dispatch.layout
         self.guard: CallGuard = self.dispatch.guard
         self.messages: list[message.Message] = []
         self.mailbox: Any = None  # until the first message; see `message.mailbox`

@@ -245,7 +245,8 @@ struct Image {
         weights = kernel * kernel * (inputs / groups) * outputs;
         biases = outputs;
         setup_bytes = 4 * weights;
-        bytes = 4 * (in + out) + rows * columns * weights / kProductsPerByte;
+        // The same with and without pooling, whose fused and separate passes must sum alike.
+        bytes = 4 * in + rows * columns * (4 * outputs + weights / kProductsPerByte);
     }
     size_t in, out, weights, biases, bytes, setup_bytes;
 };

@@ -161,7 +161,7 @@ def test_tuning_recovers_the_constants_behind_the_times(monkeypatch, tmp_path, c
     constants, source = cost_model.load(library, shape)
     assert source == "tuned"
     assert list(constants[:5]) == pytest.approx(list(true[:5]), rel=1e-6)
-    assert constants[5:] == (0.0, 0.0)
+    assert not any(constants[5:])
     rows = [
         line.split("|")[1:-1]
         for line in capsys.readouterr().out.splitlines()

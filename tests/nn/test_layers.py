@@ -40,6 +40,7 @@ def backward(layer, params, grads, cache, dy):
     return layer.backward(params, cache, dy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYERS)
 def test_backward_equals_finite_differences(name):
     layer, shape = LAYERS[name]

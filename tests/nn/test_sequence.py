@@ -89,6 +89,7 @@ def test_residual_adds_its_input_and_its_gradient():
     np.testing.assert_allclose(dx, dy + dy @ params[1]["weight"].T)
 
 
+@pytest.mark.slow
 def test_gradients_put_off_are_the_same():
     model = gpt.gpt(TINY)
     flat = models.initialize(model, 0, np.float64)

@@ -169,6 +169,7 @@ def test_a_call_follows_and_precedes_the_work_of_the_arrays_own_stream(wrap, nam
     threads.run(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["send", "isend"])
 def test_the_memory_of_an_array_that_is_sent_and_dropped_is_reused_only_after_the_copy(start):
     xp = device.library("cupy")
@@ -201,11 +202,13 @@ class WithoutTypestr(WithDlpack):
         raise KeyError("bfloat16")
 
 
+@pytest.mark.slow
 def test_an_array_whose_dtype_the_interface_lacks_comes_by_dlpack():
     memory = device.library("cupy").asarray(np.ones(4, bfloat16))
     assert foreign.Borrowed(WithoutTypestr(memory)).view.data.ptr == memory.data.ptr
 
 
+@pytest.mark.slow
 @device.only_standin
 def test_a_view_shows_what_the_arrays_own_stream_has_yet_to_write(monkeypatch):
     """Without a collective, whose first call waits for the GPU anyway."""
@@ -226,6 +229,7 @@ def test_a_view_shows_what_the_arrays_own_stream_has_yet_to_write(monkeypatch):
     assert seen == [1] * 4
 
 
+@pytest.mark.slow
 @device.only_standin
 def test_the_host_does_not_wait_for_a_named_stream():
     xp = device.library("cupy")
@@ -243,6 +247,7 @@ class Immutable(WithDlpack):
         return self.memory.__dlpack__()
 
 
+@pytest.mark.slow
 def test_an_array_that_may_not_be_written_is_refused_on_all_ranks_but_can_be_sent():
     xp = device.library("cupy")
     arrays = {
@@ -275,6 +280,7 @@ def test_an_array_that_may_not_be_written_is_refused_on_all_ranks_but_can_be_sen
     assert threads.run(1, send_to_itself, next(iter(arrays.values()))) == [[0, 0]]
 
 
+@pytest.mark.slow
 def test_an_interface_without_an_address_is_refused_on_all_ranks():
     x = WithInterface(device.library("cupy").zeros(2))
     del x.__cuda_array_interface__["data"]

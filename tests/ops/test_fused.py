@@ -156,6 +156,7 @@ def test_max_pool_and_back(dtype, size):
         np.testing.assert_array_equal(a, b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("n", [0, 1, 7, 8, 9, 1001])
 def test_sum_of_squares(dtype, n):
@@ -181,6 +182,7 @@ UPDATES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("name", UPDATES)
 def test_updates(name, dtype):

@@ -141,6 +141,7 @@ def attend(implementation, x, dtype, window, cap, normed, half, cuts=()):
     return y
 
 
+@pytest.mark.slow
 @needs_kernels
 @pytest.mark.parametrize("dtype", [F32, bfloat16])
 @pytest.mark.parametrize(

@@ -138,6 +138,7 @@ def test_a_non_finite_pixel_reaches_only_the_outputs_that_read_it():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("inputs", "outputs"), [(1, 1), (1, 3), (2, 1), (5, 7), (16, 16), (3, 70)])
 def test_grouped_convolutions_agree(inputs, outputs):
     rng = np.random.default_rng([inputs, outputs])

@@ -128,6 +128,7 @@ def test_a_damaged_payload_is_refused_or_decoded_as_the_reference_does(kind, dty
                 decode_lossless_into(out, damaged)
 
 
+@pytest.mark.slow
 def test_other_arrays_are_refused():
     payload = np.empty(41, np.uint8)
     x = np.ones(10, np.float32)

@@ -557,6 +557,7 @@ def test_every_public_operation_has_a_signature_and_a_case():
         )
 
 
+@pytest.mark.slow
 def test_no_operation_of_the_package_is_unchecked():
     devices.library("cupy")  # which gpu/dispatch.py imports
     for module in pkgutil.iter_modules(hpcai.ops.__path__):

@@ -93,6 +93,7 @@ def test_a_key_has_its_numbers_where_its_fields_say():
     }
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.* got a value without axes")
 def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
     """Rank 0 goes the short way, where C++ makes the key, and rank 1 the long way, where Python

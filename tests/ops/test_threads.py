@@ -115,6 +115,7 @@ def assert_same_bytes_on_any_threads(compute):
     assert seen, "the kernel took no threads"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS, ids=lambda call: call[0])
 def test_operations_have_the_bytes_of_one_thread(call):
     assert_same_bytes_on_any_threads(lambda: outcome(*call))

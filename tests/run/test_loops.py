@@ -135,6 +135,7 @@ BODIES = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 def test_loops_resume_from_every_step_on_other_ranks(tmp_path, body):
     for step, ranks in enumerate((2, 1, 3, 1, 2)):

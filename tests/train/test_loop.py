@@ -45,6 +45,7 @@ def final(tmp_path, run="run"):
     return format.read(resume.newest(tmp_path / run))[1].arrays
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [

@@ -96,6 +96,7 @@ def test_an_all_reduce_gives_the_bits_of_the_uncoded_one(
     on_and_off(monkeypatch, size, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_the_collectives_of_zero_give_the_same_bits_also_on_unaligned_arrays(
@@ -262,6 +263,7 @@ def trials(short, monkeypatch):
     return fractions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fractions, kinds, expected",
     [

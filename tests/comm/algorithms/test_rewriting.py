@@ -40,6 +40,7 @@ def rewritten(layout, rank, call, algorithm, pacing):
     return out_of_place.rewrite(built, call, chunk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["ab", "abc", "abcde", "aabb", "abaac"])
 @pytest.mark.parametrize("kind", OPS)
 def test_schedules(hosts, kind):

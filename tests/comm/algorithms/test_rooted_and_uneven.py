@@ -50,6 +50,7 @@ def allgatherv(builder, layout, rank, lengths):
     uneven.exchange(builder, layout, rank, counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", LAYOUTS)
 @pytest.mark.parametrize("length", [0, 3, 60])
 def test_schedules_give_the_results_without_buffered_sends(monkeypatch, hosts, length):

@@ -112,6 +112,7 @@ def test_every_schedule_gives_its_result(monkeypatch, size):
         check_all(monkeypatch, layout, draw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["abc", "abab", "abbab", "abcabcc", "aaaaaabbbbbb"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_schedules_for_gpus_without_peer_access_give_their_results(monkeypatch, hosts, kind):

@@ -75,6 +75,7 @@ def check_reductions(comm, name, algorithm, sizes=SIZES, make=np.copy):
             )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "way", ["staged", "attached", "symmetric", "ring", "halving_doubling", "hierarchical"]
 )

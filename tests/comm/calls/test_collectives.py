@@ -84,6 +84,7 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
     threads.run(size, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", ONE_LAST)
 @pytest.mark.parametrize("name", DTYPES)
 @pytest.mark.each_value

@@ -135,6 +135,7 @@ def saved(comm):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "words"),
     [

@@ -6,9 +6,9 @@ import pytest
 from hpcai.train.private import randomness
 
 stats = pytest.importorskip("scipy.stats")
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n, rate", [(4, 0.3), (3, 0.95), (5, 0.02)])
 def test_each_subset_has_the_probability_of_independent_coins(seeded, n, rate):
     draws = 5000

@@ -87,6 +87,7 @@ def check_random_calls(comm, order, seed, count):
         check(comm.alltoall(mine), np.stack([of_rank[rank] for of_rank in rows]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("HPCAI_FUZZ", "120")) // 10))
 def test_random_domains_give_the_bytes_of_the_reference(seed, monkeypatch):
     rng = np.random.default_rng(seed)
