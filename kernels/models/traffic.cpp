@@ -143,6 +143,9 @@ HPCAI_ACCESS(16)
         touch(x, sizeof(T));                                                                       \
         __atomic_store_n(x, value, __ATOMIC_SEQ_CST);                                              \
     }                                                                                              \
+    T __tsan_atomic##BITS##_exchange(volatile T* x, T value, int) {                                \
+        return __atomic_exchange_n(x, value, __ATOMIC_SEQ_CST);                                    \
+    }                                                                                              \
     T __tsan_atomic##BITS##_fetch_add(volatile T* x, T by, int) {                                  \
         return __sync_fetch_and_add(x, by);                                                        \
     }                                                                                              \

@@ -105,7 +105,8 @@ def test_the_command_prints_once_and_the_tuned_constants_are_used(tmp_path):
     assert "| 4 KiB |" in out
     assert "untuned" in out
     kept = json.loads((tmp_path / "cache" / "collectives.json").read_text())
-    assert [set(entry) for entry in kept.values()] == [set(cost_model.Constants._fields)]
+    measured = set(cost_model.Constants._fields) - set(cost_model.ASSUMED)
+    assert [set(entry) for entry in kept.values()] == [measured]
     code, out, err = doctors(2, **variables)
     assert "(tuned)" in out
     code, out, err = doctors(

@@ -245,7 +245,7 @@ class StubJob:
         self._played[group] += 1
         return self._recording[group][self._played[group] - 1]
 
-    def _find_layout(self, transport: Any) -> NodeLayout:
+    def _find_layout(self, transport: Any, is_whole: bool = True) -> NodeLayout:
         on_node = max(1, self.per_node // transport.ranks.step)
         starts = range(0, transport.size, on_node)
         return NodeLayout.of_nodes(

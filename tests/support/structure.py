@@ -118,7 +118,7 @@ def foreign_private_members(tree: ast.Module) -> Iterator[str]:
     """Yield the private names that a module imports, or uses on another object than `self`."""
     for node in ast.walk(tree):
         match node:
-            case ast.Attribute(value=ast.Name("self" | "cls")):
+            case ast.Attribute(value=ast.Name("self" | "cls") | ast.Call(ast.Name("super"))):
                 continue
             case (
                 ast.Attribute(attr=name)
