@@ -6,8 +6,10 @@ importing Numba takes.
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
 
 import numpy as np
 
@@ -32,6 +34,19 @@ MAX_RIGHT = math.inf if native.lanes() == "AVX-512" else 1 << 16
 
 USE_TF32 = blas.USE_TF32
 
+_AVOIDS_BLAS_THREADS = ContextVar("avoids_blas_threads", default=True)
+"""Whether several threads prefer the kernel for more shapes: BLAS's would spin on their cores."""
+
+
+@contextlib.contextmanager
+def chosen_as_on_one_thread() -> Iterator[None]:
+    """Within this context, choose between the kernel and BLAS as a single thread would."""
+    token = _AVOIDS_BLAS_THREADS.set(False)
+    try:
+        yield
+    finally:
+        _AVOIDS_BLAS_THREADS.reset(token)
+
 
 @takes(out="R m n", a="S m k", b="S k n", bias="R n", writes="out", strided="a b")
 def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Array:
@@ -42,7 +57,7 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
     Cost: 2 m n k operations.
     """
     is_faster = out.shape[0] >= ROWS and out.shape[1] >= COLUMNS and b.size <= MAX_RIGHT
-    if threads.team.threads > 1:  # BLAS's threads would go on spinning on the cores of the kernels
+    if threads.team.threads > 1 and _AVOIDS_BLAS_THREADS.get():
         is_faster = out.shape[0] >= ROWS
     has_cores = blas.threads is not None and blas.threads <= threads.team.threads
     if HAS_KERNEL and has_cores and out.dtype == native.F32 and is_faster:

@@ -21,7 +21,7 @@ from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.rows import RowSelection, Subset, data_files, open_on_all
 from hpcai.nn.external import called_with, is_module, of_object
 from hpcai.nn.models import Model
-from hpcai.ops import blas
+from hpcai.ops import blas, products
 from hpcai.parallel import mesh as meshes
 from hpcai.predict.parts import FolderStore
 from hpcai.predict.tally import MemoryStore, summarize
@@ -177,7 +177,8 @@ def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
 def _predict_in_memory(work: PredictionJob) -> Predictions:
     """Return the predictions of all ranks in memory. Collective."""
     store = MemoryStore(work.restored.mesh.dp.rank, work.restored.mesh.dp.size)
-    work.run(store, set())
+    with products.chosen_as_on_one_thread():  # as for a file
+        work.run(store, set())
     parts = [part for rank_parts in work.comm.allgather_object(store.parts) for part in rank_parts]
     parts.sort(key=lambda part: part.number)
     columns = {}
