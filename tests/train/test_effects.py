@@ -380,7 +380,7 @@ def test_dropout_drops_its_fraction_only_in_training(tmp_path):
         "context": 8,
         "batch": 8,
         "steps": 3,
-        "lr": 1e-12,
+        "lr": 1e-30,  # biases begin at 0, so even 1e-12 can change a rounding
     }
     outcomes = {}
     for rate, seed in ((0.0, 0), (0.9, 0), (0.9, 1)):
