@@ -124,7 +124,7 @@ class StubJob:
             (
                 node,
                 "attach",
-                lambda transport: _StubNode(transport.size) if transport.size > 1 else None,
+                lambda transport, _: _StubNode(transport.size) if transport.size > 1 else None,
             ),
             (splitting, "find_layout", self._find_layout),
             (tree, "reduce_bytes", self._reduce_bytes),
