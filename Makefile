@@ -146,12 +146,9 @@ help:
 $(VENV)/bin/python:
 	$(PYTHON) -m venv $(VENV)
 
-# A single pip would compile the kernels only after all downloads.
 $(VENV)/run-$(MPI): $(VENV)/bin/python $(SOURCES)
 	@echo "Installing into $(VENV), which takes some minutes the first time"
-	$(INSTALL) $$(python -c 'import tomllib; its = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
-	    print(*its["dependencies"], *its["optional-dependencies"].get("$(MPI)", []))') & \
-	$(INSTALL) --no-deps -e .; built=$$?; wait $$! && exit $$built
+	$(INSTALL) -e '.[$(MPI)]'
 	touch $@
 
 $(VENV)/test-$(MPI): $(VENV)/bin/python $(SOURCES)
