@@ -114,7 +114,8 @@ def test_time_hidden_by_overlap_counts(tmp_path, set_link, monkeypatch, capsys):
         "hpcai.train.setup.auto_compress.computing_s", lambda *arguments, **named: 1e9
     )
     monkeypatch.setattr("hpcai.reduce.advice.measure_overlap", lambda comm, nbytes: 1.0)
-    set_link(1e-7)
+    monkeypatch.setattr("hpcai.reduce.advice.perf_counter", lambda: 0.0)  # coding takes no time
+    set_link(1e-3)
     tables = []
     for overlap in ("never", "always"):
         train(2, options(tmp_path, *flags, "--overlap", overlap, run=overlap))
