@@ -25,6 +25,7 @@ from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec
 from hpcai.reduce.engine.gradient_means import flat_layout, raise_first_problem
 from hpcai.reduce.engine.gradient_nest import ROOT, GradientNest
 from hpcai.reduce.engine.saved import SavedReducer
+from hpcai.reduce.engine.started import StartedMemory, hooked_parameter
 
 MIN_WEIGHT = 1e-15
 MAX_WEIGHT = 1e15
@@ -119,6 +120,7 @@ class GradientReducer:
         self._engine = GradientEngine(self.compress, **counts)
         self._parts: dict[str, _PartSpec] = {}
         self._started: list[tuple[_MeanCall, background.Request]] = []
+        self._memory = StartedMemory()
         self._remembered: SavedReducer | None = None
 
     def __repr__(self) -> str:
@@ -150,7 +152,8 @@ class GradientReducer:
 
         All ranks start the same parts in the same order in every step, and then `wait`. Until then,
         leave their arrays alone, and call no other collective. A NaN affects only its own part.
-        A reducer takes either `start` or `mean`.
+        A reducer takes either `start` or `mean`. `wait` refuses an array that was started twice,
+        and parameters whose hooks come in different orders on the ranks.
 
         Args:
             grads, weight: as for `mean`.
@@ -168,6 +171,7 @@ class GradientReducer:
         """
         started = self._started
         self._started = []
+        self._memory = StartedMemory()
         background.of_this_thread().take_over(request for _, request in started)
         for _, request in started:
             request.wait()
@@ -183,6 +187,12 @@ class GradientReducer:
             if root != ROOT and gradients.xp is not np:
                 with gradients.device:
                     arrays.describe()  # other libraries' tensors follow this thread's streams
+            if root != ROOT:
+                with gradients.device:
+                    in_place = arrays.in_place()
+                self._memory.add(in_place)
+                if not isinstance(grads, Mapping):
+                    arrays.parameter = hooked_parameter([*in_place.values()])
             return _MeanCall(root, "", grads, gradients, arrays, _checked_weight(weight))
         except UsageError as error:
             return _MeanCall(root, str(error))
@@ -317,6 +327,7 @@ class GradientReducer:
         self._engine.restore(saved.opened(loaded))
         self._parts = {}
         self._started = []
+        self._memory = StartedMemory()
 
     def remember(self) -> None:
         """Keep a copy of the present state for `recover`."""

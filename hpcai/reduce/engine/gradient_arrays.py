@@ -43,10 +43,12 @@ class GradientArrays:
 
     Attributes:
         arrays: for each leaf, an array that will hold its mean; valid after `pack` or `describe`.
+        parameter: PyTorch's parameter whose hook has started them without a name, or None.
     """
 
     def __init__(self, names: list[str], leaves: list[Any]):
         self.arrays = _torch_views(leaves) or leaves.copy()
+        self.parameter: Any = None
         self._names = names
         self._leaves = leaves
         self._borrowed: list[foreign.Borrowed] = []
@@ -55,6 +57,14 @@ class GradientArrays:
     def describe(self) -> list[GradientSpec]:
         """Return the spec of each leaf. Raises: UsageError."""
         return [self._convert(index) for index in range(len(self.arrays))]
+
+    def in_place(self) -> dict[str, Array]:
+        """Return the arrays by name that are the program's own memory. Raises: UsageError."""
+        for index, x in enumerate(self.arrays):
+            if type(x) is not np.ndarray and not foreign.is_jax(x):
+                self._convert(index)
+        pairs = zip(self._names, self.arrays, strict=True)
+        return {name: x for name, x in pairs if not foreign.is_jax(x)}
 
     def pack(self, slots: list[Any], specs: Sequence[GradientSpec]) -> None:
         """Copy each leaf to its slot, unless that is None.

@@ -18,7 +18,7 @@ from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
 from hpcai.comm.base import votes
 from hpcai.comm.base.levels import has_two_levels
 from hpcai.comm.communicator import Communicator
-from hpcai.core import arena
+from hpcai.core import arena, log
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library
 from hpcai.errors import UsageError
@@ -30,6 +30,7 @@ from hpcai.reduce.buckets.compression import BucketCompression, bucket_reducers
 from hpcai.reduce.buckets.residuals import ResidualSpan
 from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec, assign
 from hpcai.reduce.engine.overlaps import OverlapFinder
+from hpcai.reduce.engine.started import ONE_ORDER, require_same_parameter
 
 F32 = np.dtype(np.float32)
 
@@ -52,7 +53,8 @@ class MeanVotes(NamedTuple):
     """What the ranks tell each other in each call, as numbers that an all-reduce averages.
 
     Attributes:
-        unusual: whether this rank's arguments are invalid, or its arrays overlap in a new way.
+        unusual: whether this rank's arguments are invalid, or its arrays overlap in a new way or
+            belong to another parameter.
         weighted: whether this rank gave a weight.
         unweighted: whether it gave none.
         weight: that weight.
@@ -125,6 +127,7 @@ class GradientGroup:
         on_gpu = any(spec.on_gpu for spec in specs)
         self._finder = OverlapFinder([spec.name for spec in specs], on_gpu)
         self._overlaps: dict[str, str] = {}  # as all ranks have last agreed
+        self._parameter: Any = None  # likewise; see GradientArrays
         self._slots: list[Any] = [None] * len(specs)
         self._buffers: list[Array] = []
         self._unplaced: list[ResidualSpan] | None = None
@@ -234,7 +237,7 @@ class GradientGroup:
                 arrays = gradients.arrays
         except UsageError as error:  # this rank still votes, which tells the others
             problem = str(error)
-        factor, is_finite = self._vote(arrays, weight, problem)
+        factor, is_finite = self._vote(arrays, weight, problem, gradients and gradients.parameter)
         assert gradients is not None
 
         for array in (*self._medium, *map(arrays.__getitem__, self._long)):
@@ -254,7 +257,9 @@ class GradientGroup:
             self._deliver(self._unplaced, arrays)
             self._unplaced = None
 
-    def _vote(self, arrays: list[Array], weight: float | None, problem: str) -> tuple[float, bool]:
+    def _vote(
+        self, arrays: list[Array], weight: float | None, problem: str, parameter: Any
+    ) -> tuple[float, bool]:
         """Average the votes, and the short arrays that travel with them. Collective.
 
         Returns: this rank's weight over the mean weight, and whether all ranks can compress.
@@ -268,7 +273,7 @@ class GradientGroup:
             runs = (to_library(_plain(x, F32), self._xp) for x in unpacked + self._buffers)
             nonfinite = not can_compress(runs, self._xp, self._is_wire)
         overlaps = {} if problem else self._finder.find(arrays)
-        unusual = bool(problem) or overlaps != self._overlaps
+        unusual = bool(problem) or overlaps != self._overlaps or parameter is not self._parameter
         # The fields of MeanVotes; numpy reads a plain tuple much faster.
         own = (unusual, weight is not None, weight is None, weight or 0, nonfinite)
         for buffer in self._with_votes or [np.empty(VOTE_COUNT)]:  # f64 comes last
@@ -282,10 +287,22 @@ class GradientGroup:
                 raise_first_problem(self._comm, problem)
                 self._comm.require_same(OVERLAP_ADVICE, **overlaps)
                 self._overlaps = overlaps
+                self._agree_on(parameter)
             mean.require_valid_weights(self._comm, weight)
             if weight is not None:
                 buffer[:-VOTE_COUNT] /= mean.weight
         return 1.0 if weight is None else weight / mean.weight, not mean.nonfinite
+
+    def _agree_on(self, parameter: Any) -> None:
+        """Check that all ranks have the gradient of this parameter, and note it. Collective."""
+        require_same_parameter(self._comm, self.specs[0].name, parameter)
+        are_known = parameter is not None and self._parameter is not None
+        if self.reducers and are_known and parameter is not self._parameter and not self._comm.rank:
+            log.notice_once(
+                "warning: start got the parameters in another order than in the step before, so "
+                f"compression's residuals go to other parameters; {ONE_ORDER}"
+            )
+        self._parameter = parameter
 
     @property
     def has_state(self) -> bool:

@@ -65,6 +65,19 @@ class OverlapFinder:
         return self._found
 
 
+def byte_range(x: Array) -> tuple[int, int]:
+    """Return the address of an array's first byte, and the one after its last."""
+    start = native.address(x) if type(x) is np.ndarray else address(x)
+    below, above = (0, x.nbytes) if x.flags.c_contiguous else _extent(x)
+    return start + below, start + above
+
+
+def shares_memory(*pair: Array) -> bool:
+    """Return whether two arrays of numpy or cupy have a byte in common."""
+    a, b = (_Footprint(address(x), x.shape, x.strides, x.itemsize).template() for x in pair)
+    return bool(np.shares_memory(a, b))
+
+
 def _extent(x: Array) -> tuple[int, int]:
     """Return the range of an array's bytes, counted from its first element."""
     spans = [(length - 1) * stride for length, stride in zip(x.shape, x.strides, strict=True)]
