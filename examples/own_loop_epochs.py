@@ -22,32 +22,35 @@ class Points(Dataset):
 
 
 @torch.no_grad()
-def accuracy(model, points):
-    """Return the share of the points that the model classifies rightly."""
+def hits(batch):
+    """Return for each point whether the model classifies it rightly."""
+    x, y = batch
     model.eval()
-    return (model(points.x).argmax(1) == points.y).float().mean().item()
+    return model(x).argmax(1) == y
 
 
 if __name__ == "__main__":
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 32), nn.BatchNorm1d(32), nn.Dropout(0.1), nn.Linear(32, 4))
     training = Points(500)
-    validation = Points(200)
+    validation = DataLoader(Points(200), batch_size=64)
 
     loader = DataLoader(training, batch_size=192, shuffle=True, num_workers=2)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.7)
-    reducer = hpcai.GradientReducer(compress="int8")  # added
+    reducer = hpcai.GradientReducer(compress="fp8")  # added
     with hpcai.Run("runs/epochs") as run:  # added
         run.track(model=model, optimizer=optimizer)  # added
         run.track(scheduler=scheduler, reducer=reducer)  # added
+        torch.manual_seed(1 + run.comm.rank)  # added
         for x, y in run.batches(loader, epochs=3):  # changed
             model.train()
             loss = nn.functional.cross_entropy(model(x), y)
             optimizer.zero_grad()
             loss.backward()
-            reducer.mean([p.grad for p in model.parameters()])  # added
+            grads = [p.grad for p in model.parameters()]
+            reducer.mean(grads, weight=len(x))  # added
             optimizer.step()
             if run.ends_epoch:  # added
                 scheduler.step()
-                run.print(run.epoch, accuracy(model, validation))  # changed
+                run.print(run.epoch, run.evaluate(validation, hits))  # changed

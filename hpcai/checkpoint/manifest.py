@@ -21,11 +21,11 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
 
-FORMAT = 6
+FORMAT = 7
 """The format that this version writes."""
 
 OLDEST_FORMAT = 2
-"""The oldest format that it reads. rank_shards.py describes the formats before FORMAT."""
+"""The oldest format that it reads. rank_shards.py describes the formats before 6."""
 
 MAX_BYTES = 1 << 24
 MAX_VALUES = 1_000_000
@@ -72,7 +72,7 @@ def decode(raw: bytes, name: str) -> Manifest:
         FlatLayout(size, tuple(boxes.part(*part) for part in parts))
         for size, parts in fields["layouts"]
     ]
-    if fields["format"] == FORMAT:
+    if fields["format"] >= 6:
         kind = fields["kind"]
         shards = [_decode_shard(entry) for entry in fields["shards"]]
     else:

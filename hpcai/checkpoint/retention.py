@@ -112,19 +112,26 @@ class Retention:
         name = naming.name_of(best["step"])
         return name if name == pending or self.has(name) else self._best
 
+    def amend(self, name: str, change: Callable[[dict[str, Any]], None]) -> None:
+        """Let `change` edit the `meta` of a complete checkpoint, which is replaced atomically."""
+        fields = manifests.read(self.store.read(name, naming.MANIFEST, 0, manifests.MAX_BYTES + 1))
+        fields.pop("checksum", None)
+        change(fields["meta"])
+        self.store.replace_manifest(name, manifests.write(fields))
+
     def _update_guarantee(self, best: str, latest: dict[str, Any]) -> None:
         """Give the best checkpoint of a private run the ledger and the guarantee of the latest one.
 
         That it is still the best depends on all later steps, so it reveals something of them. A
         failure is a warning; the next checkpoint tries again.
         """
+
+        def update(meta: dict[str, Any]) -> None:
+            meta["privacy"] = latest["privacy"]
+            meta["progress"]["privacy"] = latest["progress"]["privacy"]
+
         try:
-            raw = self.store.read(best, naming.MANIFEST, 0, manifests.MAX_BYTES + 1)
-            fields = manifests.read(raw)
-            fields.pop("checksum", None)
-            fields["meta"]["privacy"] = latest["privacy"]
-            fields["meta"]["progress"]["privacy"] = latest["progress"]["privacy"]
-            self.store.replace_manifest(best, manifests.write(fields))
+            self.amend(best, update)
         except (OSError, SchemaError, CheckpointError) as error:
             log.warn(
                 f"the best checkpoint {self.store.path(best)} states too small an epsilon, since "

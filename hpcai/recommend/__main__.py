@@ -21,7 +21,9 @@ from hpcai.optim.optimizers import adam
 from hpcai.recommend import clicks, model
 from hpcai.recommend.clicks import ClickSource
 from hpcai.run import signals
-from hpcai.run.run import Run
+from hpcai.run.job import Job
+from hpcai.run.settings import RunSettings
+from hpcai.run.steps import Steps
 
 PROGRAM = "hpcai.recommend"
 
@@ -134,17 +136,17 @@ def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
         source = _source(comm, options)
         users = [_row_of_user(source, user) for user in options.user]
         options = _with_defaults(options, source)
-        with _new_run(comm, options) as run:
+        with _new_job(comm, options).opened() as job, Steps(job).ending() as steps:
             # A row has the factors, and then a bias.
             shapes = {table: (rows, options.factors + 1) for table, rows in source.rows.items()}
             tables = Embeddings(
                 shapes, adam(eps=1e-12), seed=options.seed, std=0.1, reproducible=True, comm=comm
             )
-            run.print(
+            job.events.print(
                 f"{source.description}; {options.factors} factors on {counted(comm.size, 'rank')}"
             )
-            _resume(run, tables, source, options)
-            _train(run, tables, source, options)
+            _resume(job, tables, source, options)
+            _train(steps, tables, source, options)
     for name, user in zip(options.user, users, strict=True):
         best = model.best_items(tables, user, source.known(user), options.top, comm)
         entries = []
@@ -152,24 +154,23 @@ def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
             item = row if source.names is None else source.names["item"][row]
             entries.append(f"{item} ({probability:.0%})")
         listed = ", ".join(entries) or "none that the user has not rated"
-        run.print(f"best items of user {name}: {listed}")
+        job.events.print(f"best items of user {name}: {listed}")
 
 
-def _new_run(comm: Communicator, options: RecommendOptions) -> Run:
-    """Return the run that owns the folder, signals and checkpoints of these options."""
+def _new_job(comm: Communicator, options: RecommendOptions) -> Job:
+    """Return the job that owns the folder, signals and checkpoints of these options."""
     if not options.run_dir:
         raise UsageError("--run-dir: expected a folder or a URL, got nothing")
-    run = Run(
+    settings = RunSettings(
         options.run_dir,
-        comm,
         resume=options.resume,
         checkpoint_steps=options.checkpoint_steps,
-        checkpoint_minutes=None,
         signals=SIGNALS,
         as_command=True,
     )
-    run.options = dataclasses.asdict(options)
-    return run
+    job = Job(comm, settings)
+    job.options = dataclasses.asdict(options)
+    return job
 
 
 def _source(comm: Communicator, options: RecommendOptions) -> ClickSource:
@@ -197,7 +198,7 @@ def _row_of_user(source: ClickSource, user: int) -> int:
     return names.index(user)
 
 
-def _resume(run: Run, tables: Embeddings, source: ClickSource, options: RecommendOptions) -> None:
+def _resume(job: Job, tables: Embeddings, source: ClickSource, options: RecommendOptions) -> None:
     """Make the tables the run's state, and restore them.
 
     Raises: CheckpointError if the checkpoint has other settings.
@@ -210,8 +211,8 @@ def _resume(run: Run, tables: Embeddings, source: ClickSource, options: Recommen
         "l2": options.l2,
     }
     state = TablesState(tables, settings)
-    run.state = state
-    saved = run.resume(state.read)
+    job.state = state
+    saved = job.resume(state.read)
     if saved is None:
         return
     for name, value in settings.items():
@@ -222,25 +223,28 @@ def _resume(run: Run, tables: Embeddings, source: ClickSource, options: Recommen
             )
 
 
-def _train(run: Run, tables: Embeddings, source: ClickSource, options: RecommendOptions) -> None:
+def _train(
+    steps: Steps, tables: Embeddings, source: ClickSource, options: RecommendOptions
+) -> None:
     """Make the steps that are left, and test the tables of each checkpoint."""
-    local_samples = run.comm.chunk(options.batch)
+    job = steps.job
+    local_samples = job.comm.chunk(options.batch)
     start_time = monotonic()
 
     def test() -> None:
         elapsed = duration(monotonic() - start_time)
-        run.print(f"step {tables.steps:,}, {elapsed}: {_test(run, tables, source)}")
+        job.events.print(f"step {tables.steps:,}, {elapsed}: {_test(steps, tables, source)}")
 
-    if run.step >= options.steps:
-        run.print(f"step {run.step:,}: {_test(run, tables, source)}")
+    if job.step >= options.steps:
+        job.events.print(f"step {job.step:,}: {_test(steps, tables, source)}")
     try:
-        for step in run.steps(options.steps):
+        for step in steps.until(options.steps, options.steps):
             samples = source.train(
                 step * options.batch + np.arange(local_samples.start, local_samples.stop)
             )
             lr = options.lr * (1 - step / options.steps)
             loss = model.train_step(tables, samples, options.batch, lr, options.l2)
-            run.log(loss=loss * run.comm.size)  # the run takes the mean over ranks
+            steps.exchange.log({"loss": loss * job.comm.size})  # which takes the mean over ranks
             if tables.steps % options.checkpoint_steps == 0 or tables.steps == options.steps:
                 test()
     except Preempted:
@@ -249,10 +253,10 @@ def _train(run: Run, tables: Embeddings, source: ClickSource, options: Recommend
         raise
 
 
-def _test(run: Run, tables: Embeddings, source: ClickSource) -> str:
+def _test(steps: Steps, tables: Embeddings, source: ClickSource) -> str:
     """Log the metrics on the test samples, and return them as text. Collective."""
-    metrics = model.evaluate(tables, source, run.comm)
-    run.log(test_loss=metrics["test_loss"], test_auc=metrics["test_auc"])
+    metrics = model.evaluate(tables, source, steps.job.comm)
+    steps.exchange.log({name: metrics[name] for name in ("test_loss", "test_auc")})
     text = f"test loss {metrics['test_loss']:.4f}, AUC {metrics['test_auc']:.4f}"
     if "best_auc" in metrics:
         text += f" (best possible: {metrics['best_loss']:.4f}, {metrics['best_auc']:.4f})"

@@ -12,7 +12,8 @@ import numpy as np
 
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint
-from hpcai.comm import Communicator, job
+from hpcai.comm import Communicator
+from hpcai.comm import job as processes
 from hpcai.core import log
 from hpcai.core.arguments import Reader, integer, one_of, require
 from hpcai.core.output import ignoring_write_errors
@@ -23,8 +24,12 @@ from hpcai.rl import checkpoints
 from hpcai.rl.agent import Agent
 from hpcai.rl.checkpoints import LearnerState
 from hpcai.rl.environments import Environments
-from hpcai.run.run import Run
+from hpcai.run import exchange
+from hpcai.run.job import Job
+from hpcai.run.settings import RunSettings
+from hpcai.run.sinks import Monitoring
 from hpcai.run.state import Capture
+from hpcai.run.steps import Steps
 
 LAST_EPISODES = 100
 """The final line of a run covers its last iterations, until they have this many episodes."""
@@ -127,7 +132,7 @@ def train(
             _finish(agent, envs, options.quiet)
     except HpcaiError as error:
         is_comm_failure = isinstance(error, (StallError, RankFailed, RanksLost))
-        error.everywhere = not is_comm_failure and job.has_all(envs.comm)
+        error.everywhere = not is_comm_failure and processes.has_all(envs.comm)
         raise
     return agent
 
@@ -135,34 +140,34 @@ def train(
 def _run(learner: _Learner, steps: int, options: LoopOptions, settings: dict[str, Any]) -> None:
     """Resume, and iterate until the agent has made `steps` steps. Collective."""
     agent = learner.state.agent
-    run = Run(
+    job_settings = RunSettings(
         options.run_dir,
-        learner.envs.comm,
         resume=options.resume,
         checkpoint_steps=int(options.checkpoint_every),
-        checkpoint_minutes=None,
-        quiet=bool(options.quiet),
+        monitoring=Monitoring(quiet=bool(options.quiet)),
     )
-    run.state = learner
-    run.options = {STORED_OPTION_NAMES.get(name, name): value for name, value in settings.items()}
+    job = Job(learner.envs.comm, job_settings)
+    iterations = Steps(job)
+    job.state = learner
+    job.options = {STORED_OPTION_NAMES.get(name, name): value for name, value in settings.items()}
 
     def iterate(iteration: int, comm: Communicator) -> None:
         metrics = learner.iterate()
         if comm.rank == 0:  # all ranks have these numbers, and their mean would be rounded
-            run.log(**metrics)
+            iterations.exchange.log(metrics)
         user_stops = options.after_iteration is not None and options.after_iteration(agent)
         if user_stops or agent.steps >= steps:
-            run.request_stop()
+            iterations.exchange.request(exchange.STOP)
 
-    with run:
-        resumed = run.resume(lambda reader: run.comm.on_root(lambda: checkpoints.read(reader)))
+    with job.opened(), iterations.ending():
+        resumed = job.resume(lambda reader: job.comm.on_root(lambda: checkpoints.read(reader)))
         if resumed is not None:
             learner.state.restore(*resumed)
         elif steps == 0:
-            run.saved_step = -1  # the untrained agent gets a checkpoint too
+            job.saved_step = -1  # the untrained agent gets a checkpoint too
         # The number of iterations is not known in advance: `iterate` requests the stop.
-        last_iteration = None if agent.steps < steps else run.step
-        run.repeat(iterate, last_iteration, elastic=options.elastic == "shrink")
+        last_iteration = None if agent.steps < steps else job.step
+        iterations.repeat(iterate, last_iteration, elastic=options.elastic == "shrink")
 
 
 class _Learner:

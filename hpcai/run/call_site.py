@@ -1,41 +1,70 @@
-"""What a program's frame tells: where a loop is, and whether a call's result is used.
+"""The one look at a program's frames on which a resume depends.
 
-`Run.track` returns the restored values that it cannot change in place, so they must not be dropped.
+It serves programs that take another way to their checkpoint than their first start did: they leave
+out finished epochs and batches themselves, or pass an early stop. Order and arguments cannot tell
+where such a program is. docs/reference/run.md describes the rule.
 """
 
 from __future__ import annotations
 
-import dis
+import ast
 import functools
 import inspect
-import itertools
+import linecache
 import sys
 import traceback
 import zlib
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
+
+from hpcai.run.tracked.arrays import is_subclass
 
 CallStack = dict[tuple[int, CodeType], int]
-"""The offset of the present instruction in each frame, by its id and its code."""
+"""The present line of each frame, by its id and its code."""
 
 
-def discards_result(caller: FrameType) -> bool:
-    """Return whether the call that this frame is making is a statement of its own.
+class LoopSite(NamedTuple):
+    """Where a program calls a loop.
 
-    >>> import sys
-    >>> def probe():
-    ...     print(discards_result(sys._getframe(1)))
-    >>> def program():
-    ...     probe()
-    ...     kept = probe()
-    >>> program()
-    True
-    False
+    Attributes:
+        place: "FUNCTION@OFFSET/" for each call since `with Run`. FUNCTION is a checksum of its
+            operations, which comments, names and the values of constants leave unchanged.
+        former_place: the same, as the checkpoints of version 0.3 have it.
+        outer: the integer variables of the `for` statements around it, such as the epoch.
+        sliced_epochs: the lengths of the shuffled DataLoaders of a function that uses `islice`.
     """
-    for instruction in dis.get_instructions(caller.f_code):
-        if instruction.offset > caller.f_lasti:  # the first instruction after the call
-            return instruction.opname == "POP_TOP"
-    return False
+
+    place: str
+    former_place: str
+    outer: list[int]
+    sliced_epochs: list[int]
+
+
+def stack_of(caller: FrameType) -> CallStack:
+    """Return where a frame and its callers are."""
+    return {(id(frame), frame.f_code): line for frame, line in traceback.walk_stack(caller)}
+
+
+def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
+    """Return the site of the loop that a frame calls. `entered` is the stack of `with Run`."""
+    place = ""
+    former_checksum = 0
+    former_lines = []
+    values: list[Any] = []
+    for frame, line in traceback.walk_stack(caller):
+        code = frame.f_code
+        place = f"{zlib.crc32(code.co_code[::2])}@{frame.f_lasti}/{place}"
+        former_checksum = zlib.crc32(code.co_code + code.co_linetable, former_checksum)
+        former_lines.append(line - code.co_firstlineno)
+        with_line = entered.get((id(frame), code))
+        names = _for_variables(code, with_line or code.co_firstlineno, line)
+        values += map(variables_of(frame).get, names)
+        if with_line:
+            break
+    outer = [value for value in values if type(value) is int]
+    variables = variables_of(caller) if "islice" in caller.f_code.co_names else {}
+    sliced_epochs = [len(value) for value in variables.values() if _is_shuffled(value)]
+    return LoopSite(place, f"{former_checksum}@{former_lines}/", outer, sliced_epochs)
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:
@@ -49,36 +78,26 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
     return variables
 
 
-def stack_of(caller: FrameType) -> CallStack:
-    """Return where a frame and its callers are."""
-    return {(id(frame), frame.f_code): frame.f_lasti for frame, _ in traceback.walk_stack(caller)}
-
-
-def of_loop(caller: FrameType, entered: CallStack) -> tuple[int, list[int], list[int]]:
-    """Return a LoopRecord's `code`, `lines` and `outer`. `entered` is the stack of `with run`."""
-    checksum = 0
-    lines = []
-    values = []
-    for frame, _ in traceback.walk_stack(caller):
-        code = frame.f_code
-        checksum = zlib.crc32(code.co_code + code.co_linetable, checksum)
-        lines.append(frame.f_lineno - code.co_firstlineno)
-        start = entered.get((id(frame), code), -1)
-        for body, name in _for_statements(code):
-            if body.start > start and frame.f_lasti in body:
-                values.append(variables_of(frame).get(name))
-        if start >= 0:
-            break
-    return checksum, lines, [value for value in values if type(value) is int]
-
-
 @functools.lru_cache(64)
-def _for_statements(code: CodeType) -> list[tuple[range, str]]:
-    """Return the offsets and the first variable of each `for` in a function."""
-    skipped = ("UNPACK_SEQUENCE", "EXTENDED_ARG")
-    instructions = [one for one in dis.get_instructions(code) if one.opname not in skipped]
+def _for_variables(code: CodeType, first_line: int, line: int) -> list[str]:
+    """Return the first variable of each `for` around a line; none if the source is missing."""
+    linecache.checkcache(code.co_filename)
+    try:
+        tree = ast.parse("".join(linecache.getlines(code.co_filename)))
+    except SyntaxError:  # the file is being edited
+        return []
     return [
-        (range(head.offset, head.argval), store.argrepr.partition(",")[0])
-        for head, store in itertools.pairwise(instructions)
-        if head.opname == "FOR_ITER"
+        ast.unparse(node.target).lstrip("([").partition(",")[0]
+        for node in ast.walk(tree)
+        if isinstance(node, ast.For)
+        and first_line <= node.lineno < node.body[0].lineno <= line <= (node.end_lineno or 0)
     ]
+
+
+def _is_shuffled(value: Any) -> bool:
+    """Return whether a value is a DataLoader that PyTorch's global generator shuffles."""
+    return (
+        is_subclass(type(value), "torch.utils.data", "DataLoader")
+        and is_subclass(type(value.sampler), "torch.utils.data", "RandomSampler")
+        and value.sampler.generator is None
+    )

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import collections
 import copy
+import io
 import itertools
-import os
+import pickle
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,12 +20,15 @@ import numpy as np
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.comm import Communicator, votes
-from hpcai.core import log
+from hpcai.core.arguments import one_of, require
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted
 from hpcai.errors import DataError, UsageError
 from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, ReplayFeed
+from hpcai.run.job import Job
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.recovering import loader_within
+from hpcai.run.tracked.tree import digest_of_text
 
 ShareTask = tuple[tuple[int, ...], list[Any]]
 """The seeds and the indices of a rank's share of a batch."""
@@ -32,9 +36,11 @@ ShareTask = tuple[tuple[int, ...], list[Any]]
 DRAWN_AT_ONCE = 256
 """The batches that a sampler draws under one seed. Its epoch may be too long to list."""
 
+COMPARED_SAMPLES = 9
+"""The samples, from all over a data set, by which the ranks compare their data."""
+
 TORCH_DATA = "torch.utils.data"
 
-_ITEMS = (int, float, str, os.PathLike, np.generic)
 _PLAIN_LOOPS = ("DataLoader.__iter__", "StatefulDataLoader.__iter__")
 _DISTRIBUTED_LOOPS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
 _WORKER_OPTIONS = (
@@ -43,40 +49,33 @@ _WORKER_OPTIONS = (
 )
 
 
-def feed_of(loader: Any, comm: Communicator, start: tuple[int, int], is_tracked: bool) -> BatchFeed:
-    """Return a loader's feed, with a warning if it cannot resume exactly. Collective.
+def feed_of(loader: Any, job: Job, data: str | None, start: tuple[int, int]) -> BatchFeed:
+    """Return a loader's feed. Collective.
 
-    `start` has the steps and the epochs of the run so far.
+    `data` is that of `Run.batches`. `start` has the steps and the epochs of the run so far.
     """
+    job.comm.require_same(data=data)
+    require(data=(data, one_of(None, "shared", "own")))
     name = type(loader).__name__
     is_known = type(loader).__module__.startswith(("hpcai.", "torch."))  # others may read ahead
     if is_known and (inner := loader_within(loader)) is not None:
-        return LoaderFeed(loader, inner)
+        return LoaderFeed(loader, job, inner)
     if not isinstance(loader, Iterable) or isinstance(loader, (str, bytes, Mapping)):
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
+    if data == "own":
+        return ReplayFeed(loader, job, start, "")
     reason = "which is no plain DataLoader with batches of a map-style data set"
     if _is_map_style(loader):
-        feed = SampledFeed(loader, comm, start)
-        if len(votes.distinct(comm, feed.fingerprint())) == 1:
-            if comm.rank == 0 and _has_state(dataset := feed.loader.dataset):
-                log.warn(
-                    f"the loader's {type(dataset).__name__} has a state or a generator of "
-                    "its own, which batches does not resume; draw from the global generators"
-                )
+        feed = SampledFeed(loader, job, start)
+        if feed.is_shared(job.comm, compares_samples=data is None):
             return feed
         reason = "whose samples or order differ between the ranks"
-    if is_tracked and not isinstance(loader, Sequence):
+    if data:
         raise UsageError(
-            f"batches expected a {name} that is not tracked, since it keeps the position itself; "
-            "leave it out of track, or take its batches within run.steps"
+            f"data='shared' expected a loader that the ranks can divide, got a {name}, {reason}; "
+            "divide the data yourself, and give data='own'"
         )
-    if comm.rank == 0 and (comm.size > 1 or not isinstance(loader, Sequence)):
-        log.warn(
-            f"batches can neither divide nor position this {name}, {reason}; each rank takes all "
-            "its batches, and a resume skips those that are done, which is exact only on as many "
-            "ranks and if the same batches come again"
-        )
-    return ReplayFeed(loader, comm, start)
+    return ReplayFeed(loader, job, start, reason)
 
 
 def samples_of(loader: Any) -> int | None:
@@ -89,8 +88,9 @@ def samples_of(loader: Any) -> int | None:
 class SampledFeed(BatchFeed):
     """A DataLoader of a map-style data set. The position counts the samples of all ranks."""
 
-    def __init__(self, loader: Any, comm: Communicator, start: tuple[int, int]):
-        super().__init__(loader)
+    def __init__(self, loader: Any, job: Job, start: tuple[int, int]):
+        super().__init__(loader, job)
+        comm = job.comm
         torch = sys.modules["torch"]
         self._sampler: Any = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
         # hpcai's StatefulDataLoader has an order and a position, which its users read.
@@ -101,7 +101,7 @@ class SampledFeed(BatchFeed):
         loop = getattr(type(self._sampler), "__iter__", object).__qualname__
         self._is_distributed = cuts_evenly and loop in _DISTRIBUTED_LOOPS
         self._rank = self._sampler.rank if self._is_distributed else comm.rank
-        self._size = self._sampler.num_replicas if self._is_distributed else comm.size
+        self.size = self._sampler.num_replicas if self._is_distributed else comm.size
         seed = (loader.generator or torch.default_generator).initial_seed()
         seed = generators.mixed(seed, start[0])
         self._at: Any = (
@@ -112,6 +112,7 @@ class SampledFeed(BatchFeed):
         self._at.seed = comm.broadcast_object(self._at.seed)
         self._first_batches, again = (list(itertools.islice(self._drawn(0), 100)) for _ in range(2))
         self._depends_on_past = self._first_batches != again  # as if it shuffles in place
+        self._count_batches()
         self._tasks = _Tasks()
         shares = _Shares(loader)
         self._loading = torch.utils.data.DataLoader(
@@ -143,10 +144,62 @@ class SampledFeed(BatchFeed):
         self._at.epoch = state["epoch"]
         self._at.position = state["position"]
 
-    def fingerprint(self) -> str:
-        """Return a text that differs between ranks which have divided the data themselves."""
-        dataset = self.loader.dataset
-        return checksum(repr((len(dataset), _beginning(dataset), self._first_batches)).encode())
+    def is_shared(self, comm: Communicator, compares_samples: bool) -> bool:
+        """Return whether the ranks' data look alike, with a warning if that is in doubt."""
+        count = len(self.loader.dataset)
+        if _differs(comm, (count, self._first_batches)):
+            return False
+        if comm.size == 1 or count == 0 or not compares_samples:
+            return True
+        # The workers load them, as in training. Loading twice reveals values that are random.
+        indices = np.linspace(0, count - 1, COMPARED_SAMPLES, dtype=int).tolist()
+        self._tasks.pending = iter([((index,), [index]) for index in indices * 2])
+        try:
+            loaded = list(map(_values_in, self._loading))
+        except Exception:  # of the program's data set, which may take other keys
+            loaded = []
+        fields = [*itertools.zip_longest(*loaded)]  # each has its value in all these samples
+        stable = {n: field for n, field in enumerate(fields) if field[: len(indices)] * 2 == field}
+        everywhere = comm.allreduce_object(set(stable), set.intersection)
+        if _differs(comm, [stable[n] for n in sorted(everywhere)]):
+            return False
+        is_in_doubt = len(everywhere) < len(fields) or len(set(loaded)) < 2
+        if votes.any_true(comm, is_in_doubt) and not self._is_distributed:
+            self._warn(
+                "some samples of the loader do not show whether all ranks have the same data, "
+                "which they now divide; give data='shared' if they have, else data='own'"
+            )
+        return True
+
+    def check_resumable(self, is_tracked: bool) -> None:
+        """Warn of a data set with a state, and of batches that are joined."""
+        if _has_state(dataset := self.loader.dataset):
+            self._warn(
+                f"the loader's {type(dataset).__name__} has a state or a generator of its own, "
+                "which batches does not resume; draw from the global generators"
+            )
+        if self._joined > 1:
+            self._warn(
+                f"the loader's batch has fewer samples than there are ranks, so {self._joined:,} "
+                "batches make one step, and an epoch has fewer steps than len(loader); write "
+                f"DataLoader(..., batch_size={self.batch}) or more"
+            )
+
+    def whole_epoch(self) -> Iterable[Any]:
+        """Return this rank's shares of an epoch."""
+        return (share for share, _ in self._rest_of_epoch())
+
+    def _count_batches(self) -> None:
+        """Set `batch` and `steps`, from the size of the first batch."""
+        first = len(self._first_batches[0]) if self._first_batches else self.size
+        self._joined = ceil_div(self.size, first)
+        self.batch = self._joined * first
+        has_samples = self._is_distributed or self._is_stateful
+        samples = len(self.loader.dataset if has_samples else self._sampler)
+        if self._sampler is self.loader.batch_sampler and not has_samples:
+            samples *= first
+        self.steps, rest = divmod(samples, self.batch)
+        self.steps += not self.steps or (rest >= self.size and not self.loader.drop_last)
 
     def _drawn(self, position: int) -> Iterator[list[Any]]:
         """Return the indices of this epoch's global batches, from a position on."""
@@ -160,15 +213,15 @@ class SampledFeed(BatchFeed):
             order = np.arange(len(self._sampler.dataset))
             if self._sampler.shuffle:
                 np.random.default_rng([seed, abs(self._sampler.seed)]).shuffle(order)
-            batch = batch_sampler.batch_size * self._size
+            batch = batch_sampler.batch_size * self.size
             return _cut(order[position:], batch, batch_sampler.drop_last)
         attributes = [*_attributes(batch_sampler), *_attributes(self._sampler)]
         return _sampled(batch_sampler, list(filter(generators.type_of, attributes)), seed, position)
 
     def _rest_of_epoch(self) -> EpochBatches:
         at = self._at
-        batches, ahead = itertools.tee(_at_least(self._size, self._drawn(at.position)))
-        self._tasks.pending = _share_tasks(ahead, self._rank, self._size, copy.copy(at))
+        batches, ahead = itertools.tee(_at_least(self.size, self._drawn(at.position)))
+        self._tasks.pending = _share_tasks(ahead, self._rank, self.size, copy.copy(at))
         sizes = itertools.pairwise(itertools.chain(map(len, batches), [0]))
         for (size, following), share in zip(sizes, self._loading, strict=True):
             at.last_batch = size
@@ -257,22 +310,25 @@ def _has_state(dataset: Any) -> bool:
     return hasattr(dataset, "state_dict") or any(map(generators.type_of, _attributes(dataset)))
 
 
-def _beginning(value: Any, depth: int = 5) -> Any:
-    """Return the first few items of a data set's lists and arrays, without loading a sample."""
-    if isinstance(value, _ITEMS):
-        return value
-    if arrays.library_of(value.__class__):
-        items = value[:1].reshape(-1)[:1000].tolist() if value.ndim else []
-        return [item for item in items if isinstance(item, _ITEMS)]
-    if isinstance(value, (list, tuple, range, dict)):
-        members = [*itertools.islice(value.values() if isinstance(value, dict) else value, 4)]
-    elif arrays.is_subclass(type(value), "pandas", "DataFrame"):
-        members = [value.head(1).to_numpy()]
-    elif hasattr(type(value), "__getitem__"):  # a data set, whose plain settings may differ
-        members = [member for member in _attributes(value) if not isinstance(member, _ITEMS)]
-    else:
-        return None
-    return [_beginning(member, depth - 1) for member in members] if depth else None
+def _differs(comm: Communicator, value: Any) -> bool:
+    return len(votes.distinct(comm, digest_of_text(repr(value)))) > 1
+
+
+def _values_in(batch: Any) -> tuple[str, ...]:
+    """Return a digest of each array, number and text in an object of any class."""
+    found = []
+
+    class Finder(pickle.Pickler):
+        def persistent_id(self, value: Any) -> int | None:
+            if arrays.library_of(value.__class__):
+                found.append(checksum(arrays.as_bytes(arrays.host(value))))
+                return 0
+            if isinstance(value, (int, float, str, bytes)):
+                found.append(digest_of_text(repr(value)))
+            return None
+
+    Finder(io.BytesIO()).dump(batch)
+    return tuple(found)
 
 
 def _sampled(batch_sampler: Any, own: list[Any], seed: int, skipped: int) -> Iterator[list[Any]]:

@@ -14,6 +14,7 @@ from typing import Any
 
 from hpcai.comm import Communicator
 from hpcai.core import log
+from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import one_line
 from hpcai.errors import Preempted
 from hpcai.monitor import Event, Sink
@@ -42,6 +43,7 @@ class Events:
         self._folder = folder
         self._monitoring = monitoring
         self._comm = comm
+        self._warned: set[str] = set()
         self._sinks: list[Sink] = []  # those that are open
         self._step_sinks: list[Sink] = []  # those that receive "step" events
         self._metrics: MetricsFile | None = None
@@ -100,6 +102,20 @@ class Events:
         self.erase_line()
         if self.is_open:
             log.warn(message)
+
+    def warn_once(self, message: str) -> None:
+        """Log a warning on rank 0, also before `open`, unless it was logged already."""
+        if message not in self._warned and self._comm().rank == 0:
+            self.erase_line()
+            log.warn(message)
+        self._warned.add(message)
+
+    def print(self, *values: object) -> None:
+        """Print a line on rank 0's stdout."""
+        if self._comm().rank == 0:
+            self.erase_line()
+            with ignoring_write_errors("stdout"):
+                print(*values, flush=True)
 
     def flush(self) -> None:
         """Flush the metrics, so that the file has all steps of the checkpoint that follows."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sized
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from hpcai.comm import Communicator, votes
+from hpcai.comm import votes
 from hpcai.errors import UsageError
+from hpcai.run.job import Job
 from hpcai.run.tracked import arrays, generators
 
 EpochBatches = Iterator[tuple[Any, bool]]
@@ -19,10 +19,20 @@ _END = object()
 
 
 class BatchFeed(ABC):
-    """A loader's batches, epoch after epoch, from a position that checkpoints hold."""
+    """A loader's batches, epoch after epoch, from a position that checkpoints hold.
 
-    def __init__(self, loader: Any):
+    Attributes:
+        index: the number of batches that were taken in this epoch.
+        batch, steps: the samples of a global batch, and the batches of an epoch; 0 if unknown.
+        size: the number of ranks that share a batch.
+    """
+
+    index = batch = steps = 0
+
+    def __init__(self, loader: Any, job: Job):
         self.loader = loader
+        self.size = job.comm.size
+        self._warn = job.events.warn_once
         self._batches: EpochBatches | None = None
 
     @abstractmethod
@@ -41,7 +51,9 @@ class BatchFeed(ABC):
         """Return the next batch, and whether it ends its epoch. Collective."""
         self._batches = self._batches or self._rest_of_epoch()
         for batch, is_last in self._batches:
+            self.index += 1
             if is_last:
+                self.index = 0
                 self.close()
             return batch, is_last
         raise UsageError(
@@ -54,13 +66,21 @@ class BatchFeed(ABC):
         """Drop the epoch's iterator. If the collector did, each worker would take 5 s to end."""
         self._batches = None
 
-    def steps_until(self, epoch: int) -> int | None:
-        """Return about how many batches come before an epoch; None if that is unknown."""
-        if not isinstance(getattr(self.loader, "dataset", self.loader), Sized):
-            return None
-        state = self.state()
-        share_done = state["position"] / max(1, state.get("samples", len(self.loader)))
-        return max(0, round((epoch - state["epoch"] - share_done) * len(self.loader)))
+    def whole_epoch(self) -> Iterable[Any]:
+        """Return this rank's batches of an epoch, for an evaluation."""
+        return self.loader
+
+    def check_resumable(self, is_tracked: bool) -> None:
+        """Warn of what training on this feed loses. `is_tracked`: whether its loader is."""
+        return
+
+    def plan(self) -> str:
+        """Return how the ranks share a step's samples."""
+        if not self.batch:
+            return "each rank takes its own batches"
+        share, rest = divmod(self.batch, self.size)
+        more = f" or {share + 1:,}" if rest else ""
+        return f"a global batch of {self.batch:,}, {share:,}{more} for each rank"
 
     def _set_epoch(self, epoch: int) -> None:
         """Tell the epoch to the loader's data set and samplers, if they take it."""
@@ -74,9 +94,12 @@ class BatchFeed(ABC):
 class LoaderFeed(BatchFeed):
     """An `hpcai.data.loader`, or an object that wraps the loader `inner`."""
 
-    def __init__(self, loader: Any, inner: Any):
-        super().__init__(loader)
+    def __init__(self, loader: Any, job: Job, inner: Any):
+        super().__init__(loader, job)
         self._inner = inner
+        self.size = inner.feed.ranks.size
+        self.batch = inner.batch
+        self.steps = len(inner)
 
     def state(self) -> dict[str, Any]:
         """Return the loader's state."""
@@ -103,39 +126,76 @@ class LoaderFeed(BatchFeed):
 class ReplayFeed(BatchFeed):
     """Any iterable, of which each rank has its own. A resume reads its epoch again from the start.
 
-    It reads one batch ahead, and the epoch ends when any rank has no more.
+    It reads one batch ahead, and the epoch ends when any rank has no more. `reason` says why the
+    ranks do not divide it; it is empty if the program has declared the data as their own.
     """
 
-    def __init__(self, loader: Any, comm: Communicator, start: tuple[int, int]):
-        super().__init__(loader)
-        self._comm = comm
+    def __init__(self, loader: Any, job: Job, start: tuple[int, int], reason: str):
+        super().__init__(loader, job)
+        self._comm = job.comm
         self._first_step, self._epoch = start
-        self._position = 0
+        self._reason = reason
+        self._is_data_loader = arrays.is_subclass(type(loader), "torch.utils.data", "DataLoader")
+        with contextlib.suppress(TypeError, NotImplementedError):
+            self.steps = len(loader)
+        self.steps = job.comm.allreduce(self.steps, "min")
+        self.batch = self.size * (loader.batch_size or 0) if self._is_data_loader else 0
+
+    def check_resumable(self, is_tracked: bool) -> None:
+        """Refuse a tracked loader, and say why the ranks do not divide this one."""
+        name = type(self.loader).__name__
+        is_list = isinstance(self.loader, Sequence)
+        if is_tracked and not is_list:
+            raise UsageError(
+                f"batches expected a {name} that is not tracked, since it keeps the position "
+                "itself; leave it out of track, or take its batches within run.steps"
+            )
+        if self._reason and (self.size > 1 or not is_list):
+            self._warn(
+                f"batches can neither divide nor position this {name}, {self._reason}; each rank "
+                "takes all its batches, and a resume reads the finished ones again. If that is "
+                "meant, give data='own'"
+            )
 
     def state(self) -> dict[str, Any]:
-        """Return the epoch, and the number of its batches that each rank has taken."""
-        return {"epoch": self._epoch, "position": self._position}
+        """Return the epoch, and the number of its batches that each of the ranks has taken."""
+        return {"epoch": self._epoch, "position": self.index, "ranks": self.size}
 
     def from_state(self, state: dict[str, Any]) -> None:
         """Skip the batches that were taken, while the generators are as the program seeded them."""
+        if state["position"] and state.get("ranks", self.size) != self.size:
+            self._warn(
+                "the ranks have their own batches, and their number has changed, so the rest of "
+                "this epoch may repeat or miss samples"
+            )
         self._epoch = state["epoch"]
-        while self._epoch == state["epoch"] and self._position < state["position"]:
+        while self._epoch == state["epoch"] and self.index < state["position"]:
             self.take()
 
+    def _seeded(self, *numbers: int) -> Any:
+        """Return the context in which a DataLoader draws the same numbers after a resume."""
+        if not self._is_data_loader:
+            return contextlib.nullcontext()
+        seed = generators.global_ones()["torch"].initial_seed()
+        own = [] if self._reason else [self.loader.generator]
+        return generators.seeded(seed, self._first_step, self._epoch, *numbers, others=own)
+
     def _rest_of_epoch(self) -> EpochBatches:
-        seeding: Any = contextlib.nullcontext()
-        if arrays.is_subclass(type(self.loader), "torch.utils.data", "DataLoader"):
-            seed = generators.global_ones()["torch"].initial_seed()
-            seeding = generators.seeded(seed, self._first_step, self._epoch)
         self._set_epoch(self._epoch)
-        with seeding:
-            batches = itertools.chain(self.loader, [_END])
-            batch = next(batches)
-        if votes.any_true(self._comm, batch is _END):
-            return
-        for following in batches:
-            is_last = votes.any_true(self._comm, following is _END)
+        with self._seeded():
+            batches = iter(self.loader)
+            batch = next(batches, _END)
+        is_last = votes.any_true(self._comm, batch is _END)
+        while not is_last:
+            with contextlib.nullcontext() if self._reason else self._seeded(self.index):
+                following = next(batches, _END)
+            ended = self._comm.allreduce(int(following is _END))
+            if 0 < ended < self.size:
+                self._warn(
+                    "the ranks have different numbers of batches, and an epoch ends with the "
+                    "fewest; shuffle, or give all ranks equally many"
+                )
+            is_last = ended > 0
             self._epoch += is_last
-            self._position = 0 if is_last else self._position + 1
             yield batch, is_last
             batch = following

@@ -1,23 +1,23 @@
 """The loops of a program, as its checkpoints record them.
 
 A resumed program starts at its top. It catches up by passing the loops that have ended, until it
-arrives at the loop of its checkpoint.
+arrives at the loop of its checkpoint. docs/reference/run.md states the rules.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcai.errors import UsageError
+from hpcai.errors import CheckpointError, UsageError
 
 MAX_LEFT_OUT = 10_000
-"""The rounds that a resume skips after an early stop. The outer loop may be endless."""
+"""The rounds that a resume passes after an early stop. The outer loop may be endless."""
 
 CHANGED_LOOPS = (
-    "a program's loops must depend neither on the number of ranks nor on run.step, and "
-    "run.batches(loader, epochs) counts epochs on any number of ranks"
+    "keep a program's loops independent of the number of ranks, as run.batches(loader, epochs) is"
 )
 
 
@@ -27,70 +27,46 @@ class LoopRecord:
 
     Attributes:
         total: the steps of the whole run; for `batches`, those of this loop.
-        code, lines: a checksum of the calling functions, and the line within each.
-        outer: the integer variables of the `for` statements around it, such as the epoch.
+        place, outer: as in a LoopSite. The place of a loop with a name is that name.
         number: how many loops the program has called before, in this start.
         end: the step after which a request or the end of its data has stopped it.
-        first_step, first_epoch, data: where `batches` began, and its position in the data.
+        first_step, first_epoch: where `batches` began.
+        data, batch_index: its position in the data, and the batches of that epoch so far.
     """
 
     has_batches: bool
     total: int | None
     epochs: int | None
-    code: int
-    lines: list[int]
-    outer: list[int]
+    name: str | None = None
+    place: str = ""
+    outer: Sequence[int] = ()
     number: int = 0
     end: int | None = None
     first_step: int = 0
     first_epoch: int = 0
     data: dict[str, Any] | None = None
+    batch_index: int | None = None
+
+    def __str__(self) -> str:
+        steps = "steps" if self.has_batches else "total"
+        given = {"epochs": self.epochs, steps: self.total, "name": self.name}
+        arguments = ", ".join(f"{key}={value!r}" for key, value in given.items() if value)
+        return (
+            f"loop {self.number + 1:,}, {'batches' if self.has_batches else 'steps'}({arguments})"
+        )
 
     @property
     def limits(self) -> tuple[int | None, int | None]:
         """Its steps and its epochs."""
         return self.total, self.epochs
 
-    @property
-    def place(self) -> tuple[int, ...]:
-        """Where the program calls it."""
-        return self.code, *self.lines
+    def is_behind(self, step: int) -> bool:
+        """Return whether it counts the run's steps, and to fewer than these."""
+        return not self.has_batches and self.total is not None and self.total < step
 
-    def may_be(self, other: LoopRecord) -> bool:
-        """Return whether these may be the same loop, perhaps before and after an edit."""
-        is_elsewhere = self.code == other.code and self.lines != other.lines
-        if other.end is not None and len(self.outer) == len(other.outer):
-            is_elsewhere |= self.outer != other.outer
-        return self.has_batches == other.has_batches and not is_elsewhere
-
-    def likeness(self, other: LoopRecord) -> tuple[bool, ...]:
-        """Return a key that is larger the more these look like the same loop."""
-        return (
-            self.code == other.code,
-            self.outer == other.outer,
-            self.limits == other.limits,
-            self.number == other.number,
-        )
-
-    def is_complete(self, step: int, epochs: int) -> bool:
-        """Return whether the loop has made all its steps or epochs, after this step of the run."""
-        steps = step - self.first_step if self.has_batches else step
-        pairs = zip((steps, epochs), self.limits, strict=True)
-        return any(limit is not None and done >= limit for done, limit in pairs)
-
-    def warning_after(self, saved: LoopRecord, step: int) -> str:
-        """Return what may surprise if this loop continues the checkpoint's, or ""."""
-        is_cut_off = saved.end is None and not saved.is_complete(step, 0)
-        is_same_round = self.number == saved.number or (
-            not self.number and self.outer == saved.outer
-        )
-        if self.has_batches or not is_cut_off or (self.total == saved.total and is_same_round):
-            return ""
-        return (
-            f"the checkpoint is of loop {saved.number + 1:,} with the total {saved.total}, and is "
-            f"continued by loop {self.number + 1:,} with {self.total}; unless that is meant, "
-            f"{CHANGED_LOOPS}"
-        )
+    def has_ended(self, step: int) -> bool:
+        """Return whether it makes no step after so many of the run."""
+        return self.end is not None or self.is_behind(step + 1)
 
 
 class LoopHistory:
@@ -99,58 +75,64 @@ class LoopHistory:
     Attributes:
         records: the first loop at each place, the latest, and those that have an `end`.
         ahead: the checkpoint's records that the program has not reached; the last is its own loop.
-        calls: the number of loops that the program has called in this start.
+        calls, called: the number of loops that this start has called, and their places.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Callable[[str], None]):
         self.records: list[LoopRecord] = []
         self.ahead: list[LoopRecord] = []
         self.calls = 0
+        self.called: set[str] = set()
         self.is_catching_up = False
-        self._saved_places: set[tuple[int, ...]] = set()
+        self._warn = warn
 
-    def resume(self, saved: Sequence[dict[str, Any]]) -> None:
+    def resume(self, saved: Sequence[dict[str, Any]], step: int, is_branch: bool) -> None:
         """Begin to catch up with a checkpoint. Those of version 0.2 have no records."""
-        self.ahead = [LoopRecord(**fields) for fields in saved]
+        for fields in map(dict, saved):
+            if "lines" in fields:  # of version 0.3
+                fields["place"] = f"{fields.pop('code')}@{fields.pop('lines')}/"
+            self.ahead.append(LoopRecord(**fields))
         self._saved_places = {loop.place for loop in self.ahead}
+        self._step = step
+        self._is_branch = is_branch
+        self._has_passed_steps = False
         self.is_catching_up = True
 
-    def begin(self, loop: LoopRecord, step: int) -> LoopRecord | None:
-        """Add the program's next loop. Return the checkpoint's record of it, if there is one."""
+    def begin(self, loop: LoopRecord, former_place: str) -> LoopRecord | None:
+        """Add the program's next loop. Return the checkpoint's record of it, if there is one.
+
+        Raises: CheckpointError if it does not fit the checkpoint's loops.
+        """
         loop.number = self.calls
-        loop.first_step = step
+        saved = None
+        if self.ahead:
+            if loop.place not in self._saved_places:
+                self._match_by_order(loop, former_place)
+            saved = self._catch_up(loop)
+            self._has_passed_steps |= not loop.is_behind(self._step)
+        elif self.is_catching_up:
+            self.is_catching_up = loop.is_behind(self._step)
         self.calls += 1
-        saved = self._catch_up(loop, step) if self.is_catching_up else None
+        self.called.add(loop.place)
         if saved is not None:
             loop.first_step = saved.first_step
             loop.first_epoch = saved.first_epoch
             loop.data = saved.data
+            loop.batch_index = saved.batch_index
             if self.is_catching_up or loop.limits == saved.limits:
                 loop.end = saved.end
-        is_repeated = len(self.records) > 1 and self.records[-1].place == self.records[-2].place
-        if is_repeated and self.records[-1].end is None:
-            self.records.pop()
-        self.records.append(loop)
+        elif self.is_catching_up:
+            return None
+        records = self.records
+        if len(records) > 1 and records[-1].place == records[-2].place and records[-1].end is None:
+            records.pop()
+        records.append(loop)
         return saved
 
-    def forget_batches(self, samples: int | None) -> None:
-        """Let the first loop begin anew, unless the checkpoint has one over as many samples."""
-        if all(not saved.data or saved.data.get("samples") != samples for saved in self.ahead):
-            self.ahead.clear()
-
-    def why_no_step(self, step: int, epochs: int) -> str:
-        """Return why a program has made no step since this one; "" if it had made them all."""
-        if self.is_catching_up:
-            return (
-                f"the program has ended before the loop in which it made step {step:,}; "
-                f"{CHANGED_LOOPS}"
-            )
-        if self.records[-1].is_complete(step, epochs) or self.records[-1].end is None:
-            return ""
-        return (
-            f"run.request_stop() has ended the last loop after step {step:,}; give it another "
-            "total to continue"
-        )
+    def require_reached(self) -> None:
+        """Raise CheckpointError if a program that could train has missed an unfinished loop."""
+        if self.ahead and self._has_passed_steps and not self.ahead[-1].has_ended(self._step):
+            raise _misfit(self.ahead[-1], "the end of the program")
 
     def last_end(self) -> int:
         """Return the step that the next total must exceed; -1 if any total will do."""
@@ -172,31 +154,80 @@ class LoopHistory:
                     f"and in new runs loop over run.batches({name}, epochs)"
                 )
 
-    def _was_left_out(self, loop: LoopRecord) -> bool:
-        """Return whether this is a round of an outer loop that the run has left before it."""
-        if not self.ahead or loop.place not in self._saved_places:
-            return False
-        is_next_round = loop.number and self.records[-1].place == loop.place
-        if not is_next_round or loop.number > self.ahead[-1].number + MAX_LEFT_OUT:
-            return False
-        here = (saved for saved in self.ahead if saved.place == loop.place)
-        return not any(saved.outer == loop.outer or not loop.has_batches for saved in here)
+    def _match_by_order(self, loop: LoopRecord, former_place: str) -> None:
+        """Give an edited program's loop the next records of its kind, best with its limits."""
+        free = [
+            saved
+            for saved in self.ahead
+            if saved.has_batches == loop.has_batches
+            and saved.name is None
+            and (not self._is_branch if loop.name else saved.place not in self.called)
+            and not _are_other_statements(saved.place, loop.place)
+            and not _are_other_statements(saved.place, former_place)
+        ]
+        places = [saved.place for saved in free if saved.limits == loop.limits]
+        if len(set(places)) > 1 and not loop.name:
+            self._warn(
+                "the program was edited, so its loops with equal arguments are matched by their "
+                "order; that is right unless it leaves out a finished one. Give them name="
+            )
+        places += [saved.place for saved in (free[-1:] if self._is_branch else free)]
+        for saved in free:
+            if saved.place == places[0]:
+                saved.place = loop.place
+                self._saved_places.add(loop.place)
 
-    def _catch_up(self, loop: LoopRecord, step: int) -> LoopRecord | None:
-        """Move past the record that is most like this loop, and return it."""
-        if self._was_left_out(loop):
+    def _catch_up(self, loop: LoopRecord) -> LoopRecord | None:
+        """Move past a loop's record and return it, or past all if the loop comes after them."""
+        last = self.ahead[-1]
+        saved = next((saved for saved in self.ahead if self._is_record_of(loop, saved)), None)
+        if saved is None and (loop.is_behind(self._step) or self._was_left_out(loop)):
             return None
-        candidates = [saved for saved in self.ahead if loop.may_be(saved)]
-        if not loop.has_batches:
-            alike = [saved for saved in candidates if saved.limits == loop.limits]
-            is_behind = loop.total is not None and loop.total < step
-            if is_behind and not alike:
-                return None
-            # A changed total is most likely that of the latest loop.
-            candidates = alike if is_behind else alike + candidates[::-1]
-        saved = max(candidates, key=loop.likeness, default=None)
+        is_unfinished = not last.has_ended(self._step)
+        if saved not in (None, last):
+            if loop.has_batches and loop.limits != saved.limits:
+                raise _misfit(saved, loop)
+        elif is_unfinished and not self._is_branch:
+            if saved is None and (loop.has_batches or last.has_batches):
+                raise _misfit(last, loop)
+            is_other_round = loop.number != last.number and loop.outer != last.outer
+            if loop.limits != last.limits or is_other_round:
+                self._warn(
+                    f"the checkpoint's {last} is continued by {loop}; unless that is meant, "
+                    f"{CHANGED_LOOPS}"
+                )
         index = len(self.ahead) if saved is None else self.ahead.index(saved)
         self.records += self.ahead[:index]
         del self.ahead[: index + 1]
         self.is_catching_up = bool(self.ahead)
         return saved
+
+    def _is_record_of(self, loop: LoopRecord, saved: LoopRecord) -> bool:
+        if (saved.place, saved.has_batches) != (loop.place, loop.has_batches):
+            return False
+        if loop.is_behind(self._step):
+            return saved.total == loop.total
+        if not saved.has_batches and saved.end is None:  # a mere counter
+            return saved is self.ahead[-1]
+        return saved.outer == loop.outer or len(saved.outer) != len(loop.outer)
+
+    def _was_left_out(self, loop: LoopRecord) -> bool:
+        """Return whether a loop without a record is a round after an early stop."""
+        last = self.ahead[-1]
+        if loop.number > last.number + MAX_LEFT_OUT:
+            raise _misfit(last, loop)
+        cannot_follow = loop.has_batches and not last.has_ended(self._step)
+        return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
+
+
+def _are_other_statements(a: str, b: str) -> bool:
+    """Return whether two places part within a function that is the same in both."""
+    common = os.path.commonprefix([a, b])  # noqa: RUF071
+    return "@" in common.rpartition("/")[2]
+
+
+def _misfit(expected: LoopRecord, got: object) -> CheckpointError:
+    return CheckpointError(
+        f"expected {expected} as in the checkpoint, got {got}; call the same loops as before, or "
+        "start afresh with --resume never"
+    )

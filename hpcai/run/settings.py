@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint import naming
@@ -19,13 +20,17 @@ UNCATCHABLE = ("KILL", "STOP")
 
 
 class RunSettings(NamedTuple):
-    """The keywords of `Run`, which documents them, except for its locations."""
+    """The arguments of `Run`, which documents them."""
 
-    checkpoint_steps: int | None
-    checkpoint_minutes: float | None
-    keep_checkpoints: int
-    signals: Sequence[str]
-    monitoring: Monitoring
+    run_dir: str | Path | None
+    resume: str | Path = "auto"
+    checkpoint_steps: int | None = None
+    checkpoint_minutes: float | None = None
+    checkpoint_dir: str | Path | None = None
+    keep_checkpoints: int = 2
+    signals: Sequence[str] = ("USR1", "TERM")
+    monitoring: Monitoring = Monitoring()
+    as_command: bool = False
 
     def shared(self) -> dict[str, Any]:
         """Return the settings that must be equal on all ranks."""

@@ -137,8 +137,8 @@ def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Pr
             INTERRUPTED,
         )
     return Preempted(
-        f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart "
-        "with --resume auto",
+        f"asked to leave: left after step {step:,} {how}; a new start with --resume auto "
+        f"continues from the last checkpoint (exit code {REQUEUE})",
         REQUEUE,
     )
 

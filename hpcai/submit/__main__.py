@@ -33,7 +33,7 @@ from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import checks, gpus, launchers, schedulers, script, sweep
-from hpcai.submit.request import Job
+from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
 from hpcai.submit.walltime import seconds
 from hpcai.train.options.help import ParserBeforeTraining
@@ -127,7 +127,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 class _Submission(NamedTuple):
     """A checked job, its script's name without the suffix, the script, and notes for the user."""
 
-    job: Job
+    job: BatchJob
     stem: str
     text: str
     notes: Sequence[str]
@@ -186,7 +186,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     return _Submission(job, "program", text, [*notes, *gpu_notes])
 
 
-def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:
+def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[str]]:
     """Return the job with a reservation and a device that agree, and notes on what was changed.
 
     program: the words before the job's arguments.
@@ -306,14 +306,14 @@ def _job(
     folder: Path,
     elastic: str | None,
     tasks: list[list[str]],
-) -> Job:
+) -> BatchJob:
     """Return the script's settings.
 
     Paths are absolute, except in training options, so you can resubmit it from any folder.
     """
     scheduler = SCHEDULERS[args.scheduler]
     default_name = scheduler.job_name(os.path.basename(os.path.abspath(folder)) or "hpcai")
-    job = Job(
+    job = BatchJob(
         name=default_name if args.name is None else args.name,
         nodes=args.nodes,
         ranks_per_node=args.ranks_per_node,

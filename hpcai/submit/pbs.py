@@ -17,7 +17,7 @@ from hpcai.core.text import short_repr
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import allocation, gpus, walltime
 from hpcai.submit.logs import LogPrinter
-from hpcai.submit.request import Job
+from hpcai.submit.request import BatchJob
 
 UNREACHABLE_AFTER = 200
 """Following stops after this many failed queries in a row: ten minutes or more."""
@@ -42,7 +42,7 @@ RESERVED_RESOURCES = {
 _JOB_ID = re.compile(r"[0-9]+(\[[0-9]*\])?(\.[\w.@-]+)?")
 
 
-def check(job: Job) -> None:
+def check(job: BatchJob) -> None:
     """Raise UsageError for further options that are not qsub's, or that the script sets."""
     for option in job.more:
         flag, value = _split(option)
@@ -79,7 +79,7 @@ def check(job: Job) -> None:
             raise UsageError(f"--select: expected an integer for {name}, got {chunk[name]!r}")
 
 
-def caveats(job: Job) -> list[str]:
+def caveats(job: BatchJob) -> list[str]:
     """Return what PBS does differently from what the job's options promise."""
     if job.max_parallel:
         return [
@@ -99,19 +99,19 @@ def _split(option: str) -> tuple[str, str]:
     return match[1], match[2]
 
 
-def _chunk(job: Job) -> dict[str, str]:
+def _chunk(job: BatchJob) -> dict[str, str]:
     """Return the resources of --select by name. PBS calls a node's resources a chunk."""
     return dict(re.findall(r"(\w+)=([^:]*)", job.select))
 
 
-def _place(job: Job) -> str:
+def _place(job: BatchJob) -> str:
     """Return the placement among the further options, if any."""
     options = ",".join(value for flag, value in map(_split, job.more) if flag == "-l")
     match = re.search(r"(?:^|,)\s*place=([^,]*)", options)
     return match[1] if match else ""
 
 
-def reservation(job: Job) -> gpus.Reservation:
+def reservation(job: BatchJob) -> gpus.Reservation:
     """Return the GPUs that the job asks for."""
     if job.gpus_per_rank:
         return gpus.Reservation(job.gpus_per_rank, "--gpus-per-rank")
@@ -129,7 +129,7 @@ def job_name(folder_name: str) -> str:
     return re.sub(r"[^A-Za-z0-9_.+-]", "_", folder_name).lstrip("_.+-")[:200] or "hpcai"
 
 
-def directives(job: Job, requeues: bool) -> list[str]:
+def directives(job: BatchJob, requeues: bool) -> list[str]:
     """Return the #PBS lines. Raises: UsageError for a text that they cannot hold."""
     if job.name != job_name(job.name):
         raise UsageError(
@@ -176,7 +176,7 @@ def _quote(label: str, text: str) -> str:
     return text if re.fullmatch(r"[\w@%+=:,./\[\]-]+", text, re.ASCII) else f'"{text}"'
 
 
-def setup(job: Job) -> list[str]:
+def setup(job: BatchJob) -> list[str]:
     """Return the script's first commands: they do what Slurm does by itself."""
     lines = [
         f"walltime_s={walltime.seconds(job.time)}",

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 
-class Job(NamedTuple):
+class BatchJob(NamedTuple):
     """The settings of a batch script; the defaults are those of slurm/train.sbatch."""
 
     name: str = "hpcai"

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.submit import gpus, pbs, slurm
-from hpcai.submit.request import Job
+from hpcai.submit.request import BatchJob
 
 
 class BatchSystem(NamedTuple):
@@ -23,12 +23,12 @@ class BatchSystem(NamedTuple):
     """The index of an array's task, in bash."""
     how_to_cancel: str
     job_name: Callable[[str], str]
-    check: Callable[[Job], None]
-    caveats: Callable[[Job], list[str]]
-    reservation: Callable[[Job], gpus.Reservation]
-    directives: Callable[[Job, bool], list[str]]
-    setup: Callable[[Job], list[str]]
-    trial: Callable[[Job, str], None]
+    check: Callable[[BatchJob], None]
+    caveats: Callable[[BatchJob], list[str]]
+    reservation: Callable[[BatchJob], gpus.Reservation]
+    directives: Callable[[BatchJob, bool], list[str]]
+    setup: Callable[[BatchJob], list[str]]
+    trial: Callable[[BatchJob, str], None]
     enqueue: Callable[[Path], tuple[str, str]]
     """Returns the job's number, and what else `follow` needs to find the job."""
     follow: Callable[[str, Sequence[Path], str], int]

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from shlex import join, quote
 
 from hpcai.submit import bash
-from hpcai.submit.request import Job
+from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
 
 LAUNCHERS = ("auto", "srun", "srun-pmix", "srun-pmi2", "srun-cray_shasta", "mpirun", "pals")
@@ -36,7 +36,7 @@ FIELD_LABELS = {
 """The names of a job's fields in messages; the other fields are options of the same name."""
 
 
-def train(job: Job) -> str:
+def train(job: BatchJob) -> str:
     """Return the batch script of a training run. With `job.tasks` it is an array job.
 
     Raises: UsageError for texts that a script cannot hold.
@@ -47,7 +47,7 @@ def train(job: Job) -> str:
     return _script(job, [purpose], "run_training")
 
 
-def program(job: Job) -> str:
+def program(job: BatchJob) -> str:
     """Return the batch script of any program. `job.arguments` is its command line.
 
     The job's Python runs a command line that begins with FILE.py or -m.
@@ -61,7 +61,7 @@ def program(job: Job) -> str:
     return _script(job, [purpose], "run_program")
 
 
-def serve(job: Job) -> str:
+def serve(job: BatchJob) -> str:
     """Return the batch script of a server. Raises: UsageError, as `train`."""
     comments = [
         "Answers requests from a checkpoint, in one allocation after another; the address is in "
@@ -74,7 +74,7 @@ def serve(job: Job) -> str:
     return _script(_checked(job)._replace(elastic="never"), comments, "run_server")
 
 
-def bench(job: Job) -> str:
+def bench(job: BatchJob) -> str:
     """Return the batch script of hpcai.bench. Raises: UsageError, as `train`."""
     comments = [
         "Compares hpcai with the site's MPI on the nodes of this allocation.",
@@ -84,7 +84,7 @@ def bench(job: Job) -> str:
     return _script(job, comments, "run_benchmark", requeues=False)
 
 
-def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = True) -> str:
+def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: bool = True) -> str:
     """Return a script that ends by calling this function of job.sh.
 
     requeues: whether the job traps USR1 and TERM, and may ask for another allocation.
@@ -126,7 +126,7 @@ def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = T
     return "\n".join(lines) + "\n"
 
 
-def _tasks(job: Job, index: str) -> list[str]:
+def _tasks(job: BatchJob, index: str) -> list[str]:
     """Return the lines that give each task of an array its options."""
     if not job.tasks:
         return []
@@ -139,7 +139,7 @@ def _tasks(job: Job, index: str) -> list[str]:
     ]
 
 
-def _checked(job: Job) -> Job:
+def _checked(job: BatchJob) -> BatchJob:
     """Return the job. Raises: UsageError if a script cannot hold one of its texts."""
     for field, value in job._asdict().items():
         for text in _texts(value):
@@ -159,10 +159,10 @@ def _texts(value: object) -> Iterator[str]:
 def templates() -> dict[str, str]:
     """Return the scripts of the folder slurm/ by their file names."""
     return {
-        "train.sbatch": train(Job()),
-        "serve.sbatch": serve(Job(name="hpcai-serve", signal_seconds=60)),
-        "bench.sbatch": bench(Job(name="hpcai-bench", time="0:15:00")),
-        "train.pbs": train(Job(scheduler="pbs")),
+        "train.sbatch": train(BatchJob()),
+        "serve.sbatch": serve(BatchJob(name="hpcai-serve", signal_seconds=60)),
+        "bench.sbatch": bench(BatchJob(name="hpcai-bench", time="0:15:00")),
+        "train.pbs": train(BatchJob(scheduler="pbs")),
     }
 
 

@@ -13,7 +13,7 @@ from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import allocation, bash, checks, gpus, launchers
 from hpcai.submit.logs import LogPrinter
-from hpcai.submit.request import Job
+from hpcai.submit.request import BatchJob
 
 GPU_VARIABLES = (
     "GRES",
@@ -70,12 +70,12 @@ States = dict[str, tuple[str, str]]
 """State and CODE:SIGNAL by job ID, which is JOB_INDEX for a task of an array."""
 
 
-def check(job: Job) -> None:
+def check(job: BatchJob) -> None:
     """Raise UsageError for further options that are not sbatch's, or that the script sets."""
     checks.check_sbatch_options(job.more)
 
 
-def reservation(job: Job) -> gpus.Reservation:
+def reservation(job: BatchJob) -> gpus.Reservation:
     """Return the GPUs that the job asks for, by any option or variable of sbatch."""
     options = {}
     for option in job.more:
@@ -99,7 +99,7 @@ def reservation(job: Job) -> gpus.Reservation:
     return max(requests, default=gpus.Reservation(whole_nodes=not shares_nodes))
 
 
-def _gpus_per_rank(option: str, value: str, job: Job) -> float | None:
+def _gpus_per_rank(option: str, value: str, job: BatchJob) -> float | None:
     """Return the GPUs that an option of sbatch reserves for each rank; None for other options."""
     sharing_ranks = {
         "gpus": job.nodes * job.ranks_per_node,
@@ -119,7 +119,7 @@ def _gpus_per_rank(option: str, value: str, job: Job) -> float | None:
     return None if count is None else count / sharing_ranks[option]
 
 
-def directives(job: Job, requeues: bool) -> list[str]:
+def directives(job: BatchJob, requeues: bool) -> list[str]:
     """Return the #SBATCH lines. Raises: UsageError for a text that they cannot hold."""
     log = "%x-%j.log"
     if job.folder:
@@ -160,7 +160,7 @@ def _quote_option(option: str) -> str:
     return " ".join(bash.for_slurm("--sbatch", word) for word in words)
 
 
-def check_with_slurm(job: Job, script: str) -> None:
+def check_with_slurm(job: BatchJob, script: str) -> None:
     """Raise UsageError if Slurm lacks the launcher's plugin, or would reject the script."""
     if plugin := job.launcher.partition("srun-")[2]:
         listing = "".join(_query("srun", "--mpi=list"))

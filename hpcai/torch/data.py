@@ -206,6 +206,9 @@ class _ResumableBatches:
     def __len__(self) -> int:
         return len(self.totals(0))
 
+    def remaining(self) -> int:
+        return int(self.totals(self.position).sum())
+
     def totals(self, position: int) -> Array:
         """Return the size of each global batch from a position on.
 
@@ -456,6 +459,10 @@ class StatefulDataLoader(torch_data.DataLoader):
     def last_batch(self) -> int:
         """The size of the latest global batch, by which to divide a sum over samples."""
         return int(self._order.last_batch)
+
+    def remaining(self) -> int:
+        """Return the number of samples that all ranks together have left in this epoch."""
+        return int(self._order.remaining())
 
     def set_epoch(self, epoch: int) -> None:
         """Go to the start of an epoch, unless the position is in that epoch already."""

@@ -63,14 +63,14 @@ def after_step(training: Training) -> None:
         differ; NonFiniteError for a queued step.
     """
     step = training.progress.step
-    training.run.advance(step, training.summed_votes)
+    training.job.advance(step, training.summed_votes)
     due = training.is_due(step) or signals.check(training.summed_votes, step)
     if training.queued is not None and (due or training.summed_votes[signals.COMPARE]):
         training.queued.settle()
     if training.guard is not None:
         guard.after_step(training, bool(due))
     with training.replica.together():
-        training.run.process_votes()
+        training.job.process_votes()
         if training.summed_votes[signals.COMPARE]:
             training.reporter.compare()
         # Rank 0's clock decides when the ranks next compare their statistics.
@@ -117,7 +117,7 @@ def _evaluate_and_checkpoint(training: Training) -> None:
     checkpoint_is_due = checkpoint_steps > 0 and (
         epoch_ends or progress.step % checkpoint_steps == 0
     )
-    training.run.conclude_step(
+    training.job.conclude_step(
         checkpoint=checkpoint_is_due or early_stopping.just_improved(progress, stopping),
         last=run_ends,
     )

@@ -427,7 +427,7 @@ def _handle_fault(training: Training, fault: Fault, when: str) -> None:
         raise error
     if training.failures.is_elastic:
         _report(training, error, when, "left")
-        training.run.events.flush()
+        training.job.events.flush()
         world.barrier()
         if world.rank in faulty_ranks:
             deadlines.quit()

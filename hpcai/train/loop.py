@@ -8,7 +8,8 @@ from functools import partial
 from time import time
 from typing import Any
 
-from hpcai.comm import Communicator, Membership, job, timeouts
+from hpcai.comm import Communicator, Membership, timeouts
+from hpcai.comm import job as processes
 from hpcai.core.output import ignoring_write_errors
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
@@ -25,7 +26,8 @@ from hpcai.errors import (
 )
 from hpcai.monitor import Sink
 from hpcai.run import recovery, signals
-from hpcai.run.run import Run
+from hpcai.run.job import Job
+from hpcai.run.settings import RunSettings
 from hpcai.train import guard, step_functions
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
@@ -76,8 +78,8 @@ def run_to_end(
         if ranks is None:  # a spare rank waits until another one fails
             return continue_run(*spares.stand_by(options.signals, dataset, membership), sinks)
 
-        # Entering the run locks its folder.
-        with contextlib.closing(membership), _new_run(draft, ranks, sinks) as run:
+        # Opening the job locks its folder.
+        with contextlib.closing(membership), _new_job(draft, ranks, sinks).opened() as job:
             plan = resolve.finalize(draft, dataset, ranks)
             replica = _new_replica(plan, dataset, ranks)
             tokenizer_files, tokens = _read_tokenizer(plan, ranks)
@@ -85,14 +87,14 @@ def run_to_end(
             undo = FolderUndo(plan.origins.folder, plan.outputs)
             ranks.on_root(undo.record)
             # a fresh run moves an earlier run's files aside
-            progress = _resume_or_start(run, plan, dataset, replica)
+            progress = _resume_or_start(job, plan, dataset, replica)
             with undo.on_refusal(lambda: progress.step > 0):
                 ranks.on_root(
                     lambda: outputs.write_tokenizer(
                         tokenizer_files, plan.origins.folder.local_folders()
                     )
                 )
-                training = _new_training(run, plan, dataset, replica, progress, membership)
+                training = _new_training(job, plan, dataset, replica, progress, membership)
             training.in_script = in_script
             training.tokens = tokens
 
@@ -119,17 +121,17 @@ def continue_run(
     """
     plan = invitation.plan
     _set_timeout(plan.failures, comm)
-    joining = _new_run(plan, comm, sinks).joining(invitation.token, invitation.progress.step)
-    with contextlib.closing(membership), joining as run:
-        training = _new_training(run, plan, dataset, replica, invitation.progress, membership)
+    joining = _new_job(plan, comm, sinks).joining(invitation.token, invitation.progress.step)
+    with contextlib.closing(membership), joining as job:
+        training = _new_training(job, plan, dataset, replica, invitation.progress, membership)
         training.summed_votes = invitation.summed_votes
         training.lost = invitation.lost
         training.failed_at = invitation.failed_at
         training.in_script = invitation.in_script
         training.is_replacement = is_replacement
-        run.recoveries += invitation.recoveries
+        job.recoveries += invitation.recoveries
         recover.finish_recovery(training, [])
-        run.note_recovery(training.lost, membership.target_size, time() - training.failed_at)
+        job.note_recovery(training.lost, membership.target_size, time() - training.failed_at)
         with training.reporter.closing():
             return _train_with_recovery(training)
 
@@ -152,25 +154,16 @@ def _set_timeout(failures: Failures, comm: Communicator) -> None:
         comm.set_timeout(failures.stall_timeout_s)
 
 
-def _new_run(plan: TrainingPlan, comm: Communicator, sinks: Sequence[Sink]) -> Run:
-    """Return the Run for the plan's folder, checkpoints and monitoring, not yet entered."""
-    folder = plan.origins.folder
-    monitoring = plan.outputs.monitoring
-    return Run(
-        folder.run_dir,
-        comm,
-        resume=folder.resume,
-        checkpoint_minutes=None,
-        checkpoint_dir=folder.checkpoint_dir,
+def _new_job(plan: TrainingPlan, comm: Communicator, sinks: Sequence[Sink]) -> Job:
+    """Return the job of the plan's folder, checkpoints and monitoring, not yet opened."""
+    settings = RunSettings(
+        **plan.origins.folder._asdict(),
         keep_checkpoints=plan.checkpointing.keep,
         signals=plan.checkpointing.signals,
-        metrics_file=monitoring.metrics_file,
-        metrics_textfile=monitoring.textfile,
-        metrics_port=monitoring.port,
-        tensorboard=monitoring.tensorboard,
-        sinks=sinks,
+        monitoring=plan.outputs.monitoring._replace(sinks=sinks, quiet=False),
         as_command=True,
     )
+    return Job(comm, settings)
 
 
 def _new_replica(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Replica:
@@ -184,13 +177,13 @@ def _new_replica(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Re
     return replica
 
 
-def _resume_or_start(run: Run, plan: TrainingPlan, dataset: Dataset, replica: Replica) -> Progress:
+def _resume_or_start(job: Job, plan: TrainingPlan, dataset: Dataset, replica: Replica) -> Progress:
     """Load the resumed checkpoint or --weights, if any, and return the progress. Collective."""
     if plan.privacy is None:
-        return resume.start(plan.origins, plan.record, replica, run)
+        return resume.start(plan.origins, plan.record, replica, job)
     sampling_rate = min(1.0, plan.batching.size / dataset.train_samples)
     return budget.start(
-        plan.privacy, sampling_rate, plan.total_steps, plan.origins, plan.record, replica, run
+        plan.privacy, sampling_rate, plan.total_steps, plan.origins, plan.record, replica, job
     )
 
 
@@ -218,7 +211,7 @@ def _read_tokenizer(
 
 
 def _new_training(
-    run: Run,
+    job: Job,
     plan: TrainingPlan,
     dataset: Dataset,
     replica: Replica,
@@ -229,7 +222,7 @@ def _new_training(
     total_steps = plan.total_steps
     steps_per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
     reporter = Reporter(
-        run,
+        job,
         plan.reports,
         plan.outputs,
         plan.record,
@@ -240,7 +233,7 @@ def _new_training(
         steps_per_epoch,
     )
     return Training(
-        run,
+        job,
         plan,
         dataset,
         membership,
@@ -257,26 +250,26 @@ def _begin(training: Training) -> None:
 
     Collective.
     """
-    run = training.run
+    job = training.job
     origins = training.origins
-    steps_are_left = run.step < training.total_steps
-    if run.comm.on_root(lambda: resume.is_outdated(origins, training.saver.store, run.step)):
-        run.saved_step = -1  # so that this step is saved again
+    steps_are_left = job.step < training.total_steps
+    if job.comm.on_root(lambda: resume.is_outdated(origins, training.saver.store, job.step)):
+        job.saved_step = -1  # so that this step is saved again
     if steps_are_left:
-        run.prepare_checkpoints(training.checkpoints_to_fit())
-    run.comm.on_root(
-        lambda: training.reporter.open(resume.changed(origins, training.plan.record, run.step))
+        job.prepare_checkpoints(training.checkpoints_to_fit())
+    job.comm.on_root(
+        lambda: training.reporter.open(resume.changed(origins, training.plan.record, job.step))
     )
     if training.privacy is not None:
-        run.comm.on_root(lambda: budget.announce(training))
+        job.comm.on_root(lambda: budget.announce(training))
     if steps_are_left:
-        run.leave_branch()
+        job.leave_branch()
     before_first_step(training)
 
 
 def _train_with_recovery(training: Training) -> RunResult:
     """Continue the run to its end. With --elastic it continues after ranks fail, if it can."""
-    with _explain_errors(training), training.run.voting():
+    with _explain_errors(training), training.job.voting():
         if not training.failures.is_elastic:
             return _train_and_finish(training)
         timeouts.survive_timeouts()
@@ -294,7 +287,7 @@ def _recover(training: Training) -> None:
         recover.recover(training)
     except (RanksLost, NonFiniteError):
         with contextlib.suppress(RankFailed):
-            _release_replacements(training, job.init())
+            _release_replacements(training, processes.init())
         raise
 
 
@@ -330,7 +323,7 @@ def _release_replacements(training: Training, comm: Communicator) -> Communicato
     """Return the communicator of the ranks that continue with their program; None on the others."""
     if training.failures.elastic != "grow":
         return comm
-    return job.release_newcomers(comm, training.is_replacement)
+    return processes.release_newcomers(comm, training.is_replacement)
 
 
 def _train(training: Training) -> None:
@@ -339,7 +332,7 @@ def _train(training: Training) -> None:
     try:
         training.bind_source()
         after_step(training)
-        for _ in training.run.remaining_steps(training.total_steps):
+        while training.job.step < training.total_steps and not training.job.is_concluded:
             _step(training)
             # The errors of abandoned attempts were kept only to keep their arrays alive.
             training.membership.given_up.clear()

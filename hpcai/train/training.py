@@ -22,7 +22,7 @@ from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn.losses import append_sample_weights
 from hpcai.optim.schedules import Schedule
 from hpcai.run import signals
-from hpcai.run.run import Run
+from hpcai.run.job import Job
 from hpcai.run.saving import Saver
 from hpcai.strategies.strategy import Batch, StepReport
 from hpcai.train import step
@@ -64,7 +64,7 @@ class RankState(NamedTuple):
 class Training:
     """One rank's training: the state that steps change, and all that a recovery needs."""
 
-    run: Run
+    job: Job
     plan: TrainingPlan
     """For the loop, and for rebuilding a replica. Steps read the groups below."""
     dataset: Dataset
@@ -142,13 +142,13 @@ class Training:
     @property
     def comm(self) -> Communicator:
         """The ranks that train."""
-        return self.run.comm
+        return self.job.comm
 
     @property
     def saver(self) -> Saver:
         """Writes the run's checkpoints."""
-        assert self.run.saver is not None
-        return self.run.saver
+        assert self.job.saver is not None
+        return self.job.saver
 
     @property
     def folder(self) -> Path:
@@ -198,7 +198,7 @@ class Training:
         self.replica = state.replica
         self.progress = state.progress
         self._give_state_to_run()
-        self.run.switch_to(state.comm, state.progress.step)
+        self.job.switch_to(state.comm, state.progress.step)
         self.reporter.switch_ranks(state.replica, state.progress)
 
     def bind_source(self) -> None:
@@ -212,8 +212,8 @@ class Training:
             self.dataset.source().bind(self.comm, self.replica.role.asynchronous)
 
     def _give_state_to_run(self) -> None:
-        self.replica.votes = self.run.votes
-        self.run.state = ReplicaState(self.plan.record, self.replica, self.progress)
+        self.replica.votes = self.job.votes
+        self.job.state = ReplicaState(self.plan.record, self.replica, self.progress)
 
     def reset_for_new_ranks(self) -> None:
         """Reset what depends on the set of ranks, after it has changed."""
@@ -240,7 +240,7 @@ class Training:
         """Count and report a step."""
         self.progress.add(report.loss_sum, report.targets)
         self.summed_votes = report.votes
-        self.run.advance(self.progress.step, report.votes)
+        self.job.advance(self.progress.step, report.votes)
         balance = self.replica.balance
         if balance is not None:
             update_s = self.replica.update_s

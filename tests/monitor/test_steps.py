@@ -12,7 +12,8 @@ from hpcai.core import strict_json
 from hpcai.errors import CheckpointError
 from hpcai.monitor.steps import MetricsFile
 from hpcai.run import saving, signals
-from hpcai.run.run import Run
+from hpcai.run.job import Job
+from hpcai.run.settings import RunSettings
 from hpcai.strategies.strategy import StepReport
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
@@ -140,7 +141,7 @@ def reporter(tmp_path, comm, chosen, step):
     """One that has seen no step."""
     data = load(chosen, comm)
     progress = Progress(step, [{"step": step, "loss": 1.0, "test_loss": 1.0, "test_accuracy": 0.5}])
-    run = Run(tmp_path / "run", comm)
+    run = Job(comm, RunSettings(tmp_path / "run"))
     run.step = step
     plan = planned.plan_of(chosen, data, comm.size)
     return Reporter(

@@ -7,25 +7,31 @@ from unittest import mock
 
 import hpcai
 from hpcai.checkpoint import naming
+from hpcai.run.exchange import CHECKPOINT
+from hpcai.run.steps import Steps
 from hpcai.run.tracked import kinds, tree
 from tests.support.command import wait_for
 
 
 def result_of(program, name="", at=-1):
     """Return the program's steps, and a digest of the model that it ends with on each rank."""
-    remaining_steps = hpcai.Run.remaining_steps
+    remaining_steps = Steps.until
 
-    def disturbed(run, total):
-        for step in remaining_steps(run, total):
+    def disturbed(steps, numbers):
+        run = steps.job
+        for step in numbers:
             if name == "KILL":
-                run.request_checkpoint()
+                steps.exchange.request(CHECKPOINT)
             yield step
             if step == at and run.comm.rank == run.comm.size - 1:
                 if name == "KILL" and step:
                     wait_for((run.path / "checkpoints" / naming.name_of(step)).exists)
                 signal.raise_signal(signal.Signals[f"SIG{name}"])
 
-    with mock.patch.object(hpcai.Run, "remaining_steps", disturbed):
+    def until(steps, *limits):
+        return disturbed(steps, remaining_steps(steps, *limits))
+
+    with mock.patch.object(Steps, "until", until):
         names = runpy.run_path(str(program), run_name="__main__")
     digest = tree.digest_of_all(tree.digests(kinds.describe(names["model"], ""), ""))
     return names["run"].step, names["run"].comm.allgather_object(digest)

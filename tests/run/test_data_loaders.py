@@ -1,9 +1,11 @@
 """`Run.batches` over PyTorch's DataLoaders, and PyTorch's state that nobody tracks."""
 
 import contextlib
+import functools
 import itertools
 import multiprocessing
 import random
+import re
 
 import numpy as np
 import pytest
@@ -274,3 +276,137 @@ def test_an_evaluation_and_a_branch_with_other_data_get_all_batches(tmp_path):
     assert start(None, two, resume=tmp_path) == [[0, 1], [0, 1]]
     assert start(tmp_path / "tuned", three, resume=tmp_path) == [[0, 1], [0, 1, 2]]
     assert start(tmp_path / "same", two, resume=tmp_path) == [[0, 1]]
+
+
+def test_a_tracked_loader_resumes_at_the_end_of_an_epoch(tmp_path):
+    for epochs in (1, 3):
+
+        def body(run, make, epochs=epochs):
+            loader = run.track(loader=stateful(SAMPLES, 7, sampler=spread(run.comm)))
+            for epoch in range(epochs):
+                for _, batch in zip(run.steps(2 * (epoch + 1)), loader, strict=False):
+                    make(batch.tolist())
+
+        made = start(tmp_path, body)
+    assert made == start(None, body)
+
+
+class Computed(data.Dataset):
+    def __init__(self, function):
+        self.function = function
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        return self.function(index)
+
+
+def flip():
+    return np.random.default_rng().random()
+
+
+@pytest.mark.parametrize(
+    "sample, declared, count, advice",
+    [
+        (lambda rank, index: (index, 0), None, 12, ""),
+        (lambda rank, index: (index * rank, 0), None, 24, "meant, give data='own'"),
+        (lambda rank, index: (index, rank * (index > 9)), None, 24, "meant, give data='own'"),
+        (lambda rank, index: (flip(), f"rank {rank}"), None, 24, "meant, give data='own'"),
+        (lambda rank, index: (flip(), index), None, 12, "give data='shared'"),
+        (lambda rank, index: (0, 0), None, 12, "give data='shared'"),
+        (lambda rank, index: (0, 0), "own", 24, ""),
+        (lambda rank, index: (index, rank), "shared", 12, ""),
+    ],
+)
+def test_ranks_divide_only_shared_data(capsys, sample, declared, count, advice):
+    def body(run, make):
+        loader = data.DataLoader(Computed(functools.partial(sample, run.comm.rank)), 4)
+        for x, _ in run.batches(loader, data=declared):
+            make(run.comm.allreduce(len(x)))
+
+    assert sum(start(None, body, 2)) == count
+    said = [line for line in capsys.readouterr().err.splitlines() if "data=" in line]
+    assert [advice in line for line in said] == [True] * bool(advice)
+
+
+def test_own_data_resume_with_their_random_transforms(tmp_path):
+    def body(run, make):
+        torch.manual_seed(0)
+        loader = data.DataLoader(Noise(), 2, shuffle=True, generator=torch.Generator())
+        for batch in run.batches(loader, 2, data="own"):
+            make([run.batch_index, batch.tolist(), torch.rand(()).item()])
+
+    assert [start(tmp_path, body, leave_at=step) for step in range(6)][-1] == start(None, body)
+
+
+def test_own_data_name_the_batches_that_they_lose(tmp_path, capsys):
+    def body(run, make):
+        for batch in run.batches(range(3 + run.comm.rank), data="own"):
+            make(batch)
+
+    start(tmp_path, body, leave_at=0)
+    assert start(tmp_path, body, 2) == [0, 1, 2]
+    changed, uneven = capsys.readouterr().err.splitlines()
+    assert "their number has changed" in changed
+    assert "different numbers of batches" in uneven
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("kind", LOADERS)
+def test_the_plan_is_true_and_an_evaluation_counts_each_sample_once(comm, capsys, kind):
+    def squares(x):
+        seen.extend(x.tolist())
+        return {"square": x**2, "odd": x % 2 == 1}
+
+    seen = []
+    with hpcai.Run(None, comm) as run:
+        batches = [comm.allreduce(len(x)) for x in run.batches(LOADERS[kind](comm))]
+        assert run.evaluate(LOADERS[kind](comm), squares) == {"square": 58.5, "odd": 0.5}
+    assert comm.allreduce(len(seen)) == 14
+    said = comm.broadcast_object(capsys.readouterr().err)
+    assert re.search(f"batch of {batches[0]}, .*; {len(batches)} steps an epoch", said)
+    assert (f"batch_size={comm.size})" in said) == (kind == "single samples")
+
+
+def test_an_evaluation_takes_all_of_each_ranks_own_data():
+    def body(run, make):
+        make(run.evaluate([np.full(2, run.comm.rank)] * run.comm.rank, abs))
+
+    assert start(None, body, 3) == [10 / 6]
+
+
+@pytest.mark.parametrize(
+    "call, words",
+    [
+        (lambda run: run.evaluate([np.ones(2)], np.mean), "a value for each sample"),
+        (lambda run: run.evaluate(data.DataLoader(SAMPLES, drop_last=True), abs), "drop_last"),
+        (lambda run: run.batches([1], data="shared"), "a loader that the ranks can divide"),
+        (lambda run: run.batches([1], data=True), "data: expected"),
+        (lambda run: run.batches([1], name=1), "name: expected a string"),
+    ],
+)
+def test_wrong_arguments_are_refused(call, words):
+    with pytest.raises(UsageError, match=words):
+        start(None, lambda run, make: call(run))
+
+
+def test_the_index_within_an_epoch_survives_a_resume(tmp_path):
+    def body(run, make):
+        loader = data.DataLoader(SAMPLES, batch_sampler=[[0], [1, 2, 3], [4]])
+        for _ in run.batches(loader, 2):
+            make((run.batch_index, run.starts_epoch))
+
+    made = [start(tmp_path, body, leave_at=step) for step in range(6)][-1]
+    assert made == [(0, True), (1, False), (2, False)] * 2
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("offset", [0, 1])
+def test_equal_noise_on_all_ranks_gets_a_warning(comm, capsys, offset):
+    torch.manual_seed(offset * comm.rank)
+    with hpcai.Run(None, comm) as run:
+        for x in run.batches(data.DataLoader(SAMPLES, 5)):
+            torch.rand(len(x))
+    advice = "torch.manual_seed(seed + run.comm.rank)"
+    assert comm.allreduce(capsys.readouterr().err.count(advice)) == 1 - offset

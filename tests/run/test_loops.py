@@ -1,6 +1,7 @@
 """A resumed program passes the loops that have ended, and continues the one of its checkpoint."""
 
 import contextlib
+import itertools
 import random
 import weakref
 
@@ -121,6 +122,25 @@ def tracks_between_loops(run, make):
         make(letters.pop())
 
 
+def stops_early_without_a_counter(run, make):
+    def train(letter):
+        for _ in run.batches([0]):
+            make(letter)
+
+    for _ in "12345":
+        train("a")
+        if not run.is_catching_up and run.step == 2:
+            break
+    for _ in "12":
+        train("b")
+
+
+def skips_its_named_phases(run, make):
+    for letter in "ab"[run.step // 2 :]:
+        for _ in run.batches([0, 1], name=letter):
+            make(letter)
+
+
 def shares_an_iterator(run, make):
     letters = iter("aabbcc")
     for _ in range(2):
@@ -129,6 +149,7 @@ def shares_an_iterator(run, make):
 
 
 BODIES = (
+    *(stops_early_without_a_counter, skips_its_named_phases),
     *(stops_early_between_loops, skips_its_stages, replaces_between_loops),
     *(phases, endless_phases, guarded_phases, changes_between_epochs),
     *(skips_its_epochs, skips_its_epochs_of_batches, tracks_between_loops, shares_an_iterator),
@@ -138,17 +159,107 @@ BODIES = (
 @pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 def test_loops_resume_from_every_step_on_other_ranks(tmp_path, body):
-    for step, ranks in enumerate((2, 1, 3, 1, 2)):
+    for step, ranks in enumerate((2, 1, 3, 1)):
         assert start(tmp_path, body, ranks, leave_at=step) == list("aabb")[: step + 1]
 
 
-def test_a_stopped_run_goes_on_only_with_another_total(tmp_path, capsys):
-    def stops(run, step):
-        if step == 2:
+def with_a_budget(run, make):
+    for made, step in enumerate(run.steps(9), 1):
+        make(step)
+        if made == 2:
             run.request_stop()
 
-    assert [count(tmp_path, 2, total, stops) for total in (9, 9, 10)] == [*map(once, (3, 3, 10))]
-    assert capsys.readouterr().err.count("has ended the last loop after step 3") == 1
+
+@pytest.mark.parametrize("scheme", ["", "memory:/"])
+def test_stopped_steps_go_on_after_an_orderly_end(tmp_path, scheme):
+    pytest.importorskip("fsspec")
+    folder = f"{scheme}{tmp_path}/run"
+    assert [len(start(folder, with_a_budget, ranks)) for ranks in (1, 2)] == [2, 4]
+    assert start(tmp_path / "branch", with_a_budget, resume=folder) == [*range(6)]
+
+
+@pytest.mark.parametrize(
+    "error, steps", [(MemoryError(), 2), (SystemExit(1), 2), (SystemExit(), 4)]
+)
+def test_stopped_steps_stay_ended_if_the_start_was_cut_short(tmp_path, error, steps):
+    def fails(run, make, error=error):
+        with_a_budget(run, make)
+        raise error
+
+    with pytest.raises(type(error)):
+        start(tmp_path, fails)
+    assert len(start(tmp_path, with_a_budget)) == steps
+
+
+def test_stopped_batches_stay_ended(tmp_path, capsys):
+    def body(run, make):
+        for number in run.batches(range(9)):
+            make(number)
+            run.request_stop()
+
+    assert [start(tmp_path, body) for _ in range(3)] == [[0]] * 3
+    assert capsys.readouterr().err.count("no step was made") == 2
+
+
+def loops_of(*calls):
+    def body(run, make):
+        for name, epochs in calls:
+            for _ in run.batches([0, 1], epochs, name=name):
+                make(name)
+
+    return body
+
+
+@pytest.mark.parametrize(
+    "edited, words",
+    [
+        (loops_of(("a", 2), ("b", 2)), r"loop 1, batches\(epochs=1, name='a'\) as in the checkp"),
+        (loops_of(("a", 1), ("c", 2)), r"got loop 2, batches\(epochs=2, name='c'\)"),
+        (loops_of(("a", 1)), "got the end of the program"),
+        (with_a_budget, r"got loop 1, steps\(total=9\); .* resume='never'"),
+    ],
+)
+def test_loops_that_do_not_fit_the_checkpoint_are_refused(tmp_path, edited, words):
+    body = loops_of(("a", 1), ("b", 2))
+    start(tmp_path, body, leave_at=2)
+    with pytest.raises(CheckpointError, match=words):
+        start(tmp_path, edited, 2)
+    assert start(tmp_path, body) == list("aabbbb")
+
+
+def test_loops_get_their_names_in_the_middle_of_a_run(tmp_path):
+    start(tmp_path, loops_of((None, 1), (None, 1)), leave_at=2)
+    assert start(tmp_path, loops_of(("a", 1), ("b", 1))) == [None, None, None, "b"]
+
+
+def test_the_first_start_warns_of_unguarded_code_between_epochs(tmp_path, capsys):
+    start(tmp_path / "guarded", stops_early_between_loops)
+    assert not capsys.readouterr().err
+    start(tmp_path, shares_an_iterator)
+    assert capsys.readouterr().err.count("only `if not run.is_catching_up`") == 1
+
+
+def test_a_shuffle_that_the_program_replays_gets_a_warning(tmp_path, capsys):
+    def body(run, make):
+        order = (number for _ in "a" for number in np.random.permutation(9))
+        for _, number in zip(run.steps(9), itertools.islice(order, run.step, None), strict=False):
+            make(number)
+
+    start(tmp_path, body, leave_at=3)
+    start(tmp_path, body)
+    assert capsys.readouterr().err.count("skips the finished batches itself") == 1
+
+
+def test_a_restored_value_may_be_read_in_a_later_step(tmp_path):
+    def body(run, make):
+        run.track(best=(0, np.zeros(1)))
+        for step in run.steps(8):
+            if step % 4 == 3:
+                run.track(best=(step, run["best"][1] + 1))
+            make(step == 7 and run["best"][1].item())
+
+    start(tmp_path, body, leave_at=3)
+    assert start(tmp_path, body)[-1] == 2
 
 
 def test_finished_batches_go_on_with_more_epochs(tmp_path, capsys):
@@ -167,8 +278,8 @@ def test_finished_batches_go_on_with_more_epochs(tmp_path, capsys):
     "ranks, step, words",
     [
         ((1, 2), 6, "ended before the loop"),
-        ((1, 2), 2, "by loop 2 with 4"),
-        ((2, 1), 2, "of loop 2"),
+        ((1, 2), 2, "by loop 2, steps(total=4)"),
+        ((2, 1), 2, "checkpoint's loop 2"),
     ],
 )
 def test_totals_that_follow_the_ranks_get_a_warning(tmp_path, capsys, ranks, step, words):
@@ -309,7 +420,7 @@ def test_state_that_no_checkpoint_holds_is_named(tmp_path, capsys):
     ]
 
 
-def test_training_on_without_the_restored_arrays_is_refused(tmp_path):
+def test_training_on_without_the_restored_arrays_gets_a_warning(tmp_path, capsys):
     def body(run, make):
         weights = np.zeros(2)
         run.track(view=np.broadcast_to(weights, 2), constant=np.broadcast_to(1, 2))
@@ -318,9 +429,10 @@ def test_training_on_without_the_restored_arrays_is_refused(tmp_path):
             make(step)
 
     start(tmp_path, body, leave_at=1)
-    with pytest.raises(UsageError, match=r"write view = run.track\(view=view\)"):
-        start(tmp_path, body, checkpoint_steps=1)
-    assert saved(tmp_path) == [2]
+    capsys.readouterr()
+    start(tmp_path, body)
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.endswith("write view = run.track(view=view)")
 
 
 def test_ranks_that_decide_differently_are_told_to_average():

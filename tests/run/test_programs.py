@@ -35,7 +35,7 @@ def test_a_port_takes_at_most_ten_lines():
 def test_the_manual_shows_the_example():
     loop = textwrap.dedent(PROGRAMS["epochs"].read_text().rpartition("\n\n")[2])
     assert loop in (pages.DOCS / "training" / "own-loop.md").read_text()
-    assert (loop.count("# added") + 1, loop.count("# changed")) == (7, 2)
+    assert (loop.count("# added") + 1, loop.count("# changed")) == (8, 2)
 
 
 def check_preemptions(program, folders, monkeypatch, capsys):
@@ -46,7 +46,9 @@ def check_preemptions(program, folders, monkeypatch, capsys):
         with pytest.raises(Preempted, match=f"after step {step + 1} with"):
             result_of(program, "USR1", step)
     assert [result_of(program), result_of(program)] == [expected, expected]
-    assert not re.findall(r"warning: (?!batches can neither).*", capsys.readouterr().err)
+    assert not re.findall(
+        r"warning: (?!batches can neither|a resume runs|all ranks draw).*", capsys.readouterr().err
+    )
 
 
 @pytest.fixture

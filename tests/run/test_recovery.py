@@ -14,7 +14,7 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import FolderTaken, RankFailed, RanksLost, StallError
 from hpcai.run import recovery
-from hpcai.run import run as run_module
+from hpcai.run import steps as steps_module
 from hpcai.run.exchange import StepExchange
 from hpcai.run.lock import Locks
 from tests.run.ranks import on_ranks
@@ -34,7 +34,7 @@ def ulfm(monkeypatch):
     monkeypatch.setattr(ThreadTransport, "shrink", lambda self: self.split(0, self.rank))
     monkeypatch.setattr(job, "adopt", mock.Mock())
     monkeypatch.setattr(timeouts, "start_watchdog", mock.Mock())
-    monkeypatch.setattr(run_module, "perf_counter", lambda: 7.0)
+    monkeypatch.setattr(steps_module, "perf_counter", lambda: 7.0)
 
 
 def survivors_of(ranks, program):

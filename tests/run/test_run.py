@@ -18,7 +18,7 @@ from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, FolderTaken, HpcaiError, Preempted, UsageError
 from hpcai.run import lock, signals
-from hpcai.run import run as run_module
+from hpcai.run import steps as steps_module
 from tests.run.ranks import on_ranks
 from tests.support.command import wait_for
 
@@ -95,7 +95,7 @@ def test_checkpoints_come_by_steps_and_at_the_end(tmp_path):
 )
 def test_checkpoints_come_by_minutes(tmp_path, monkeypatch, settings, steps):
     clock = [0.0]
-    monkeypatch.setattr(run_module, "monotonic", lambda: clock[0])
+    monkeypatch.setattr(steps_module, "monotonic", lambda: clock[0])
 
     def a_minute_passes(run, step):
         clock[0] += 60

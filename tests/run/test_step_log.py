@@ -31,7 +31,8 @@ def test_times_leave_out_checkpoints_and_pauses(tmp_path, monkeypatch, capsys, c
         for total in (1, 4):
             for step in run.steps(total):
                 clock.now += [10, 5, 9, 16][step]
-            clock.now += 50
+            if not run.is_catching_up:
+                clock.now += 50
     step_ms = [line["step_ms"] for line in lines(tmp_path / "metrics.jsonl")]
     assert step_ms == pytest.approx([10_000, 5000, 9000, 16_000])
     summary = step_log.read_summary(tmp_path / "summary.json")

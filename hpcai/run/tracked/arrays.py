@@ -15,6 +15,9 @@ import numpy as np
 from hpcai.core.xp import Array, copy_into, on_its_gpu, to_host
 from hpcai.errors import CheckpointError
 
+DTENSOR = "dtensor"
+"""The trait of a DTensor."""
+
 
 class ArrayLibrary(NamedTuple):
     """What tracking needs of a library's arrays.
@@ -94,17 +97,27 @@ def _cupy_make(values: Array, traits: Sequence[str], like: Any) -> Any:
         return cupy.array(values)
 
 
+def is_dtensor(x: Any) -> bool:
+    """Return whether a value is a DTensor. Its `host` values are only this rank's part."""
+    return is_subclass(type(x), "torch.distributed.tensor", "DTensor")
+
+
+def _local(x: Any) -> Any:
+    """Return this rank's part of a tensor, after the collective that makes it has ended."""
+    x = x.detach().to_local() if is_dtensor(x) else x
+    return x.wait() if hasattr(x, "wait") else x
+
+
 def _torch_traits(x: Any) -> list[str]:
     """Return which of "requires_grad" and "is_cuda" hold for a tensor.
 
     Raises: TypeError if the tensor cannot be saved.
     """
     torch = sys.modules["torch"]
+    if is_dtensor(x):
+        return [*_torch_traits(_local(x)), DTENSOR]
     if type(x) not in (torch.Tensor, torch.nn.Parameter):
-        raise TypeError(
-            f"a {type(x).__name__}; track plain tensors, and the local part of a DTensor by "
-            "hpcai.sharded"
-        )
+        raise TypeError(f"a {type(x).__name__}; track plain tensors or DTensors")
     if x.layout != torch.strided or x.is_quantized or x.is_meta or x.is_nested:
         raise TypeError("a sparse, quantized, nested or meta tensor; track dense tensors")
     _torch_dtype(x.dtype)  # raises TypeError if numpy lacks the dtype
@@ -123,7 +136,7 @@ def _torch_dtype(dtype: Any) -> np.dtype:
 
 def _torch_host(x: Any) -> Array:
     dtype = _torch_dtype(x.dtype)
-    x = x.detach().cpu().resolve_conj().resolve_neg()
+    x = _local(x).detach().cpu().resolve_conj().resolve_neg()
     if dtype.isbuiltin != 1:  # such as bf16, which PyTorch does not give to numpy
         x = x.view(getattr(sys.modules["torch"], f"int{8 * dtype.itemsize}"))
     return x.numpy().view(dtype)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Literal, NamedTuple
 
-from hpcai.comm import Communicator
 from hpcai.core.arguments import integer, one_of, require
 
 MergeRule = Literal["sum", "mean", "max", "min", "first", "reset"]
@@ -43,15 +42,12 @@ class Declared:
         return f"<{type(self.value).__name__}, {self.declaration.spread}, for Run.track>"
 
 
-@runtime_checkable
-class ShardedObject(Protocol):
-    """An object that is sharded without a declaration.
+def is_sharded_object(value: Any) -> bool:
+    """Return whether an object is sharded without a declaration.
 
-    Its `state_dict` has this rank's parts among the ranks of `comm`.
+    Its `state_dict` has this rank's parts along its `sharded_axis`, among the ranks of its `comm`.
     """
-
-    comm: Communicator
-    sharded_axis: int
+    return {"sharded_axis", "comm"} <= {*dir(value)}  # some objects answer every name
 
 
 def sharded(value: Any, axis: int = 0) -> Declared:

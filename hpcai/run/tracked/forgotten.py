@@ -1,9 +1,11 @@
-"""Finds variables of a loop's function that hold state which no checkpoint has."""
+"""Looks at a loop's function for what a resume would lose. Only messages follow from it."""
 
 from __future__ import annotations
 
+import dis
 import inspect
-from collections.abc import Callable, Container, Iterable, Sequence
+import linecache
+from collections.abc import Container, Iterable, Sequence
 from types import FrameType, GeneratorType
 from typing import Any
 
@@ -22,11 +24,10 @@ _LOADERS = [_DATA_LOADER, ("hpcai.data.loading.loader", "Loader")]
 class ForgottenState:
     """Made before the first step, from the function's variables and the objects that are kept."""
 
-    def __init__(self, caller: FrameType, kept: Sequence[Any], has_batches: bool):
+    def __init__(self, caller: FrameType, kept: Sequence[Any], has_data: bool):
         self._caller = caller
         self._zeros: list[str] = []  # a counter or a sum, if the step changes it
         kept_ids = set(map(id, [*kept, *generators.global_ones().values()]))
-        has_data = has_batches or any(_is_one_of(value, *_LOADERS) for value in kept)
         has_scheduler = any(_is_one_of(value, _SCHEDULER) for value in kept)
         self._advice: dict[str, str] = {}
         self._streams: dict[str, tuple[Any, str]] = {}
@@ -58,21 +59,28 @@ class ForgottenState:
         ]
 
 
-def keep_shuffle(variables: Iterable[Any], kept: Sequence[Any], total: int) -> Callable[[], None]:
-    """Return a function that undoes a resume of PyTorch's generator, if that shuffles this loop.
+def has_loader(kept: Iterable[Any]) -> bool:
+    """Return whether one of these objects is a loader."""
+    return any(_is_one_of(value, *_LOADERS) for value in kept)
 
-    A program that skips to its place in an untracked DataLoader needs the epoch's order again.
-    `total` is that of an epoch's unfinished loop, or 0.
-    """
-    shuffles = not any(_is_one_of(value, *_LOADERS) for value in kept) and any(
-        _is_one_of(value, _DATA_LOADER)
-        and _is_one_of(value.sampler, ("torch.utils.data", "RandomSampler"))
-        and value.sampler.generator is None
-        and 1 < len(value) <= total
-        and total % len(value) == 0
-        for value in variables
+
+def saves_files(caller: FrameType) -> bool:
+    """Return whether a function looks as if it saved something."""
+    return any(name.startswith(("save", "dump")) for name in caller.f_code.co_names)
+
+
+def zips(caller: FrameType) -> bool:
+    """Return whether a loop looks as if it took its batches from an iterator."""
+    code = caller.f_code
+    return "islice" in code.co_names or "zip(" in linecache.getline(
+        code.co_filename, caller.f_lineno
     )
-    return generators.keep([generators.global_ones()["torch"]] if shuffles else [])
+
+
+def discards_result(caller: FrameType) -> bool:
+    """Return whether the call that this frame is making is a statement of its own."""
+    later = (one for one in dis.get_instructions(caller.f_code) if one.offset > caller.f_lasti)
+    return next(later).opname == "POP_TOP"
 
 
 def _is_one_of(value: Any, *classes: tuple[str, str]) -> bool:

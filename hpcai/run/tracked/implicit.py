@@ -13,18 +13,24 @@ from typing import Any
 
 from hpcai.comm import votes
 from hpcai.core import log
-from hpcai.run.tracked import arrays, generators, kinds, merging
+from hpcai.run.tracked import arrays, dtensors, generators, kinds, merging
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
 from hpcai.run.tracked.tree import (
     StateNode,
+    bare_path,
     digest_of_tree,
     nodes,
     on_host,
+    path_of,
+    unwrapped,
 )
 
 NAME = "(implicit)"
 """Its name in a checkpoint."""
+
+SEEDING = {"torch": "torch.manual_seed", "numpy": "np.random.seed", "random": "random.seed"}
+SEEDING["torch.cuda"] = SEEDING["torch"]
 
 _NOTHING = StateNode("dict")
 
@@ -34,13 +40,14 @@ class ImplicitState:
 
     def __init__(self) -> None:
         self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
-        self._latest_streams = _NOTHING  # the generators in the latest checkpoint
+        self.streams = _NOTHING  # the generators in the latest checkpoint
         self._streams_before = _NOTHING  # and at the end of the loop before this one
         self._tracked_ids: set[int] = set()  # generators that the program tracks itself
         self._first_flags: dict[str, bool] = {}
         self._changed_flags: set[str] = set()
         self._holders: dict[str, Any] = {}  # PyTorch's modules and leaf tensors, by path
         self._versions: list[tuple[Any, int]] = []
+        self._alike: dict[str, str] = {}  # the digests of generators that all ranks seeded alike
         self.accumulates = False
 
     def watch(self, trees: Mapping[str, StateNode]) -> None:
@@ -49,7 +56,7 @@ class ImplicitState:
         self._tracked_ids = set(map(id, filter(generators.type_of, sources.values())))
         self._holders = dict(_holders(sources))
         self._flags()
-        self._streams_before = self._latest_streams
+        self._streams_before = self.streams
         self._versions = [(x, x._version) for x in self._tensors().values() if x.requires_grad]
         for name, generator in self._generators().items():
             self._seeds.setdefault(name, digest_of(generator))
@@ -59,6 +66,21 @@ class ImplicitState:
         unchanged = [x._version == version for x, version in self._versions if x.grad is not None]
         self.accumulates |= bool(unchanged) and all(unchanged)
         self._versions = [(x, x._version) for x, _ in self._versions]
+
+    def drawn_alike(self, ranks: StateRanks, made: int) -> list[str]:
+        """Return the generators from which all ranks have drawn alike in a start's second step.
+
+        The first step may also shuffle. Collective if `made` is 1.
+        """
+        present = self._generators()
+        states = {name: digest_of(generator) for name, generator in present.items()}
+        drawn = [name for name, state in self._alike.items() if states.get(name, state) != state]
+        self._alike = {}
+        if made == 1 and ranks.size > 1:
+            # Uneven shares leave equally seeded generators in different states.
+            seeds = {name: present[name].initial_seed() for name in present if "torch" in name}
+            self._alike = {name: states[name] for name in ranks.common(states | seeds)}
+        return drawn
 
     def tree(self, ranks: StateRanks) -> StateNode | None:
         """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""
@@ -77,7 +99,7 @@ class ImplicitState:
         if not votes.any_true(ranks.comm, any(state.values())):
             return None
         tree = kinds.describe(state | {"seeds": self._seeds}, NAME)
-        self._latest_streams = tree.members["generators"]
+        self.streams = tree.members["generators"]
         tree = tree._replace(members={**tree.members, "before": self._streams_before})
         return on_host(tree)
 
@@ -87,9 +109,9 @@ class ImplicitState:
         So an epoch's shuffle comes again.
         """
         if NAME in saved.index:
-            if self._latest_streams is _NOTHING:
-                self._latest_streams = saved.records(NAME)[0].tree.members["before"]
-            self._set_generators(self._latest_streams.members)
+            if self.streams is _NOTHING:
+                self.streams = saved.records(NAME)[0].tree.members["before"]
+            self._set_generators(self.streams.members)
 
     def restore(self, saved: SavedState, ranks: StateRanks, is_branch: bool) -> None:
         """Continue from a checkpoint. Collective.
@@ -105,6 +127,8 @@ class ImplicitState:
             return
         reference, records = saved.records(NAME)
         members = dict(reference.tree.members)
+        likes = {path_of(NAME, path): x for path, x in self._tensors().items()}
+        distributed = dtensors.within(members["gradients"], NAME)
         if saved.ranks != ranks.size:
             former = [record.tree.members for record in records]
             differing = self._differing([own["generators"] for own in former], saved.ranks, ranks)
@@ -115,10 +139,13 @@ class ImplicitState:
             members["generators"] = StateNode("dict", members=streams)
             gradients = [own["gradients"] for own in former]
             like = members["gradients"]
-            members["gradients"] = merging.allreduce_trees(ranks, "mean", gradients, like, NAME, ())
+            members["gradients"] = merging.allreduce_trees(
+                ranks, "mean", gradients, like, NAME, distributed
+            )
+        members["gradients"] = dtensors.placed(members["gradients"], NAME, likes, saved.whole)
 
         streams = dict(members.pop("generators").members)
-        self._latest_streams = reference.tree.members["generators"]
+        self.streams = reference.tree.members["generators"]
         self._streams_before = members.pop("before")
         state = kinds.restore(None, StateNode("dict", members=members))
         for name, seed in self._seeds.items() if is_branch else ():
@@ -126,12 +153,13 @@ class ImplicitState:
                 streams.pop(name, None)
         self._set_generators(streams)
         self.accumulates = state["accumulates"]
+        flags, grads = (unwrapped(state[key]) | state[key] for key in ("flags", "gradients"))
         for path, holder in self._holders.items():
-            if path in state["flags"]:
-                setattr(holder, _flag_of(holder), state["flags"][path])
+            if (flag := flags.get(path, flags.get(bare_path(path)))) is not None:
+                setattr(holder, _flag_of(holder), flag)
                 self._changed_flags.add(path)
-            if path in state["gradients"]:
-                holder.grad = state["gradients"][path].to(holder.device)
+            if (grad := grads.get(path, grads.get(bare_path(path)))) is not None:
+                holder.grad = grad.to(holder.device)
 
     def _set_generators(self, streams: Mapping[Any, StateNode]) -> None:
         for name, generator in self._generators().items():
@@ -167,9 +195,9 @@ class ImplicitState:
         return {path: flag for path, flag in flags.items() if path in self._changed_flags}
 
 
-def digest_of(generator: Any) -> str:
-    """Return a digest of a random generator's state."""
-    return digest_of_tree(kinds.describe(generator, ""))
+def digest_of(value: Any) -> str:
+    """Return a digest of a value, such as a random generator."""
+    return digest_of_tree(kinds.describe(value, ""))
 
 
 def _flag_of(holder: Any) -> str:

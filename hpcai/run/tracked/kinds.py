@@ -21,7 +21,7 @@ from hpcai.reduce import GradientReducer
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.declarations import Declared
 from hpcai.run.tracked.generators import GENERATORS, GeneratorType, NewSeed
-from hpcai.run.tracked.tree import ARRAY, NO_MEMBERS, PLAIN, StateNode
+from hpcai.run.tracked.tree import ARRAY, NO_MEMBERS, PLAIN, StateNode, bare_path
 
 Members = Mapping[Hashable, Any]
 Parts = tuple[Any, Members]
@@ -32,6 +32,8 @@ _DICT_TYPES: dict[str, type] = {
     "OrderedDict": collections.OrderedDict,
     "Counter": collections.Counter,
 }
+
+_TORCH_PYTREE = "torch.utils._pytree"
 
 FUNCTION = "function"
 KEY = "key"
@@ -203,6 +205,11 @@ def _join_pytree(source: Any, content: str, members: Members) -> Any:
     return source
 
 
+def _torch_children(pytree: Any) -> Any:
+    """Return the children of a registered node of PyTorch, and its definition."""
+    return sys.modules[_TORCH_PYTREE].tree_flatten(pytree, is_leaf=lambda node: node is not pytree)
+
+
 def _split_prng_key(key: Any) -> Parts:
     arrays.require_present(key)
     random = sys.modules["jax"].random
@@ -285,7 +292,12 @@ def _split_object(value: Any) -> Parts:
 
 def _join_object(source: Any, content: None, members: Members) -> Any:
     """Load the saved state dict into `source`, zero a PyTorch object's gradients, and return it."""
-    source.load_state_dict(members["state_dict"])
+    state = members["state_dict"]
+    if is_module(source) and state.keys() != (own := source.state_dict()).keys():
+        own_keys = {bare_path(key): key for key in own}
+        for key in [key for key in state if key not in own]:  # only one model has a wrapper
+            state[own_keys.get(bare_path(key), key)] = state.pop(key)
+    source.load_state_dict(state)
     if is_module(source) or is_optimizer(source):
         # A repeated step must not add to the gradients of its first attempt.
         source.zero_grad(set_to_none=False)
@@ -332,6 +344,12 @@ KINDS: dict[str, StateKind] = {
     "pytree": StateKind(_is_pytree, _split_pytree, _join_pytree, needs_source=True),
     "dataclass": StateKind(
         dataclasses.is_dataclass, _split_dataclass, _join_dataclass, needs_source=True
+    ),
+    "torch pytree": StateKind(
+        lambda cls: cls in getattr(sys.modules.get(_TORCH_PYTREE), "SUPPORTED_NODES", ()),
+        lambda value: (None, dict(enumerate(_torch_children(value)[0]))),
+        lambda source, _, members: _torch_children(source)[1].unflatten(_items(None, members)),
+        needs_source=True,
     ),
     FUNCTION: StateKind(  # a leaf of a pytree, such as an activation in Equinox
         lambda cls: any("__call__" in vars(base) for base in cls.__mro__),
@@ -393,7 +411,7 @@ def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = Fal
         raise UsageError(
             f"{format_path(name, keys)}: expected state that can be saved, got {one_line(error)}"
         ) from None
-    is_in_pytree |= kind == "pytree"
+    is_in_pytree |= kind.endswith("pytree")
     children = {
         key: describe(member, name, (*keys, key), is_in_pytree) for key, member in members.items()
     }
@@ -452,6 +470,11 @@ def _restore_array(current: StateNode | None, saved: StateNode, in_place: bool) 
 
     A new array is of the library of the program's array; without one, of the saved array's.
     """
+    if arrays.is_dtensor(saved.content):
+        if in_place and current is not None and current.source.shape == saved.content.shape:
+            current.source.detach().copy_(saved.content)
+            return current.source
+        return saved.content
     values = arrays.host(saved.content)
     if current is None:
         return arrays.LIBRARIES[saved.library_name].make(values, saved.traits, None)

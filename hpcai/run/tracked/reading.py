@@ -204,6 +204,11 @@ class SavedState:
         """Return the bytes of sharded arrays in these ranges, which differ between the ranks."""
         return self._parts.fetch(ranges)
 
+    def whole(self, address: ArrayAddress) -> Array:
+        """Return all values of a DTensor, on all ranks."""
+        content = self._parts.broadcast(address.at, address.at + address.nbytes)
+        return address._replace(at=0).view(content)
+
     def records(self, name: str) -> tuple[SavedTree, list[SavedTree]]:
         """Return per-rank state. A record is the tree that one rank has saved.
 
@@ -248,13 +253,15 @@ class SavedState:
 
     def _decode_record(self, location: RecordLocation, content: Array, shared: Array) -> SavedTree:
         """Decode one rank's record, whose arrays lie in its bytes `content`, or in `shared`."""
-        common = []
+        common: list[Any] = []
 
-        def content_at(address: ArrayAddress) -> Array:
+        def content_at(address: ArrayAddress) -> Any:
             """Return an array of the record; one from the shared bytes is noted in `common`."""
             if address.area == RECORD:
                 return address.view(content)
-            common.append(address.view(shared))
+            if address.area == PARTS:  # a DTensor
+                _require_within(self._parts, address.at, address.at + address.nbytes)
+            common.append(address if address.area == PARTS else address.view(shared))
             return common[-1]
 
         json_offset = location.json_start - location.start

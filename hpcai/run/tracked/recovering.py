@@ -8,7 +8,7 @@ from typing import Any
 from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.errors import CheckpointError, DataError, RanksLost
-from hpcai.run.tracked import arrays, generators, kinds, merging
+from hpcai.run.tracked import arrays, dtensors, generators, kinds, merging
 from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.tree import ARRAY, StateNode, digests, nodes, on_host
@@ -95,6 +95,8 @@ class StateCopy:
         """Return a name's tree for the surviving ranks, merged by its rule. Collective."""
         tree = self._trees[name]
         spread, _, rule = self._declarations[name]
+        if dtensors.within(tree, name):
+            spread = "sharded"
         if spread == "replicated" or ranks.size == self.size or rule == "reset":
             return tree
         if spread == "sharded":

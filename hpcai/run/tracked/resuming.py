@@ -15,7 +15,7 @@ import numpy as np
 from hpcai.core import log
 from hpcai.core.text import counted, name_list
 from hpcai.errors import CheckpointError
-from hpcai.run.tracked import implicit, kinds, merging, reducers, structure
+from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure
 from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.encoding import ArrayAddress
 from hpcai.run.tracked.group import StateRanks
@@ -74,7 +74,7 @@ class Resumption:
         elif declaration.axis is not None:
             fitted = self._read_sharded(name, declaration.axis, current)
         else:
-            fitted = self.saved.tree(name)
+            fitted = self._placed(name, current, self.saved.tree(name))
             self._require_fitting(name, current, fitted)
         if declaration.spread == "replicated" and self._ranks.rank == 0:
             self._warn_of_new_settings(name, current, fitted.tree)
@@ -160,6 +160,10 @@ class Resumption:
 
         self._ranks.on_all(check)
 
+    def _placed(self, name: str, current: StateNode, saved: SavedTree) -> SavedTree:
+        likes = dtensors.templates(current, name)
+        return saved._replace(tree=dtensors.placed(saved.tree, name, likes, self.saved.whole))
+
     def _prepare_reducer(self, name: str, reducer: Any) -> Restoration:
         """Read a GradientReducer's saved state, and return how to load it into `reducer`."""
         reference, records = self.saved.records(name)
@@ -233,13 +237,17 @@ class Resumption:
         rule = declaration.merge if declaration.is_own else "mean"
         if self.saved.index[name]["spread"] == "replicated":
             # Every saved rank had the same value, so its mean, max and min are that value.
-            reference = self.saved.tree(name)
+            reference = self._placed(name, current, self.saved.tree(name))
             saved_ranks = range(ranks.rank, self.saved.ranks, ranks.size)
             records = [reference for _ in saved_ranks]
             if rule not in ("sum", "reset"):
                 rule = "first"
         else:
             reference, records = self.saved.records(name)
+            stored_once = set(map(id, reference.common))
+            leaves = array_leaves(reference.tree, name)
+            common = {path for path, x in leaves.items() if id(x) in stored_once}
+            reference = self._placed(name, current, reference)
         if self.saved.ranks == ranks.size:
             self._require_fitting(name, current, reference)
             return reference
@@ -254,12 +262,6 @@ class Resumption:
         elif rule == "sum":
             merged = ranks.on_all(lambda: merging.sum_trees(trees, reference.tree, name))
         elif rule is not None:
-            stored_once = set(map(id, reference.common))
-            common = {
-                path
-                for path, x in array_leaves(reference.tree, name).items()
-                if id(x) in stored_once
-            }
             merged = merging.allreduce_trees(ranks, rule, trees, reference.tree, name, common)
         else:
             raise CheckpointError(

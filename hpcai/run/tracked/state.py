@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import operator
 from collections.abc import Callable, Collection, Mapping, Sequence, Sized
 from functools import partial
@@ -18,8 +17,8 @@ from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce import GradientReducer
 from hpcai.run.state import Capture
-from hpcai.run.tracked import implicit, kinds, merging, reducers, structure, unsaved
-from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded
+from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure, unsaved
+from hpcai.run.tracked.declarations import Declaration, Declared, is_sharded_object, sharded
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
 from hpcai.run.tracked.recovering import StateCopy, loader_within
@@ -29,16 +28,18 @@ from hpcai.run.tracked.tree import (
     PLAIN,
     StateNode,
     array_leaves,
+    describe_array,
     digest_of_all,
     digest_of_tree,
     digests,
     nodes,
     on_host,
+    unwrapped,
 )
 from hpcai.run.tracked.writing import StateLayout
 
 Resume = Callable[[Callable[[CheckpointReader], Any]], Any]
-"""As `Run.resume`."""
+"""As `Job.resume`."""
 
 _ADVICE_AT_TRACK = (
     "use the same seed on all ranks or comm.broadcast, or track it as hpcai.per_rank(...) or "
@@ -48,6 +49,10 @@ _ADVICE_AT_CHECKPOINT = (
     "no checkpoint was written; average all that changes it over the ranks, such as gradients or "
     "a scheduler's metric, or, if ranks may differ in it, track hpcai.per_rank({name}, "
     "merge='mean')"
+)
+_CHANGED_TWICE = (
+    "{} changed between loops or before them, and cannot be restored in place, so a resume makes "
+    "that change twice; make it within a step, or only `if not run.is_catching_up`"
 )
 
 
@@ -73,17 +78,21 @@ class _Restored(NamedTuple):
 class TrackedState:
     """The RecoverableState of `Run.track`. `values` has the present value of each name.
 
-    `about_run` returns more fields for the manifest's `meta.state`.
+    `about_run` returns more fields for the manifest's `meta.state`. All ranks call `warn`.
     """
 
     def __init__(
-        self, comm: Communicator, resume: Resume, about_run: Callable[[], dict[str, Any]] = dict
+        self,
+        comm: Communicator,
+        resume: Resume,
+        about_run: Callable[[], dict[str, Any]] = dict,
+        warn: Callable[[str], None] = log.warn,
     ):
         self.values: dict[str, Any] = {}
         self._ranks = StateRanks(comm)
         self._resume = resume
         self._about_run = about_run
-        self._implicit = implicit.ImplicitState()
+        self.implicit = implicit.ImplicitState()
         self._declarations: dict[str, Declaration] = {}
         self._initial: dict[str, InitialStructure] = {}
         self._has_read_checkpoint = False
@@ -94,7 +103,7 @@ class TrackedState:
         self._first_step: int | None = None
         self._first_digests: dict[str, str] = {}
         self._restored: dict[str, _Restored] = {}  # until the loop of the checkpoint
-        self._warned: set[str] = set()
+        self._warn = warn
         self._has_looped = False
         self._began_with_nan = False
         self._had_nan: bool | None = None
@@ -126,7 +135,7 @@ class TrackedState:
         if resumption is None:
             compared = [name for name in new_state if not declarations[name].is_own]
             path_digests = {
-                name: digests(trees[name], name, declarations[name].axis) for name in compared
+                name: _compared(name, trees[name], declarations[name]) for name in compared
             }
             for name in compared if self._has_looped else ():
                 path_digests[name] |= dict.fromkeys(structure.buffer_paths(trees[name], name), "")
@@ -143,7 +152,7 @@ class TrackedState:
         for name, declaration in declarations.items():
             current = structure.structure_of(trees[name], name, declaration.axis)
             of_first_start = restorations[name].initial_digests[:1] if name in restorations else []
-            distinct = dict.fromkeys([*of_first_start, digest_of_all(current)])
+            distinct = dict.fromkeys([*of_first_start, digest_of_all(unwrapped(current))])
             settings = structure.settings_of(trees[name], name)
             if resumption is not None:
                 settings = resumption.saved.index[name].get("settings", settings)
@@ -195,24 +204,26 @@ class TrackedState:
         self.values[name] = value
         self._replaced.add(name)
 
-    def begin_loop(self, variables: Mapping[str, Any], is_finished: bool) -> list[Any]:
+    def begin_loop(self, is_finished: bool) -> list[Any]:
         """Note the state at the start of a loop, and return all objects within it. Collective.
 
-        `variables` are those of the loop's function. `is_finished`: a resume passes this loop.
+        `is_finished`: a resume passes this loop.
         """
         self._has_looped = True
         unseen = [name for name, restored in self._restored.items() if len(restored.digests) == 1]
-        for name, digest in self._digests_of(unseen, variables).items():
+        for name, digest in self._digests_of(unseen).items():
             self._restored[name].digests.append(digest)
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
         trees = self._ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
-        self._implicit.watch(trees)
+        self.implicit.watch(trees)
         if is_finished and self._resumption is not None:
-            self._implicit.pass_loop(self._resumption.saved)
+            self.implicit.pass_loop(self._resumption.saved)
         return [node.source for tree in trees.values() for _, node in nodes(tree, "")]
 
     def seal(self, variables: Mapping[str, Any] = {}, is_branch: bool = False) -> None:
         """End the resume, if there is one, at the loop of its checkpoint. Collective.
+
+        `variables` are those of the loop's function, for warnings.
 
         Raises: on all ranks, unless all of the checkpoint is tracked.
         """
@@ -227,7 +238,7 @@ class TrackedState:
                     resumption.saved.path,
                 )
             self._undo_repeated_changes(variables)
-            self._implicit.restore(resumption.saved, self._ranks, is_branch)
+            self.implicit.restore(resumption.saved, self._ranks, is_branch)
             for name in self.values if self._ranks.rank == 0 else ():
                 if saved := resumption.saved.index[name].get("unsaved"):
                     unsaved.warn_of_changes(saved, unsaved.in_tree(self._tree(name), name))
@@ -236,24 +247,41 @@ class TrackedState:
         self._restored.clear()
         self._replaced.clear()
 
-    def after_early_step(self, is_first: bool) -> None:
-        """End a loop's first or second step. In a start's first, check as `capture`. Collective."""
-        self._implicit.after_early_step()
-        if is_first:
+    def after_early_step(self, made: int, is_saved: bool) -> None:
+        """End a loop's first or second step, which is number `made` of this start. Collective."""
+        self.implicit.after_early_step()
+        for name in self.implicit.drawn_alike(self._ranks, made):
+            self._warn(
+                f"all ranks draw the same random numbers from {name}; for noise or dropout write "
+                f"{implicit.SEEDING[name]}(seed + run.comm.rank) after making the model, and draw "
+                "what must be equal from a tracked generator"
+            )
+        if made == 1 and is_saved:
             self._checked_trees()  # only its checks matter here
+
+    def equals(self, name: str, value: Any) -> bool:
+        """Return whether a value has the content of a name's present one. Not collective."""
+        value = _as_declared(value, None).value
+        return value is self.values[name] or _digest(value) == _digest(self.values[name])
 
     def loader_positions(self) -> dict[str, Any]:
         """Return the position of each name that is a loader, or wraps one. Not collective."""
         loaders = {name: loader_within(value) for name, value in self.values.items()}
         return {name: loader.state() for name, loader in loaders.items() if loader is not None}
 
-    def loader_lengths(self) -> dict[str, int]:
-        """Return the batches in an epoch of each name that is a loader. Not collective."""
+    def loaders(self) -> dict[str, Any]:
+        """Return the names that are loaders, with their values. Not collective."""
         return {
-            name: len(value)
+            name: value
             for name, value in self.values.items()
             if isinstance(value, Sized) and "last_batch" in dir(value)
         }
+
+    def leave_finished_epochs(self) -> None:
+        """Move loaders past their epoch's end, as the loop that took its last batch would have."""
+        for loader in self.loaders().values():
+            if hasattr(loader, "remaining") and not loader.remaining():
+                loader.set_epoch(loader.epoch + 1)
 
     def _undo_repeated_changes(self, variables: Mapping[str, Any]) -> None:
         """Restore the names again that the code between finished loops has changed. Collective.
@@ -261,45 +289,40 @@ class TrackedState:
         A change before a name's first loop stays, since it may be meant, as a new rate is.
         """
         comm = self._ranks.comm
-        for name, present in self._digests_of(self._restored, variables).items():
+        for name, present in self._digests_of(self._restored).items():
             tree, (restored, at_first_loop) = self._restored[name]
             value = self.values[name]
             if not votes.any_true(comm, present != restored):
-                continue
-            if merging.is_random(tree):
-                self._warn_once(
+                pass
+            elif merging.is_random(tree):
+                self._warn(
                     f"{name} is drawn from outside of the steps, where a resumed run gets other "
                     "numbers; seed an epoch's shuffle with its number, as in default_rng(epoch)"
                 )
             elif votes.any_true(comm, present != at_first_loop):
                 self._restore_again(name)
-                if votes.any_true(comm, self._digests_of([name], variables)[name] != restored):
-                    self._warn_once(
-                        f"{name} changed between loops that the checkpoint has behind it, and "
-                        "cannot be restored in place, so these changes were made twice; make them "
-                        "within a step, or only `if not run.is_catching_up`"
-                    )
+                if self._digests_of([name])[name] != restored:
+                    self._warn(_CHANGED_TWICE.format(name))
                 elif at_first_loop != restored:
-                    self._warn_once(
+                    self._warn(
                         f"{name} is as in the checkpoint again, since it changed between loops "
                         "that have ended; that also undoes its change after run.track"
                     )
             elif not kinds.is_optimizer(value):
-                self._warn_once(
+                self._warn(
                     f"{name} changed between run.track and its first loop, and the resumed run "
                     "keeps that change; if only the first start should make it, write "
                     "`if not run.is_catching_up`"
                 )
+            variable = variables.get(name, value)
+            is_rebound = variable is not value and type(variable) is type(value)
+            if is_rebound and _digest(variable) not in (restored, digest_of_tree(tree)):
+                self._warn(_CHANGED_TWICE.format(name))
 
     def _restore_again(self, name: str) -> None:
         assert self._resumption is not None
         arguments = (self._declarations[name], self.values[name], self._restored[name].tree)
         self._ranks.comm.on_all(partial(_apply, name, self._resumption.prepare(name, *arguments)))
-
-    def _warn_once(self, message: str) -> None:
-        if message not in self._warned and self._ranks.rank == 0:
-            log.warn(message)
-        self._warned.add(message)
 
     def capture(self, step: int) -> Capture:
         """Return this rank's part of the checkpoint after `step` steps. Collective.
@@ -328,7 +351,7 @@ class TrackedState:
                 layout.add_tree(name, declaration, tree, initial.digests)
             objects = structure.objects_of(tree)
             if objects != initial.objects:
-                self._warn_once(
+                self._warn(
                     f"{name} was tracked as {initial.objects} and is now {objects}, which a resume "
                     "cannot make; track a new optimizer between two loops, or give it all "
                     "parameters from the start and freeze some by requires_grad_(False)"
@@ -339,10 +362,11 @@ class TrackedState:
                 "settings": initial.settings,
                 "unsaved": unsaved.digests(unsaved.in_tree(tree, name)),
             }
-        if own := self._implicit.tree(ranks):
+        if own := self.implicit.tree(ranks):
             common = ranks.common(digests(own, implicit.NAME))
             layout.add_records(implicit.NAME, Declaration("per rank"), own, [], common)
-        about = {"has_nan": self._find_nan(step, trees), "batches": self.loader_lengths()}
+        lengths = {name: len(loader) for name, loader in self.loaders().items()}
+        about = {"has_nan": self._find_nan(step, trees), "batches": lengths}
         about["has_new_nan"] = self._had_nan and not self._began_with_nan
         return layout.capture(step, about_names, about | self._about_run())
 
@@ -367,7 +391,7 @@ class TrackedState:
         names = sorted(self.values)
         declarations = self._declarations
         trees = self._ranks.on_all(lambda: {name: self._on_host(name) for name in names})
-        path_digests = {name: digests(trees[name], name, declarations[name].axis) for name in names}
+        path_digests = {name: _compared(name, trees[name], declarations[name]) for name in names}
         compared = {
             name: path_digests[name] | dict.fromkeys(structure.buffer_paths(trees[name], name), "")
             for name in names
@@ -380,7 +404,7 @@ class TrackedState:
         """Warn if the parameters of a module that a resume would average differ between ranks."""
         paths = differing & structure.module_paths(tree, name, "parameters")
         if paths and self._declarations[name].merge == "mean":
-            self._warn_once(
+            self._warn(
                 f"the parameter {min(paths)} differs between the ranks; unless they are meant to "
                 "train different models, average all gradients"
             )
@@ -424,12 +448,16 @@ class TrackedState:
                     "one of other ranks; give both the same comm"
                 )
             return reducers.describe(value, name)
-        if isinstance(value, ShardedObject) and not _has_same_ranks(value.comm, comm):
+        if is_sharded_object(value) and not _has_same_ranks(value.comm, comm):
             raise UsageError(
                 f"{name}: expected state of the run's ranks, got state of other ranks; give both "
                 "the same comm"
             )
         tree = kinds.describe(value, name)
+        if declaration.spread != "replicated" and dtensors.within(tree, name):
+            raise UsageError(
+                f"{name}: expected no sharded or per_rank around DTensors; track it as it is"
+            )
         if declaration.axis is not None:
             structure.require_shardable(tree, name, declaration.axis)
         return tree
@@ -443,32 +471,18 @@ class TrackedState:
     def _tree(self, name: str) -> StateNode:
         return self._describe(name, self.values[name], self._declarations[name])
 
-    def _digests_of(
-        self, names: Collection[str], variables: Mapping[str, Any] = {}
-    ) -> dict[str, str]:
-        """Return a digest of this rank's value of each of these names. Collective.
-
-        A variable of the same name counts instead, if the program has given it a new value.
-        """
-
-        def digest_of(name: str) -> str:
-            value = self.values[name]
-            variable = variables.get(name, value)
-            if variable is not value and type(variable) is type(value):
-                with contextlib.suppress(UsageError):
-                    digest = digest_of_tree(kinds.describe(variable, name))
-                    if digest != digest_of_tree(self._restored[name].tree):
-                        return digest
-            return digest_of_tree(self._tree(name))
-
-        return self._ranks.on_all(lambda: {name: digest_of(name) for name in sorted(names)})
+    def _digests_of(self, names: Collection[str]) -> dict[str, str]:
+        """Return a digest of this rank's value of each of these names. Collective."""
+        return self._ranks.on_all(
+            lambda: {name: digest_of_tree(self._tree(name)) for name in sorted(names)}
+        )
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
         comm = self._ranks.comm
         path = votes.first(comm, self._local_nan_path(trees))
-        if path and self._had_nan is False and comm.rank == 0:
-            log.warn(
+        if path and self._had_nan is False:
+            self._warn(
                 f"{path} has a NaN after step {step:,}; the newest checkpoint without one, if "
                 "there is any, is kept too"
             )
@@ -483,8 +497,9 @@ class TrackedState:
         """
         for name, tree in trees.items():
             is_replicated = self._declarations[name].spread == "replicated"
+            distributed = dtensors.within(tree, name)
             for path, x in array_leaves(tree, name).items():
-                if is_replicated:
+                if is_replicated and path not in distributed:
                     x = x.reshape(-1)[self._ranks.comm.chunk(x.size)]
                 if _has_nan(x):
                     return path
@@ -545,8 +560,8 @@ class TrackedState:
         unchanged -= self._replaced | self._rebound
         stale = sorted(self._ranks.comm.allreduce_object(unchanged, operator.and_))
         self._first_digests = {}
-        if stale and self._ranks.rank == 0 and not self._implicit.accumulates:
-            log.warn(
+        if stale and not self.implicit.accumulates:
+            self._warn(
                 f"{name_list(stale)} did not change in "
                 f"{counted(step - self._first_step, 'step')}, so checkpoints hold the first "
                 "value; if the loop makes a new value, as by x = x + 1, call "
@@ -558,10 +573,18 @@ class TrackedState:
         spread = self._declarations[name].spread
         if spread == "a reducer":
             return ""
-        if spread == "sharded":  # the digests for comparing ranks leave out its values
+        if spread == "sharded" or dtensors.within(tree, name):  # `by_path` lacks their values
             by_path = digests(tree, name)
         paths = _watched_paths(tree, name)
         return digest_of_all({path: by_path[path] for path in paths}) if paths else ""
+
+
+def _digest(value: Any) -> str:
+    """Return a digest of a value; "" if it cannot be tracked."""
+    try:
+        return implicit.digest_of(value)
+    except UsageError:
+        return ""
 
 
 def _has_same_ranks(a: Communicator, b: Communicator) -> bool:
@@ -579,11 +602,17 @@ def _as_declared(value: Any, known: Declaration | None) -> Declared:
     """Return a value with its declaration: the program's, else the one that its type implies."""
     if isinstance(value, Declared):
         return value
-    if isinstance(value, ShardedObject):
+    if is_sharded_object(value):
         return sharded(value, value.sharded_axis)
     if isinstance(value, GradientReducer):
         return Declared(value, Declaration("a reducer"))
     return Declared(value, known or Declaration("replicated"))
+
+
+def _compared(name: str, tree: StateNode, declaration: Declaration) -> dict[str, str]:
+    """Return the digests by which ranks compare a tree, without the values of their own parts."""
+    shapes = {path: describe_array(x) for path, x in dtensors.within(tree, name).items()}
+    return digests(tree, name, declaration.axis) | shapes
 
 
 def _apply(name: str, restoration: Restoration) -> Any:

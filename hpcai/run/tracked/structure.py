@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.tracked import arrays, kinds, merging
-from hpcai.run.tracked.declarations import ShardedObject
+from hpcai.run.tracked.declarations import is_sharded_object
 from hpcai.run.tracked.kinds import KEY, KINDS, LOADER, OBJECT, PARAMETERS, loader_position
 from hpcai.run.tracked.tree import (
     ARRAY,
@@ -28,6 +28,7 @@ from hpcai.run.tracked.tree import (
     is_shard,
     nodes,
     path_of,
+    unwrapped,
 )
 
 Structure = dict[str, str]
@@ -132,6 +133,10 @@ def require_matching(
         initial_digests: those of the structures with which the run began.
         checkpoint_path: for the message.
     """
+    if digest_of_all(current) in initial_digests:  # version 0.3 kept the wrappers' names
+        return
+    current = unwrapped(current)
+    saved = unwrapped(saved)
     if current == saved or digest_of_all(current) in initial_digests:
         return
     changed = [path for path in current if path in saved and current[path] != saved[path]]
@@ -169,7 +174,7 @@ def require_shardable(tree: StateNode, name: str, axis: int) -> None:
     """Raise UsageError unless a tree is a nest of arrays that have this axis."""
     for path, node in nodes(tree, name):
         exports = node.kind in KINDS and KINDS[node.kind].exports
-        if exports and not isinstance(node.source, ShardedObject):
+        if exports and not is_sharded_object(node.source):
             raise UsageError(
                 f"{path}: sharded expected arrays or nests of them, got "
                 f"{type(node.source).__name__}; use per_rank"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -43,6 +44,20 @@ class StateNode(NamedTuple):
 def path_of(parent: str, key: Hashable) -> str:
     """Return a member's path, as in params['w'][0]."""
     return f"{parent}[{key!r}]"
+
+
+def bare_path(path: Any) -> str:
+    """Return a path without the names that DDP and torch.compile add to those of their module.
+
+    >>> bare_path("model['state_dict']['module.head.weight']"), bare_path("model.module")
+    ("model['state_dict']['head.weight']", 'model')
+    """
+    return re.sub(r"\b(module|_orig_mod)(\.|$)", "", str(path)).rstrip(".")
+
+
+def unwrapped(by_path: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return a dict with the `bare_path` of each key."""
+    return {bare_path(path): value for path, value in by_path.items()}
 
 
 def nodes(tree: StateNode, path: str) -> Iterator[tuple[str, StateNode]]:

@@ -15,7 +15,7 @@ from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.core.xp import Array
 from hpcai.run.state import Capture
-from hpcai.run.tracked import arrays, encoding
+from hpcai.run.tracked import arrays, dtensors, encoding
 from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.encoding import PARTS, RECORD, SHARED, ArrayAddress
 from hpcai.run.tracked.group import StateRanks
@@ -40,10 +40,10 @@ class StateLayout:
         self, name: str, declaration: Declaration, tree: StateNode, initial_digests: list[str]
     ) -> None:
         """Add replicated or sharded state. Collective. For `initial_digests` see structure.py."""
-        leaves = array_leaves(tree, name)
+        leaves, addresses = self._add_dtensors(name, tree)
         sharded = {path: x for path, x in leaves.items() if is_shard(x, declaration.axis)}
         replicated = {path: x for path, x in leaves.items() if path not in sharded}
-        addresses = self._add_shared(name, declaration, replicated)
+        addresses |= self._add_shared(name, declaration, replicated)
         if declaration.axis is not None:
             addresses |= self._add_sharded(sharded, declaration.axis)
         if self._ranks.rank == 0:
@@ -64,12 +64,11 @@ class StateLayout:
 
         The arrays at the paths `common` are equal on all ranks, and are stored once.
         """
-        leaves = array_leaves(tree, name)
+        leaves, addresses = self._add_dtensors(name, tree)
         shared = {path: x for path, x in leaves.items() if path in common}
         local = {path: x for path, x in leaves.items() if path not in common}
-        addresses = self._add_shared(name, declaration, shared) | _consecutive_addresses(
-            RECORD, local
-        )
+        addresses |= self._add_shared(name, declaration, shared)
+        addresses |= _consecutive_addresses(RECORD, local)
         fields = {"tree": encoding.encode(tree, name, addresses), "beginnings": initial_digests}
         text = encoding.json_bytes(fields)
         array_bytes = sum(x.nbytes for x in local.values())
@@ -119,6 +118,18 @@ class StateLayout:
             "state": {"ranks": self._ranks.size, "index": index_offset, **about},
         }
         return Capture(Manifest("state", step, meta, [FlatLayout(0, ())]), runs + self._parts)
+
+    def _add_dtensors(
+        self, name: str, tree: StateNode
+    ) -> tuple[dict[str, Array], dict[str, ArrayAddress]]:
+        """Place a tree's DTensors. Return its other arrays, and the addresses of the DTensors."""
+        leaves = array_leaves(tree, name)
+        addresses = {}
+        if tensors := dtensors.within(tree, name):
+            for path, flat in self._add_sharded(dtensors.chunks(tensors, self._ranks), 0).items():
+                addresses[path] = flat._replace(shape=tuple(tensors[path].shape))
+                del leaves[path]
+        return leaves, addresses
 
     def _add_shared(
         self, name: str, declaration: Declaration, leaves: Mapping[str, Array]

@@ -15,7 +15,7 @@ from hpcai.comm import Communicator
 from hpcai.errors import CheckpointError
 from hpcai.parallel.stages import Cut
 from hpcai.run.folder import RUN_FILES
-from hpcai.run.run import Run
+from hpcai.run.job import Job
 from hpcai.run.tracked import unsaved
 from hpcai.train.buckets import OVERLAPPED_BUCKET_BYTES
 from hpcai.train.checkpoints import identity, initial_weights
@@ -89,7 +89,7 @@ def bucket_bytes(origins: Origins, comm: Communicator) -> int | None:
     return comm.on_root(find) if len(comm.layout.nodes) > 1 else None
 
 
-def start(origins: Origins, record: OptionsRecord, replica: Replica, run: Run) -> Progress:
+def start(origins: Origins, record: OptionsRecord, replica: Replica, job: Job) -> Progress:
     """Return the progress from which to begin.
 
     With a checkpoint, `replica` is filled from it. Without one, files of an earlier run in the
@@ -98,7 +98,7 @@ def start(origins: Origins, record: OptionsRecord, replica: Replica, run: Run) -
     Raises: CheckpointError, on all ranks, if no candidate can be read, or the checkpoint belongs to
         another run.
     """
-    return restored(origins, record, replica, run.resume) or start_afresh(origins, replica)
+    return restored(origins, record, replica, job.resume) or start_afresh(origins, replica)
 
 
 def start_afresh(origins: Origins, replica: Replica, is_private: bool = False) -> Progress:

@@ -111,10 +111,10 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
         summed_votes=training.summed_votes,
         target_ranks=training.membership.target_size,
         cores=host.cores_per_rank(),
-        recoveries=training.run.recoveries,
+        recoveries=training.job.recoveries,
         lost=training.lost,
         failed_at=training.failed_at,
-        token=training.run.locks.token,
+        token=training.job.locks.token,
         in_script=training.in_script,
     )
     comm.broadcast_object(invitation)

@@ -80,9 +80,9 @@ def recover(training: Training) -> None:
         recovery.require_first_stall(training.comm, done, training.stalled_step, "--stall-timeout")
         training.stalled_step = done
     finish_recovery(training, old_ranks)
-    training.run.note_recovery(training.lost, size_before, perf_counter() - started)
+    training.job.note_recovery(training.lost, size_before, perf_counter() - started)
     spares = f"; {training.membership.spares} spare left" if training.failures.spare_ranks else ""
-    training.run.announce_recovery(spares)
+    training.job.announce_recovery(spares)
 
 
 def finish_recovery(training: Training, old_ranks: list[int]) -> None:

@@ -15,7 +15,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import per_sample
 from hpcai.nn.models import Model
-from hpcai.run.run import Run
+from hpcai.run.job import Job
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.history import Progress
@@ -53,7 +53,7 @@ def start(
     origins: Origins,
     record: OptionsRecord,
     replica: Replica,
-    run: Run,
+    job: Job,
 ) -> Progress:
     """Return the progress as `resume.start` does, with the privacy ledger. Collective.
 
@@ -66,7 +66,7 @@ def start(
         before any file is moved.
     """
     folder = Path(origins.folder.run_dir)
-    resumed = resume.restored(origins, record, replica, run.resume)
+    resumed = resume.restored(origins, record, replica, job.resume)
 
     def open_ledger() -> ledger.Ledger:
         if resumed is None:
@@ -77,7 +77,7 @@ def start(
             step = resumed.step
         return ledger.opened(starts, dict(settings), rate, step, total)
 
-    run_ledger = run.comm.on_root(open_ledger)
+    run_ledger = job.comm.on_root(open_ledger)
     progress = resumed or resume.start_afresh(origins, replica, is_private=True)
     progress.privacy = run_ledger
     return progress

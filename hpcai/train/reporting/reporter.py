@@ -23,8 +23,8 @@ from hpcai.monitor import energy
 from hpcai.monitor.event import Kind
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn import metrics
+from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
-from hpcai.run.run import Run
 from hpcai.run.step_log import common_fields, read_summary, write_summary
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
@@ -61,7 +61,7 @@ class Reporter:
 
     def __init__(
         self,
-        run: Run,
+        job: Job,
         settings: ReportSettings,
         files: Outputs,
         record: OptionsRecord,
@@ -71,7 +71,7 @@ class Reporter:
         total: int,
         per_epoch: int,
     ):
-        self.run = run
+        self.job = job
         self.settings = settings
         self.files = files
         self.record = record
@@ -90,16 +90,16 @@ class Reporter:
         self.standby_reports: deque[StepReport] = deque(maxlen=KEPT_STEPS)
         self.corruptions: list[dict[str, Any]] = []
         self.checked_steps = 0
-        self.waiting = WaitTimer(run.comm, replica.role.servers)
+        self.waiting = WaitTimer(job.comm, replica.role.servers)
         self.rank_stats = RankStats(replica, self.folder)
         self.has_warned = False
-        run.options = record.by_name()
-        run.new_line = partial(ProgressLine, total, per_epoch, unit=dataset.unit)
+        job.options = record.by_name()
+        job.new_line = partial(ProgressLine, total, per_epoch, unit=dataset.unit)
 
     @property
     def comm(self) -> Communicator:
         """The ranks that train."""
-        return self.run.comm
+        return self.job.comm
 
     def open(self, changes: str = "") -> None:
         """Open the run's events; print where the run begins and remarks on its options. On rank 0.
@@ -108,7 +108,7 @@ class Reporter:
             changes: describes the options that differ from the resumed checkpoint's.
         Raises: OSError.
         """
-        self.run.open_events(changes)
+        self.job.open_events(changes)
         remarks = self.record.remarks(
             self.replica.mesh.sizes, self.replica.full_model, self.dataset, self.total
         )
@@ -116,7 +116,7 @@ class Reporter:
             self.advise(remark)
 
     def _emit(self, kind: Kind, values: dict[str, Any]) -> None:
-        self.run.events.emit(kind, self.progress.step, values)
+        self.job.events.emit(kind, self.progress.step, values)
 
     def settle(self) -> None:
         """Report the ranks' statistics for the last time, and find the straggler of the whole run.
@@ -147,22 +147,22 @@ class Reporter:
         """Report silent corruption after which the run goes on."""
         self.corruptions.append(record)
         self._emit("corruption", record)
-        self.run.events.warn(f"{record['message']}; {consequence}")
+        self.job.events.warn(f"{record['message']}; {consequence}")
 
     def say(self, text: str) -> None:
         """Print a permanent line on stderr, on rank 0."""
-        self.run.events.say(text)
+        self.job.events.say(text)
 
     def advise(self, text: str) -> None:
         """Log advice, on rank 0."""
-        line = self.run.events.line
+        line = self.job.events.line
         if line is not None:
             line.close()
             notice(text)
 
     def step(self, number: int, lr: float, report: StepReport) -> None:
         """Report step `number`, counted from 1."""
-        events = self.run.events
+        events = self.job.events
         record = self._record(number, lr, report)
         events.step(record)
         if events.line is None:  # this rank shows no progress line
@@ -205,7 +205,7 @@ class Reporter:
             advice = "take fewer --epochs, or --keep-best test_loss"
         else:
             advice = f"try --lr {self.settings.lr / 10:g}"
-        self.run.events.warn(
+        self.job.events.warn(
             f"{name} is {loss:.4f}, above the test loss {initial_loss:.4f} "
             f"before the first step: training makes the model worse; {advice}"
         )
@@ -268,7 +268,7 @@ class Reporter:
             text: the text that a language model has generated, if any.
             extras: the summary's entries about classes, outputs and the best epoch.
         """
-        self.run.events.close_metrics()
+        self.job.events.close_metrics()
         path = self.folder / "summary.json"
         made_steps = bool(self.reports) or self.progress.step != self.first_step
         existing = {} if made_steps else read_summary(path)
@@ -323,7 +323,7 @@ class Reporter:
         """
         with (
             contextlib.closing(self.rank_stats.meter),
-            self.run.events.closing(lambda: self.progress.step),
+            self.job.events.closing(lambda: self.progress.step),
         ):
             yield
 
@@ -373,8 +373,8 @@ class Reporter:
                 "checked_steps": self.checked_steps,
                 "corruptions": self.corruptions,
             }
-        if self.run.recoveries:
-            summary["recoveries"] = self.run.recoveries
+        if self.job.recoveries:
+            summary["recoveries"] = self.job.recoveries
         if find_state(self.replica.state, CompressionState) is not None:
             summary["compression"] = summaries.compression(self.replica)
         for key in ("weight_norm", "test_mae", "test_rmse", "test_r2"):

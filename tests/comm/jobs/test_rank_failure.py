@@ -13,7 +13,8 @@ from hpcai.comm.jobs import job, rank_failure
 from hpcai.comm.jobs.rank_failure import Membership, training_ranks
 from hpcai.comm.watchdog import timeouts, watch
 from hpcai.errors import RankFailed, UsageError
-from hpcai.run.run import Run
+from hpcai.run.job import Job
+from hpcai.run.settings import RunSettings
 from hpcai.run.signals import no_votes
 from hpcai.train import loop
 from tests.support.clock import Clock
@@ -44,9 +45,9 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     monkeypatch.setattr(loop, "finish", lambda training: SimpleNamespace(_replace=lambda comm: {}))
     monkeypatch.setattr(loop.recover, "recover", lambda training: None)
     monkeypatch.setattr(timeouts, "survive_timeouts", lambda: None)
-    run = Run(None, threads.alone())
+    run = Job(threads.alone(), RunSettings(None))
     training = SimpleNamespace(
-        run=run,
+        job=run,
         in_script=False,
         failures=SimpleNamespace(elastic="shrink", is_elastic=True),
         membership=Membership(None, 2),

@@ -171,3 +171,21 @@ def test_a_deleted_array_or_key_is_refused():
         x.delete()
         with pytest.raises(hpcai.errors.UsageError, match="JAX has deleted"):
             restored(None, x)
+
+
+def test_the_objects_of_the_libraries_tutorials_resume(tmp_path):
+    nnx = pytest.importorskip("flax.nnx")
+    equinox = pytest.importorskip("equinox")
+
+    def make(comm):
+        mlp = equinox.nn.MLP(2, 2, 4, 1, key=jax.random.key(0))
+        return {"rngs": nnx.Rngs(0), "own": hpcai.per_rank(nnx.Rngs(1)), "mlp": mlp}
+
+    def step(state, number, comm):
+        noise = jax.random.normal(state["rngs"]()) + jax.random.normal(state["own"]())
+        arrays, rest = equinox.partition(state["mlp"], equinox.is_array)
+        return {"mlp": equinox.combine(jax.tree.map(lambda x: x + noise, arrays), rest)}
+
+    train(tmp_path, 1, make, step, 1)
+    resumed, whole = (train(folder, 1, make, step, 2)[0]["mlp"] for folder in (tmp_path, None))
+    assert resumed(np.ones(2)).tolist() == whole(np.ones(2)).tolist()

@@ -246,3 +246,20 @@ def test_a_saved_tensor_needs_torch_only_where_the_program_has_no_array(monkeypa
     for current in (None, kinds.describe(0, "x")):
         with pytest.raises(hpcai.errors.CheckpointError, match="expected torch to be imported"):
             RestoreCheck("run").target(current, saved, "x")
+
+
+def test_a_registered_pytree_resumes(tmp_path):
+    class Pair:
+        def __init__(self, items, context=None):
+            self.items = list(items)
+
+    torch.utils._pytree.register_pytree_node(Pair, lambda pair: (pair.items, None), Pair)
+
+    def step(state, number, comm):
+        return {"pair": Pair(item + 1 for item in state["pair"].items)}
+
+    for total in (2, 3):
+        (state,) = train(
+            tmp_path, 1, lambda comm: {"pair": Pair([torch.zeros(()), 1])}, step, total
+        )
+    assert state["pair"].items == [3, 4]

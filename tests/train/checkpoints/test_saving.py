@@ -17,7 +17,7 @@ from hpcai.comm import threads
 from hpcai.comm.watchdog import patience
 from hpcai.errors import CheckpointError, Preempted
 from hpcai.run import saving, signals
-from hpcai.run.run import Run
+from hpcai.run.job import Job
 from hpcai.train import loop
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
@@ -325,7 +325,7 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(
     tmp_path, vote, code, monkeypatch, capsys
 ):
     failing(monkeypatch, 28, {4})
-    real = Run.process_votes
+    real = Job.process_votes
     chosen = options(tmp_path, *SMALL, "--steps", "9")
 
     def late(run):
@@ -333,7 +333,7 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(
         if run.step == 3:
             run.votes[vote] = 1
 
-    monkeypatch.setattr(Run, "process_votes", late)
+    monkeypatch.setattr(Job, "process_votes", late)
 
     def program(comm):
         with pytest.raises(Preempted, match="left after step 4 without a checkpoint of it") as left:

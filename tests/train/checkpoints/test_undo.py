@@ -51,7 +51,7 @@ STAGES = {
     "tokenizer": ("outputs.write_tokenizer", UsageError("refused")),
     "schedule": ("parts.build_schedule", UsageError("refused")),
     "reports": ("Reporter.open", UsageError("refused")),
-    "later checkpoints": ("Run.leave_branch", CheckpointError("refused")),
+    "later checkpoints": ("Job.leave_branch", CheckpointError("refused")),
     "first evaluation": ("before_first_step", DataError("refused")),
     "first batch": ("step_functions.load_batch", DataError("refused")),
     "memory": ("step_functions.train_step", MemoryError()),

@@ -1,0 +1,310 @@
+"""`Job`: the folder, lock, signals, checkpoints and events of anything that runs for long.
+
+Its clients are `Run`, hpcai.train, hpcai.rl and hpcai.recommend. See docs/notes/training.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from time import time
+from typing import Any, TypeVar
+
+from hpcai.checkpoint.format import CheckpointReader
+from hpcai.comm import Communicator, job, machine, name_ranks
+from hpcai.core.xp import Array
+from hpcai.errors import HpcaiError, RankFailed, StallError
+from hpcai.run import signals
+from hpcai.run.events import Events
+from hpcai.run.folder import RunFolder, leave_branch
+from hpcai.run.lock import Locks
+from hpcai.run.progress_line import ProgressLine
+from hpcai.run.saving import Saver
+from hpcai.run.settings import RunSettings, folder_of, validate
+from hpcai.run.state import RunState
+
+T = TypeVar("T")
+
+_FLAG = re.compile(
+    r"(?<![\w/-])--(run-dir|checkpoint-dir|keep-checkpoints|resume|tensorboard|metrics-[a-z]+)"
+    r"(?: (auto|never))?\b"
+)
+"""Flags in error messages, which are respelled as keywords unless the run is a command's."""
+
+
+class Job:
+    """What a long job needs besides its steps.
+
+    Attributes:
+        comm: the ranks; after a failure, those that go on.
+        step: the number of steps that are done, in earlier starts too.
+        folder: None if nothing is written.
+        origin: the path or URL that `resume` names, or "".
+        source: where the checkpoint to resume lies. A restarted job goes on from its own.
+        state, new_line: what checkpoints hold, and what makes the progress line. The client sets
+            both.
+        saved_step, reported_step: those of the last checkpoint that was begun, and completed.
+        is_concluded: whether the last step is done, with its checkpoint.
+    """
+
+    state: RunState
+    new_line: Callable[[], ProgressLine]
+
+    def __init__(self, comm: Communicator, settings: RunSettings):
+        self.comm = comm
+        self.settings = settings
+        with self.errors_of_all_ranks():
+            self.settings = validate(settings)
+            self.folder = folder_of(settings.run_dir, settings.checkpoint_dir, settings.resume)
+        self.path = None if self.folder is None else self.folder.path
+        self.source = self.folder or RunFolder("", resume=os.fspath(settings.resume))
+        self.origin = self.source.origin
+        self.locks = Locks([] if self.folder is None else self.folder.local_folders())
+        self.events = Events(self.path, settings.monitoring, lambda: self.comm)
+        self.saver: Saver | None = None
+        self.step = self.saved_step = self.reported_step = 0
+        self.votes = signals.no_votes()
+        self.summed_votes: Sequence[float] | Array = signals.no_votes()
+        self.recoveries: list[dict[str, Any]] = []
+        self.options: dict[str, Any] = {}
+        self.has_resumed = False
+        self.is_concluded = False
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[Job]:
+        """Lock the folder, record signals, and check that it can be written. Collective."""
+        comm = self.comm
+        settings = self.settings
+        with contextlib.closing(self.locks), contextlib.ExitStack() as stack:
+            with self.errors_of_all_ranks():
+                locations = {} if self.folder is None else self.folder._asdict()
+                self.require_same_call("with Run(...)", **locations, **settings.shared())
+                if self.folder is not None:
+                    stack.enter_context(signals.recording(settings.signals))
+                    self.locks.token = comm.on_root(self._lock, slow=True)
+                    if self.origin:
+                        self.source = comm.on_root(self.folder.after_restart)
+                    store = self.source.prepare(comm)
+                    self.saver = Saver(comm, store, settings.keep_checkpoints, self.votes)
+                elif self.origin:
+                    comm.on_root(self.source.require_checkpoint)
+                comm.on_root(partial(settings.monitoring.require_possible, self.path))
+            with self.events.closing(lambda: self.step):
+                try:
+                    yield self
+                except BaseException:
+                    if self.saver is not None:
+                        self.saver.abandon()
+                    raise
+
+    def resume(self, read: Callable[[CheckpointReader], T]) -> T | None:
+        """Return `read` of the checkpoint to resume, and continue after its step.
+
+        Returns None if there is no checkpoint. See RunFolder.read.
+        """
+        if self.folder is None and not self.origin:
+            return None
+        found = self.source.read(self.comm, lambda reader: (reader.step, read(reader)))
+        if found is None:
+            return None
+        step, result = found
+        self.has_resumed = True
+        self.step = self.saved_step = self.reported_step = step
+        return result
+
+    def open_events(self, remark: str = "") -> None:
+        """Open metrics, progress line and sinks. Call it on rank 0.
+
+        `remark` is appended to the line that announces a resume.
+        """
+        self._open_events(must_write=True)
+        if self.events.line is not None and self.step:
+            total = self.events.line.steps
+            of_total = "" if total is None else f" of {total:,}"
+            self.events.say(f"continuing after step {self.step:,}{of_total}{remark}")
+
+    def _open_events(self, must_write: bool) -> None:
+        """Open the metrics file, the progress line and the sinks, on rank 0.
+
+        With `must_write` a metrics file that cannot be opened is an OSError, else a warning.
+        """
+        line = None if self.settings.monitoring.quiet else self.new_line()
+        about = {
+            "step": self.step,
+            "ranks": self.comm.size,
+            "machine": machine(),
+            "mpi": self.comm.transport.describe(),
+        }
+        if self.settings.monitoring.metrics_file is not None and "metrics_file" not in self.options:
+            about["metrics_file"] = os.path.abspath(self.settings.monitoring.metrics_file)
+        self.events.open(about | {"options": self.options}, line, must_write)
+
+    def prepare_checkpoints(self, count: int) -> None:
+        """Before the first step, check that `count` checkpoints of the state fit into the store.
+
+        Collective.
+        """
+        if self.saver is not None:
+            self.saver.require_possible(self.state, self.step, count)
+
+    def leave_branch(self) -> None:
+        """Before the first step, set aside the checkpoints of later steps. Collective."""
+        if self.saver is not None:
+            self.comm.on_root(partial(leave_branch, self.saver.store, self.step), slow=True)
+
+    @contextlib.contextmanager
+    def voting(self) -> Iterator[None]:
+        """Within this context a signal casts this rank's vote to leave."""
+        if self.folder is None:
+            yield
+            return
+        with signals.voting(self.votes, self.settings.signals, self.comm.rank == 0):
+            yield
+
+    def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:
+        """Note that `step` steps are done, and the sums of all ranks' votes in the last of them."""
+        self.step = step
+        self.summed_votes = summed_votes
+
+    def process_votes(self) -> None:
+        """Advance a checkpoint that is under way, as far as the last step's votes allow.
+
+        Collective.
+        """
+        if self.saver is not None and self.saver.in_flight:
+            self.saver.process_votes(self.summed_votes)
+        self.report_checkpoint()
+
+    def conclude_step(self, checkpoint: bool, last: bool) -> None:
+        """Begin a checkpoint if one is due, and complete it after the last step or a signal.
+
+        `checkpoint` says whether one is due, and `last` whether this step was the last. A second
+        call does nothing. Collective.
+
+        Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be
+            written.
+        """
+        preempted = None if last else signals.check(self.summed_votes, self.step)
+        self.is_concluded = last
+        if self.saver is None:
+            return
+        if (checkpoint or last or preempted) and self.saved_step < self.step:
+            self.events.flush()
+            self.saver.save(self.state, self.step)
+            self.saved_step = self.step
+        if last:
+            self.saver.close()
+            self.report_checkpoint()
+        if preempted is not None:
+            failure = self.saver.finish()
+            if failure:  # it was reported already, and older checkpoints remain
+                preempted = signals.check(self.summed_votes, self.step, written=False) or preempted
+            self.report_checkpoint()
+            preempted.run_rank = self.comm.rank
+            preempted.run_size = self.comm.size
+            raise preempted
+
+    @contextlib.contextmanager
+    def joining(self, token: str, step: int) -> Iterator[Job]:
+        """Take the place of `opened` on a rank that joins running ranks.
+
+        `token` is the token of their locks.
+        """
+        assert self.folder is not None
+        self.locks.token = token
+        self.step = self.saved_step = self.reported_step = step
+        self.saver = Saver(
+            self.comm, self.folder.open_store(), self.settings.keep_checkpoints, self.votes
+        )
+        with contextlib.closing(self.locks), self.events.closing(lambda: self.step):
+            yield self
+
+    def switch_to(self, comm: Communicator, step: int) -> None:
+        """Continue with the ranks of `comm`, after `step` steps.
+
+        A new rank 0 takes over locks, files and messages, and writes the missing metrics.
+        """
+        self.comm = comm
+        self.step = step
+        self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
+        self.is_concluded = False
+        if self.saver is not None:
+            self.saver = self.saver.for_new_group(comm)
+        if comm.rank == 0 and not self.events.is_open:
+            self.locks.take_over()
+            self._open_events(must_write=False)
+        self.events.flush()
+
+    def note_recovery(self, lost: list[int], before: int, seconds: float) -> None:
+        """Record a recovery.
+
+        Args:
+            lost: the failed ranks.
+            before: the number of ranks before the failure.
+            seconds: the time until the survivors continued.
+        """
+        record = {
+            "step": self.step,
+            "lost": lost,
+            "of": before,
+            "ranks": self.comm.size,
+            "seconds": seconds,
+            "at": time(),
+        }
+        self.recoveries.append(record)
+        self.events.emit("recovery", self.step, record)
+
+    def announce_recovery(self, remark: str = "") -> None:
+        """Print a line about the last recovery."""
+        record = self.recoveries[-1]
+        if record["lost"]:
+            failed = f"{name_ranks(record['lost'])} of {record['of']} failed"
+        else:
+            failed = "some ranks stalled, but none failed"
+        survivors_go = "1 goes" if self.comm.size == 1 else f"{self.comm.size} go"
+        self.events.say(
+            f"{failed}; {survivors_go} on after step {self.step:,}, "
+            f"{1e3 * record['seconds']:.0f} ms later{remark}"
+        )
+
+    def report_checkpoint(self) -> None:
+        """Report the last complete checkpoint, if it is new."""
+        if self.saver is not None and self.saver.durable > self.reported_step:
+            self.reported_step = self.saver.durable
+            self.events.emit("checkpoint", self.step, {"saved": self.reported_step})
+
+    def require_same_call(self, call: str, **values: Any) -> None:
+        """Raise UsageError unless all ranks make this call, with these values. Collective."""
+        self.comm.require_same(
+            "all ranks must use a run in the same way", **{"the run's next call": call}, **values
+        )
+
+    @contextlib.contextmanager
+    def errors_of_all_ranks(self) -> Iterator[None]:
+        """Mark the body's errors as raised by all ranks, so that a program ends with one line.
+
+        Flags in their messages are respelled as keywords, unless the run is a command's.
+        """
+        try:
+            yield
+        except HpcaiError as error:
+            may_be_local = isinstance(error, (StallError, RankFailed))
+            error.everywhere = not may_be_local and job.has_all(self.comm)
+            if not self.settings.as_command and error.args:
+                message, *others = error.args
+                error.args = (_FLAG.sub(_as_keyword, str(message)), *others)
+            raise
+
+    def _lock(self) -> str:
+        self.locks.take()
+        return self.locks.token
+
+
+def _as_keyword(flag: re.Match[str]) -> str:
+    """Respell a match of _FLAG as a keyword: "--resume auto" becomes "resume='auto'"."""
+    flag_name, value = flag.groups()
+    keyword = flag_name.replace("-", "_")
+    return keyword if value is None else f"{keyword}={value!r}"

@@ -1,0 +1,247 @@
+"""`Steps`: a job's steps, each of which ends with one short all-reduce of votes and metrics."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from time import monotonic, perf_counter
+
+from hpcai.comm import Communicator, timeouts, votes
+from hpcai.comm import job as processes
+from hpcai.errors import UsageError
+from hpcai.run import recovery, step_log
+from hpcai.run.exchange import CHECKPOINT, STOP, StepExchange, StepOutcome
+from hpcai.run.job import Job
+from hpcai.run.progress_line import ProgressLine
+from hpcai.run.recovery import StepRecovery
+from hpcai.run.state import RecoverableState
+from hpcai.run.step_log import StepLog
+
+StepFunction = Callable[[int, Communicator], object]
+"""Makes one step, given its number and the ranks that are left."""
+
+
+class Steps:
+    """Counts, reports and saves the steps of `Run`, hpcai.rl and hpcai.recommend.
+
+    Args:
+        after_step: is called before a step's checkpoint, with the number of steps that the loop has
+            made in this start, and whether it ends. Only a loop's first two steps and its last are
+            sure to call it.
+
+    Attributes:
+        exchange: takes the requests and the logged values of a step.
+        first: the first step of this start; -1 before it.
+    """
+
+    def __init__(self, job: Job, after_step: Callable[[int, bool], None] = lambda *_: None):
+        self.job = job
+        self.exchange = StepExchange(job.votes)
+        self.first = -1
+        self.is_in_step = False
+        self._after_step = after_step
+        self._log = StepLog(job.events)
+        self._has_begun = False
+        self._outcome: StepOutcome | None = None
+        self._recovery: StepRecovery | None = None
+        self._open_loop = contextlib.ExitStack()
+
+    @contextlib.contextmanager
+    def ending(self) -> Iterator[Steps]:
+        """After the body, complete the last checkpoint and write the summary. Collective.
+
+        After an error in the body it makes no collective call.
+        """
+        try:
+            with self._open_loop:
+                yield self
+        except SystemExit as error:
+            if not error.code and self.is_in_step and self.job.saver is not None:
+                self._warn_of_unsaved_steps()
+            raise
+        with self.job.errors_of_all_ranks():
+            if self._recovery is not None and self.job.is_concluded:
+                self._recovery.survive(self._end, partial(self._recover, is_concluded=True))
+            else:
+                self._end()
+
+    def until(self, total: int | None, expected: int | None = None) -> Iterator[int]:
+        """Begin a loop as `Run.steps`. The progress line shows `expected` as its end."""
+        job = self.job
+        self._open_loop.close()
+        self._total = math.inf if total is None else total
+        self._first_of_loop = job.step
+        self._outcome = self._recovery = None
+        job.is_concluded = False
+        job.new_line = partial(ProgressLine, expected, 0, unit="steps")
+        makes_first_step = self.first < 0 and job.step < self._total
+        with job.errors_of_all_ranks():
+            if makes_first_step:
+                job.prepare_checkpoints(1)
+            if not self._has_begun:
+                job.comm.on_root(self._open_files)
+                self._has_begun = True
+            elif job.events.line is not None:
+                job.events.line.steps = expected
+            if makes_first_step:
+                self.first = job.step
+                job.leave_branch()
+                self._schedule_checkpoint()
+        return self._open_loop.enter_context(contextlib.closing(self._remaining()))
+
+    def repeat(self, step: StepFunction, total: int | None, elastic: bool | None) -> None:
+        """Make a loop as `Run.repeat`."""
+        job = self.job
+        with job.errors_of_all_ranks():
+            is_elastic = self._is_elastic(elastic)
+        numbers = self.until(total, total)
+        if not is_elastic:
+            for number in numbers:
+                step(number, job.comm)
+            return
+        assert isinstance(job.state, RecoverableState)
+        step_recovery = self._recovery = StepRecovery(job.comm, job.state)
+
+        def make_steps() -> None:
+            for number in self._remaining():
+                step_recovery.before_step(number)
+                step(number, job.comm)
+                # Failed waits' arrays had to stay alive until a step was done (see Membership).
+                step_recovery.membership.given_up.clear()
+
+        with job.voting():  # also during a recovery
+            step_recovery.survive(make_steps, self._recover)
+
+    def _open_files(self) -> None:
+        """Open the outputs on rank 0; a fresh job first moves earlier files aside."""
+        job = self.job
+        if job.folder is not None and not job.has_resumed:
+            job.folder.require_free()
+            if job.folder.set_aside() and not job.settings.monitoring.quiet:
+                resume = "--resume auto" if job.settings.as_command else "resume='auto'"
+                job.folder.announce_aside(resume)
+        job.open_events()
+
+    def _remaining(self) -> Generator[int, None, None]:
+        """Yield the loop's remaining steps, during which signals cast votes."""
+        job = self.job
+        with job.voting(), job.errors_of_all_ranks():
+            if self._outcome is not None:  # a failure may have interrupted the work after a step
+                self._conclude_step()
+            else:  # a signal may have come in the last step of the loop before
+                is_empty = job.step >= self._total
+                job.conclude_step(checkpoint=is_empty, last=is_empty)
+            self._log.start_clock()
+            due_step = 0.0
+            while not job.is_concluded:
+                self.is_in_step = True
+                yield job.step
+                if monotonic() >= self._checkpoint_due_time:
+                    self.exchange.request(CHECKPOINT)
+                self._count_step(self.exchange.sum(job.comm))
+                if job.step >= due_step or any(job.summed_votes):
+                    due_step = self._conclude_step()
+
+    def _count_step(self, outcome: StepOutcome) -> None:
+        """Count one more step as done, keep its summed votes, and report its logged means."""
+        job = self.job
+        self._outcome = outcome
+        self.is_in_step = False
+        job.summed_votes, means = outcome
+        job.step += 1
+        self._log.end_step(job.step, means)
+
+    def _conclude_step(self) -> float:
+        """Process votes and checkpoints. Return the next step that needs this without a vote."""
+        job = self.job
+        made = job.step - self._first_of_loop
+        interval = job.settings.checkpoint_steps or math.inf
+        is_last = job.step >= self._total or bool(job.summed_votes[STOP])
+        is_due = bool(job.summed_votes[CHECKPOINT]) or job.step % interval == 0
+        self._after_step(made, is_last)
+        job.process_votes()
+        job.conclude_step(is_due, is_last)
+        if is_due or is_last:
+            self._schedule_checkpoint()
+        self._log.start_clock()
+        return 0 if made == 1 else min(self._total, (job.step // interval + 1) * interval)
+
+    def _schedule_checkpoint(self) -> None:
+        minutes = self.job.settings.checkpoint_minutes or math.inf
+        self._checkpoint_due_time = monotonic() + 60 * minutes
+
+    def _is_elastic(self, elastic: bool | None) -> bool:
+        """Return whether `repeat` continues without failed ranks. Collective.
+
+        Raises: UsageError if it must and cannot.
+        """
+        self.job.require_same_call("repeat", elastic=elastic)
+        if elastic is not None and not elastic:
+            return False
+        reason = votes.first(self.job.comm, recovery.why_impossible(self.job.comm))
+        if reason and elastic:
+            raise UsageError(f"elastic: {reason}")
+        return not reason
+
+    def _recover(self, is_concluded: bool = False) -> None:
+        """Continue with the survivors of a failure, after the last step that any has seen end."""
+        job = self.job
+        start_time = perf_counter()
+        former_size = job.comm.size
+        assert self._recovery is not None
+        with job.errors_of_all_ranks():
+            regrouped = self._recovery.regroup(job.comm, job.step, self._outcome)
+        job.switch_to(regrouped.comm, job.step)
+        job.is_concluded = is_concluded
+        self.is_in_step = False
+        self.exchange = StepExchange(job.votes)
+        if regrouped.outcome is not None and regrouped.step > job.step:
+            # Another rank has seen the end of a step that this rank has not.
+            self._count_step(regrouped.outcome)
+        job.note_recovery(regrouped.lost, former_size, perf_counter() - start_time)
+        job.announce_recovery()
+
+    def _end(self) -> None:
+        """Wait for all ranks, complete the last checkpoint, and write the summary."""
+        job = self.job
+        comm = job.comm
+        timeout_s = comm.transport.timeout_s
+        if job.is_concluded and not processes.survives_failures():
+            comm.limit_waits(timeouts.ENDLESS_S)  # rank 0 may evaluate for any time
+        try:
+            job.require_same_call("the end of its with block", step=job.step)
+        finally:
+            comm.limit_waits(timeout_s)
+        if not self._has_begun:
+            return
+        _, final_means = self.exchange.sum(comm)
+        self._log.latest.update(final_means)
+        if job.saver is not None and not job.is_concluded:
+            job.saver.close()
+            job.report_checkpoint()
+            if job.step > job.saved_step or self.is_in_step:
+                self._warn_of_unsaved_steps()
+        comm.on_root(self._write_summary)
+
+    def _warn_of_unsaved_steps(self) -> None:
+        self.job.events.warn(
+            f"the loop was left in step {self.job.step:,}, which has no checkpoint, so a resume "
+            f"continues after step {self.job.reported_step:,}; run.request_stop() ends the steps "
+            "with a checkpoint"
+        )
+
+    def _write_summary(self) -> None:
+        """Close the metrics file, write summary.json, and emit the "end" event. On rank 0."""
+        job = self.job
+        job.events.close_metrics()
+        path = None if job.path is None else job.path / "summary.json"
+        earlier = {} if path is None else step_log.read_summary(path)
+        summary = self._log.summary(job.step, job.comm, earlier)
+        summary["options"] = job.options
+        if job.recoveries:
+            summary["recoveries"] = job.recoveries
+        if path is not None:
+            step_log.write_summary(path, summary)
+        job.events.emit("end", job.step, summary)

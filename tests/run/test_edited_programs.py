@@ -1,0 +1,64 @@
+"""Random programs end as undisturbed, wherever they are preempted and however they are edited."""
+
+import random
+import runpy
+import textwrap
+
+import pytest
+
+from tests.run.test_loops import start
+
+LOOPS = (
+    "run.batches([0, 1])",
+    "run.batches([0], epochs=2)",
+    "run.batches([0, 1, 2], steps=2)",
+    "run.steps({first} + 2 * (epoch + 1))",
+    "run.steps()",
+    "run.steps(99)",
+)
+"""Each makes two steps; the last two are stopped."""
+
+ROUNDS = (
+    "for epoch in range({rounds}):\n{loop}",
+    "for epoch in range((run.step - {first}) // 2, {rounds}):\n{loop}",
+    "for epoch in range(5):\n{loop}\n"
+    "    if not run.is_catching_up and epoch + 1 == {rounds}:\n        break",
+)
+
+
+def random_program(rng):
+    """Return the text of a program of phases, and the phase and the epoch of each of its steps."""
+    text = ""
+    steps = []
+    for phase in range(rng.randint(1, 4)):
+        call = rng.choice(LOOPS)
+        loop = f"for item in {call.format(first=len(steps))}:\n    make(({phase}, epoch))"
+        if call in LOOPS[-2:] or rng.random() < 0.2:
+            loop += "\n    if run.step % 2:\n        run.request_stop()"
+        rounds = rng.randint(1, 3)
+        loop = textwrap.indent(loop, "    ")
+        text += rng.choice(ROUNDS).format(rounds=rounds, first=len(steps), loop=loop) + "\n"
+        steps += [(phase, step // 2) for step in range(2 * rounds)]
+    return text, steps
+
+
+def edited(text, rng):
+    lines = text.replace("epochs", "#").replace("epoch", rng.choice(["a", "zz"])).split("\n")
+    lines = [rng.choice(["", "", "\n", "# so\n"]) + line.replace("#", "epochs") for line in lines]
+    if "(run.step -" not in text:  # a program that calls all its loops may also get new code
+        lines += ["len([])"] * rng.randrange(3)
+    return "def body(run, make):\n" + textwrap.indent("\n".join(lines), "    ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(400))
+@pytest.mark.long_except(*map(str, range(30)))
+def test_an_edited_program_ends_as_undisturbed(tmp_path, seed):
+    rng = random.Random(seed)
+    text, expected = random_program(rng)
+    preemptions = [step for step in range(len(expected) - 1) if rng.random() < 0.5]
+    for step in (*preemptions, None):
+        script = tmp_path / f"train_{step}.py"
+        script.write_text(edited(text, rng))
+        made = start(tmp_path / "run", runpy.run_path(str(script))["body"], leave_at=step)
+        assert made == expected[: None if step is None else step + 1], text

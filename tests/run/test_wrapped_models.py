@@ -1,0 +1,26 @@
+"""Checkpoints move between FSDP2, tensor parallelism, DDP and the bare model, on any ranks."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support import command
+
+torch = pytest.importorskip("torch")
+pytestmark = [pytest.mark.slow, command.needs_mpirun]
+
+
+def test_a_sharded_model_resumes_bit_for_bit_and_under_other_wrappers(tmp_path, monkeypatch):
+    def train(ranks, cases):
+        program = [Path(__file__).with_name("wrapped_program.py")]
+        code, _, err = command.run(ranks, *cases.split(), program=program, HPCAI_RANKS_PER_NODE="2")
+        assert code == 0, err
+        assert "hpcai: warning" not in err
+
+    monkeypatch.chdir(tmp_path)
+    train(2, "fsdp:whole: fsdp:same:2 fsdp:same:5 fsdp:same: fsdp:three:4 fsdp:tp:1 ddp:ddp:2")
+    train(1, "bare:ddp:4 bare:tp:2")
+    train(3, "fsdp:three: tp:tp:6 fsdp:tp: fsdp:ddp:7 ddp:ddp:")
+    expected = torch.load("whole.pt")
+    for name, limit in {"same": 0, "three": 1e-5, "tp": 1e-5, "ddp": 1e-5}.items():
+        torch.testing.assert_close(torch.load(f"{name}.pt"), expected, rtol=0, atol=limit)
