@@ -54,6 +54,9 @@ def test_readme_runs(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(pages.ROOT)))
 def test_a_page_runs(path, tmp_path):
+    if path.stem in ("torch", "horovod", "own-loop"):
+        pytest.importorskip("torch")
+    (tmp_path / "examples").symlink_to(EXAMPLES)
     assert not (failed := pages.run_page(path, tmp_path)), failed
 
 
