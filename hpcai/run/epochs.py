@@ -60,11 +60,14 @@ class Epochs:
         self.epoch = state["epoch"] - loop.first_epoch
         if loop.end is None and self.is_complete(loop):
             loop.end = self._job.step
+        if loop.end is not None and not feed.index:  # as after its last batch
+            self.epoch = max(0, self.epoch - 1)
         return None if loop.total is None else loop.first_step + loop.total
 
     def is_complete(self, loop: LoopRecord) -> bool:
-        """Return whether a loop that has just begun has made all its steps or epochs."""
-        pairs = zip((self._job.step - loop.first_step, self.epoch), loop.limits, strict=True)
+        """Return whether the latest loop has made all its steps or epochs."""
+        epochs = self._feed.state()["epoch"] - loop.first_epoch
+        pairs = zip((self._job.step - loop.first_step, epochs), loop.limits, strict=True)
         return any(limit is not None and done >= limit for done, limit in pairs)
 
     def batches(self, steps: Steps, total: int | None) -> Iterator[Any]:
@@ -81,8 +84,8 @@ class Epochs:
         if (plan := feed.plan()) != self._plan:
             self._plan = plan
             length = f"; {counted(feed.steps, 'step')} an epoch" if feed.steps else ""
-            epoch = feed.state()["epoch"] if self._loop.outer else self.epoch
-            job.events.say(f"{plan}{length}; from epoch {epoch:,}, batch {feed.index:,}")
+            epoch = "" if self._loop.outer else f"epoch {self.epoch:,}, "
+            job.events.say(f"{plan}{length}; from {epoch}batch {feed.index:,}")
         return (self._take(steps) for _ in numbers)
 
     def _take(self, steps: Steps) -> Any:

@@ -165,8 +165,8 @@ class ReplayFeed(BatchFeed):
         """Skip the batches that were taken, while the generators are as the program seeded them."""
         if state["position"] and state.get("ranks", self.size) != self.size:
             self._warn(
-                "the ranks have their own batches, and their number has changed, so the rest of "
-                "this epoch may repeat or miss samples"
+                "each rank has its own batches, and the number of ranks has changed, so the rest "
+                "of this epoch may repeat or miss samples"
             )
         self._epoch = state["epoch"]
         while self._epoch == state["epoch"] and self.index < state["position"]:
@@ -192,8 +192,8 @@ class ReplayFeed(BatchFeed):
             ended = self._comm.allreduce(int(following is _END))
             if 0 < ended < self.size:
                 self._warn(
-                    "the ranks have different numbers of batches, and an epoch ends with the "
-                    "fewest; shuffle, or give all ranks equally many"
+                    "the ranks have different numbers of batches, so an epoch ends after "
+                    f"{self.index + 1:,} and skips the rest; give all ranks equally many"
                 )
             is_last = ended > 0
             self._epoch += is_last

@@ -140,8 +140,8 @@ class UserProgram:
             loops.require_same_epochs(loop, resumption.saved.about.get("batches", {}), lengths)
             if loop.has_batches:
                 self._check_first_batches(loader)
-        may_harm = loop.place in loops.called or (loops.calls and forgotten.saves_files(caller))
-        if may_harm and job.folder and not self.has_guard:
+        may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
+        if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
             self._warn(_RUNS_AGAIN)
 
         saved = loops.begin(loop, site.former_place)

@@ -348,7 +348,7 @@ def test_own_data_name_the_batches_that_they_lose(tmp_path, capsys):
     start(tmp_path, body, leave_at=0)
     assert start(tmp_path, body, 2) == [0, 1, 2]
     changed, uneven = capsys.readouterr().err.splitlines()
-    assert "their number has changed" in changed
+    assert "number of ranks has changed" in changed
     assert "different numbers of batches" in uneven
 
 

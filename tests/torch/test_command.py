@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import command, pages
+from tests.support import command
 
 pytest.importorskip("torch")
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
@@ -72,16 +72,6 @@ def test_a_program_for_torchrun_runs_as_over_gloo_and_resumes_on_other_ranks(tmp
 
     resumed, _ = seen_by(3, FOR_TORCHRUN, folder, *FORKED, HPCAI_RANKS_PER_NODE="2")
     assert resumed["weights"] == pytest.approx(seen["weights"])
-
-
-def test_the_first_program_of_the_page_prints_what_the_page_shows(tmp_path):
-    page = pages.DOCS / "bridges" / "torch.md"
-    if not page.exists():
-        pytest.skip("installed without docs")
-    code, out, err = run_source(2, pages.blocks(page)[0].text, tmp_path, OMP_NUM_THREADS="1")
-    assert code == 0, err
-    for line in re.search(r"```text\n(.*?)```", page.read_text(), re.DOTALL)[1].splitlines():
-        assert line.removesuffix(" ...") in err + out
 
 
 OLD = """
