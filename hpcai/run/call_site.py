@@ -17,6 +17,8 @@ import zlib
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from hpcai.run.tracked.arrays import is_subclass
 
 CallStack = dict[tuple[int, CodeType], int]
@@ -31,12 +33,14 @@ class LoopSite(NamedTuple):
             operations, which comments, names and the values of constants leave unchanged.
         former_place: the same, as the checkpoints of version 0.3 have it.
         outer: the integer variables of the `for` statements around it, such as the epoch.
+        labels: those that are numpy's integers or words. Paths may change between two starts.
         sliced_epochs: the lengths of the shuffled DataLoaders of a function that uses `islice`.
     """
 
     place: str
     former_place: str
     outer: list[int]
+    labels: list[str]
     sliced_epochs: list[int]
 
 
@@ -62,9 +66,11 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
         if with_line:
             break
     outer = [value for value in values if type(value) is int]
+    texts = [str(value) for value in values if isinstance(value, str | np.integer)]
+    labels = [text for text in texts if "/" not in text]
     variables = variables_of(caller) if "islice" in caller.f_code.co_names else {}
     sliced_epochs = [len(value) for value in variables.values() if _is_shuffled(value)]
-    return LoopSite(place, f"{former_checksum}@{former_lines}/", outer, sliced_epochs)
+    return LoopSite(place, f"{former_checksum}@{former_lines}/", outer, labels, sliced_epochs)
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:

@@ -185,19 +185,25 @@ class SampledFeed(BatchFeed):
                 f"DataLoader(..., batch_size={self.batch}) or more"
             )
 
-    def whole_epoch(self) -> Iterable[Any]:
-        """Return this rank's shares of an epoch."""
-        return (share for share, _ in self._rest_of_epoch())
+    def whole_epoch(self) -> Iterable[tuple[Any, bool]]:
+        """Deal out whole batches. A rank that lacks one repeats the first, as FSDP needs."""
+        parts = self.size if self._is_distributed else 1
+        dealt = (batch[part::parts] for batch in self._drawn(0) for part in range(parts))
+        tasks = [((number,), batch) for number, batch in enumerate(dealt) if batch]
+        own = tasks[self._rank :: self.size]
+        self._tasks.pending = iter((own + tasks[:1])[: ceil_div(len(tasks), self.size)])
+        return ((batch, number < len(own)) for number, batch in enumerate(self._loading))
 
     def _count_batches(self) -> None:
         """Set `batch` and `steps`, from the size of the first batch."""
         first = len(self._first_batches[0]) if self._first_batches else self.size
         self._joined = ceil_div(self.size, first)
         self.batch = self._joined * first
-        has_samples = self._is_distributed or self._is_stateful
-        samples = len(self.loader.dataset if has_samples else self._sampler)
-        if self._sampler is self.loader.batch_sampler and not has_samples:
-            samples *= first
+        samples = len(self.loader) * first
+        if self._is_distributed or self._is_stateful:
+            samples = len(self.loader.dataset)
+        elif self.loader.batch_size:
+            samples = len(self.loader.sampler)
         self.steps, rest = divmod(samples, self.batch)
         self.steps += not self.steps or (rest >= self.size and not self.loader.drop_last)
 

@@ -44,7 +44,7 @@ class Epochs:
             feed.check_resumable(is_tracked)
         self._loop = loop
         if loop.data is not None:
-            if (loop.data.keys() ^ feed.state().keys()) - {"ranks"}:
+            if (loop.data.keys() ^ feed.state().keys()) - {"setup"}:
                 former = "shared" if "seed" in loop.data else "own"
                 raise CheckpointError(
                     "batches expected the kind of loader that the checkpoint's loop had, got "
@@ -114,13 +114,16 @@ class Epochs:
         job = self._job
         with job.errors_of_all_ranks():
             job.require_same_call("evaluate")
-            if getattr(loader, "drop_last", False) or (self._feed and self._feed.loader is loader):
+            parts = (loader, getattr(loader, "batch_sampler", None))
+            drops = any(getattr(part, "drop_last", False) for part in parts)
+            if drops or (self._feed and self._feed.loader is loader):
                 raise UsageError(
                     "evaluate expected a loader of its own with drop_last=False; make another one"
                 )
-            feed = feed_of(loader, job, data, (0, 0))
+            epoch = self._feed.state()["epoch"] if self._feed else 0  # they may share a data set
+            feed = feed_of(loader, job, data, (0, epoch))
         totals: dict[Any, Any] = {}  # each name's sum and count
-        for batch in feed.whole_epoch():
+        for batch, counts in feed.whole_epoch():
             result = function(batch)
             for name, values in (result if isinstance(result, Mapping) else {None: result}).items():
                 if not getattr(values, "ndim", 0):
@@ -129,8 +132,11 @@ class Epochs:
                         f"{short_repr(values)}; give a loss reduction='none'"
                     )
                 values = arrays.host(values).astype(np.float64, casting="same_kind")
-                totals = _added(totals, {name: np.array([values.sum(), values.size])})
+                if counts:
+                    totals = _added(totals, {name: np.array([values.sum(), values.size])})
         totals = job.comm.allreduce_object(totals, _added)
+        if not totals:
+            raise UsageError("evaluate expected a batch, got none; give a loader, not an iterator")
         means = {name: float(total / count) for name, (total, count) in totals.items()}
         return means.get(None, means)
 

@@ -66,9 +66,9 @@ class BatchFeed(ABC):
         """Drop the epoch's iterator. If the collector did, each worker would take 5 s to end."""
         self._batches = None
 
-    def whole_epoch(self) -> Iterable[Any]:
-        """Return this rank's batches of an epoch, for an evaluation."""
-        return self.loader
+    def whole_epoch(self) -> Iterable[tuple[Any, bool]]:
+        """Return this rank's batches of an evaluation, each with whether it counts."""
+        return ((batch, True) for batch in self.loader)
 
     def check_resumable(self, is_tracked: bool) -> None:
         """Warn of what training on this feed loses. `is_tracked`: whether its loader is."""
@@ -139,7 +139,15 @@ class ReplayFeed(BatchFeed):
         with contextlib.suppress(TypeError, NotImplementedError):
             self.steps = len(loader)
         self.steps = job.comm.allreduce(self.steps, "min")
-        self.batch = self.size * (loader.batch_size or 0) if self._is_data_loader else 0
+        self._seed = 0
+        self._shuffling = []  # the sampler's own generator
+        if self._is_data_loader:
+            self.batch = self.size * (loader.batch_size or 0)
+            self._seed = generators.global_ones()["torch"].initial_seed()
+            own = getattr(loader.sampler, "generator", None)
+            if hasattr(own, "initial_seed") and not reason:
+                self._shuffling = [own]
+        self._setup = [self.size, job.comm.broadcast_object(str(self._seed))]
 
     def check_resumable(self, is_tracked: bool) -> None:
         """Refuse a tracked loader, and say why the ranks do not divide this one."""
@@ -153,42 +161,37 @@ class ReplayFeed(BatchFeed):
         if self._reason and (self.size > 1 or not is_list):
             self._warn(
                 f"batches can neither divide nor position this {name}, {self._reason}; each rank "
-                "takes all its batches, and a resume reads the finished ones again. If that is "
-                "meant, give data='own'"
+                "takes all its batches, and a resume reads the finished ones again, which must "
+                "come in the same order. If that is meant, give data='own'"
             )
 
     def state(self) -> dict[str, Any]:
         """Return the epoch, and the number of its batches that each of the ranks has taken."""
-        return {"epoch": self._epoch, "position": self.index, "ranks": self.size}
+        return {"epoch": self._epoch, "position": self.index, "setup": self._setup}
 
     def from_state(self, state: dict[str, Any]) -> None:
         """Skip the batches that were taken, while the generators are as the program seeded them."""
-        if state["position"] and state.get("ranks", self.size) != self.size:
+        if state["position"] and state.get("setup", self._setup) != self._setup:
             self._warn(
-                "each rank has its own batches, and the number of ranks has changed, so the rest "
-                "of this epoch may repeat or miss samples"
+                "each rank has its own batches, and PyTorch's seed or the number of ranks has "
+                "changed, so the rest of this epoch may repeat or miss samples"
             )
+        if state["epoch"] > self._epoch and getattr(self.loader, "persistent_workers", False):
+            iter(self.loader)  # only their first start draws a seed, which changes the shuffle
         self._epoch = state["epoch"]
         while self._epoch == state["epoch"] and self.index < state["position"]:
             self.take()
 
-    def _seeded(self, *numbers: int) -> Any:
-        """Return the context in which a DataLoader draws the same numbers after a resume."""
-        if not self._is_data_loader:
-            return contextlib.nullcontext()
-        seed = generators.global_ones()["torch"].initial_seed()
-        own = [] if self._reason else [self.loader.generator]
-        return generators.seeded(seed, self._first_step, self._epoch, *numbers, others=own)
-
     def _rest_of_epoch(self) -> EpochBatches:
         self._set_epoch(self._epoch)
-        with self._seeded():
+        seeds = [self._seed, *(generator.initial_seed() for generator in self._shuffling)]
+        seeding = generators.seeded(*seeds, self._first_step, self._epoch, others=self._shuffling)
+        with seeding if self._is_data_loader else contextlib.nullcontext():
             batches = iter(self.loader)
             batch = next(batches, _END)
         is_last = votes.any_true(self._comm, batch is _END)
         while not is_last:
-            with contextlib.nullcontext() if self._reason else self._seeded(self.index):
-                following = next(batches, _END)
+            following = next(batches, _END)
             ended = self._comm.allreduce(int(following is _END))
             if 0 < ended < self.size:
                 self._warn(

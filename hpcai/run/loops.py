@@ -6,8 +6,9 @@ arrives at the loop of its checkpoint. docs/reference/run.md states the rules.
 
 from __future__ import annotations
 
+import itertools
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,7 +28,7 @@ class LoopRecord:
 
     Attributes:
         total: the steps of the whole run; for `batches`, those of this loop.
-        place, outer: as in a LoopSite. The place of a loop with a name is that name.
+        place, outer, labels: as in a LoopSite. The place of a loop with a name is that name.
         number: how many loops the program has called before, in this start.
         end: the step after which a request or the end of its data has stopped it.
         first_step, first_epoch: where `batches` began.
@@ -40,6 +41,7 @@ class LoopRecord:
     name: str | None = None
     place: str = ""
     outer: Sequence[int] = ()
+    labels: Sequence[str] = ()
     number: int = 0
     end: int | None = None
     first_step: int = 0
@@ -85,6 +87,8 @@ class LoopHistory:
         self.called: set[str] = set()
         self.is_catching_up = False
         self._warn = warn
+        self._latest_statement = ""
+        self._skipped_names: dict[str, LoopRecord] = {}  # of finished loops that were not called
 
     def resume(self, saved: Sequence[dict[str, Any]], step: int, is_branch: bool) -> None:
         """Begin to catch up with a checkpoint. Those of version 0.2 have no records."""
@@ -108,10 +112,13 @@ class LoopHistory:
         if self.ahead:
             if loop.place not in self._saved_places:
                 self._match_by_order(loop, former_place)
-            saved = self._catch_up(loop)
+            saved = self._catch_up(loop, former_place)
             self._has_passed_steps |= not loop.is_behind(self._step)
         elif self.is_catching_up:
             self.is_catching_up = loop.is_behind(self._step)
+        elif loop.name in self._skipped_names and not loop.outer and loop.name not in self.called:
+            raise _misfit(self._skipped_names[loop.name], loop)
+        self._latest_statement = former_place
         self.calls += 1
         self.called.add(loop.place)
         if saved is not None:
@@ -177,15 +184,19 @@ class LoopHistory:
                 saved.place = loop.place
                 self._saved_places.add(loop.place)
 
-    def _catch_up(self, loop: LoopRecord) -> LoopRecord | None:
+    def _catch_up(self, loop: LoopRecord, statement: str) -> LoopRecord | None:
         """Move past a loop's record and return it, or past all if the loop comes after them."""
         last = self.ahead[-1]
-        saved = next((saved for saved in self.ahead if self._is_record_of(loop, saved)), None)
-        if saved is None and (loop.is_behind(self._step) or self._was_left_out(loop)):
+        here: Iterable[LoopRecord] = (saved for saved in self.ahead if saved.place == loop.place)
+        if loop.has_batches and loop.place in self.called:  # only its first call may jump ahead
+            here = itertools.islice(here, 1)
+        saved = next((saved for saved in here if self._is_record_of(loop, saved)), None)
+        if saved is None and (loop.is_behind(self._step) or self._was_left_out(loop, statement)):
             return None
         is_unfinished = not last.has_ended(self._step)
         if saved not in (None, last):
-            if loop.has_batches and loop.limits != saved.limits:
+            has_more_steps = (loop.total or 0) > (saved.total or 0)  # it may take those left
+            if loop.has_batches and (loop.epochs != saved.epochs or has_more_steps):
                 raise _misfit(saved, loop)
         elif is_unfinished and not self._is_branch:
             if saved is None and (loop.has_batches or last.has_batches):
@@ -197,25 +208,30 @@ class LoopHistory:
                     f"{CHANGED_LOOPS}"
                 )
         index = len(self.ahead) if saved is None else self.ahead.index(saved)
-        self.records += self.ahead[:index]
+        skipped = self.ahead[:index]
+        self._skipped_names |= {one.name: one for one in skipped if one.name and one.end}
+        self.records += skipped
         del self.ahead[: index + 1]
         self.is_catching_up = bool(self.ahead)
         return saved
 
     def _is_record_of(self, loop: LoopRecord, saved: LoopRecord) -> bool:
-        if (saved.place, saved.has_batches) != (loop.place, loop.has_batches):
+        if saved.has_batches != loop.has_batches:
             return False
         if loop.is_behind(self._step):
             return saved.total == loop.total
         if not saved.has_batches and saved.end is None:  # a mere counter
             return saved is self.ahead[-1]
-        return saved.outer == loop.outer or len(saved.outer) != len(loop.outer)
+        rounds = ((saved.outer, loop.outer), (saved.labels, loop.labels))
+        return all(then == now or len(then) != len(now) for then, now in rounds)
 
-    def _was_left_out(self, loop: LoopRecord) -> bool:
+    def _was_left_out(self, loop: LoopRecord, statement: str) -> bool:
         """Return whether a loop without a record is a round after an early stop."""
         last = self.ahead[-1]
         if loop.number > last.number + MAX_LEFT_OUT:
             raise _misfit(last, loop)
+        if loop.name and loop.outer and statement == self._latest_statement:  # a name each round
+            return True
         cannot_follow = loop.has_batches and not last.has_ended(self._step)
         return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
 

@@ -134,6 +134,7 @@ class UserProgram:
         site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
         loop.place = loop.name or site.place
         loop.outer = site.outer
+        loop.labels = site.labels
         resumption = tracked.resumption()
         if resumption is not None and not loops.calls:
             lengths = {name: len(loader) for name, loader in tracked.loaders().items()}
@@ -244,7 +245,7 @@ class UserProgram:
             error.args = (f"{error}{_SAME_DECISIONS}", *error.args[1:])
         elif has_skipped and isinstance(error, NameError | ZeroDivisionError | IndexError):
             error.add_note(_SKIPPED_LOOP)
-        elif isinstance(error, SystemExit) and error.code in (None, 0, signals.REQUEUE):
+        elif isinstance(error, SystemExit) and not self.loops.is_catching_up:
             self._end_in_order()
 
     def _end_in_order(self) -> None:

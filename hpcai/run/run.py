@@ -259,7 +259,7 @@ class Run:
 
         Args:
             loader, data: as for `batches`.
-            function: takes this rank's share of a batch. It returns an array with a value for each
+            function: takes a batch. It returns an array with a value for each
                 sample, or a dict of such arrays.
         Returns: a float, or a dict of floats; the same on all ranks.
         Raises: UsageError.
@@ -326,8 +326,8 @@ class Run:
     def request_stop(self) -> None:
         """End this loop after this step, with a checkpoint. Any rank may call it.
 
-        A restart skips the loop. The exception is a program's last loop of `steps` or `repeat`: if
-        the `with` block has ended without an error, a new start continues it.
+        A restart skips the loop. But if it is a loop of `steps` or `repeat`, and the `with` block
+        or `sys.exit` then ends the run before another loop, a new start continues it.
         """
         self._steps.exchange.request(exchange.STOP)
 

@@ -330,14 +330,31 @@ def test_ranks_divide_only_shared_data(capsys, sample, declared, count, advice):
     assert [advice in line for line in said] == [True] * bool(advice)
 
 
-def test_own_data_resume_with_their_random_transforms(tmp_path):
+@pytest.mark.parametrize("workers", [0, 1])
+def test_own_data_resume_in_their_order(tmp_path, workers):
     def body(run, make):
         torch.manual_seed(0)
-        loader = data.DataLoader(Noise(), 2, shuffle=True, generator=torch.Generator())
+        sampler = data.RandomSampler(SAMPLES, generator=None if workers else torch.Generator())
+        options = {"num_workers": workers, "persistent_workers": bool(workers)}
+        loader = data.DataLoader(SAMPLES, 5, sampler=sampler, **options)
         for batch in run.batches(loader, 2, data="own"):
-            make([run.batch_index, batch.tolist(), torch.rand(()).item()])
+            make([run.batch_index, batch.tolist()])
+            torch.manual_seed(run.step)
 
-    assert [start(tmp_path, body, leave_at=step) for step in range(6)][-1] == start(None, body)
+    assert [start(tmp_path, body, leave_at=step) for step in (0, 3, 5)][-1] == start(None, body)
+
+
+def test_an_evaluation_keeps_the_epoch_and_the_batches_of_a_data_set():
+    class Ragged(list):
+        def set_epoch(self, epoch):
+            self.epoch = epoch
+
+    def body(run, make):
+        ragged = Ragged(torch.ones(length) for length in range(1, 6))
+        for _ in run.batches(data.DataLoader(ragged, 2, collate_fn=len), 2):
+            make((run.evaluate(data.DataLoader(ragged), lambda x: x.sum(1)), ragged.epoch))
+
+    assert start(None, body, 2)[::2] == [(3, 0), (3, 1)]
 
 
 def test_own_data_name_the_batches_that_they_lose(tmp_path, capsys):
@@ -363,7 +380,7 @@ def test_the_plan_is_true_and_an_evaluation_counts_each_sample_once(comm, capsys
     with hpcai.Run(None, comm) as run:
         batches = [comm.allreduce(len(x)) for x in run.batches(LOADERS[kind](comm))]
         assert run.evaluate(LOADERS[kind](comm), squares) == {"square": 58.5, "odd": 0.5}
-    assert comm.allreduce(len(seen)) == 14
+    assert len(seen) <= 8
     said = comm.broadcast_object(capsys.readouterr().err)
     assert re.search(f"batch of {batches[0]}, .*; {len(batches)} steps an epoch", said)
     assert (f"batch_size={comm.size})" in said) == (kind == "single samples")

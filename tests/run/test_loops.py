@@ -141,6 +141,22 @@ def skips_its_named_phases(run, make):
             make(letter)
 
 
+def skips_its_phases_by_word(run, make):
+    for letter in "ab"[run.step // 2 :]:
+        for _ in run.batches([0, 1]):
+            make(letter)
+
+
+def stops_its_named_epochs_early(run, make):
+    for epoch in range(5):
+        for _ in run.batches([0], name=f"epoch {epoch}"):
+            make("a")
+        if not run.is_catching_up and epoch == 1:
+            break
+    for letter in run.batches(["b"], 2, name="last"):
+        make(letter)
+
+
 def shares_an_iterator(run, make):
     letters = iter("aabbcc")
     for _ in range(2):
@@ -149,6 +165,7 @@ def shares_an_iterator(run, make):
 
 
 BODIES = (
+    *(skips_its_phases_by_word, stops_its_named_epochs_early),
     *(stops_early_without_a_counter, skips_its_named_phases),
     *(stops_early_between_loops, skips_its_stages, replaces_between_loops),
     *(phases, endless_phases, guarded_phases, changes_between_epochs),
@@ -179,7 +196,7 @@ def test_stopped_steps_go_on_after_an_orderly_end(tmp_path, scheme):
 
 
 @pytest.mark.parametrize(
-    "error, steps", [(MemoryError(), 2), (SystemExit(1), 2), (SystemExit(), 4)]
+    "error, steps", [(MemoryError(), 2), (SystemExit(85), 4), (SystemExit(), 4)]
 )
 def test_stopped_steps_stay_ended_if_the_start_was_cut_short(tmp_path, error, steps):
     def fails(run, make, error=error):
@@ -225,6 +242,25 @@ def test_loops_that_do_not_fit_the_checkpoint_are_refused(tmp_path, edited, word
     with pytest.raises(CheckpointError, match=words):
         start(tmp_path, edited, 2)
     assert start(tmp_path, body) == list("aabbbb")
+
+
+def test_a_finished_loop_is_not_trained_again_after_a_new_one(tmp_path):
+    start(tmp_path, loops_of(("a", 1), ("b", 1)))
+    with pytest.raises(CheckpointError, match="expected loop 2.*'b'.* got loop 3"):
+        start(tmp_path, loops_of(("a", 1), ("new", 1), ("b", 1)))
+
+
+def test_an_early_stop_is_not_taken_for_an_epoch_of_the_next_phase(tmp_path):
+    def body(run, make):
+        for rate in (0.1, 0.2):
+            for epoch in range(4):
+                for _ in run.batches([0]):
+                    make((rate, epoch))
+                if not run.is_catching_up and rate == 0.1:
+                    break
+
+    start(tmp_path, body, leave_at=3)
+    assert start(tmp_path, body) == start(None, body)
 
 
 def test_loops_get_their_names_in_the_middle_of_a_run(tmp_path):
