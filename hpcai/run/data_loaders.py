@@ -324,7 +324,7 @@ def _values_in(batch: Any) -> tuple[str, ...]:
     """Return a digest of each array, number and text in an object of any class."""
     found = []
 
-    class Finder(pickle.Pickler):
+    class ValueFinder(pickle.Pickler):
         def persistent_id(self, value: Any) -> int | None:
             if arrays.library_of(value.__class__):
                 found.append(checksum(arrays.as_bytes(arrays.host(value))))
@@ -333,7 +333,7 @@ def _values_in(batch: Any) -> tuple[str, ...]:
                 found.append(digest_of_text(repr(value)))
             return None
 
-    Finder(io.BytesIO()).dump(batch)
+    ValueFinder(io.BytesIO()).dump(batch)
     return tuple(found)
 
 

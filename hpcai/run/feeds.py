@@ -144,7 +144,7 @@ class ReplayFeed(BatchFeed):
         if self._is_data_loader:
             self.batch = self.size * (loader.batch_size or 0)
             self._seed = generators.global_ones()["torch"].initial_seed()
-            own = getattr(loader.sampler, "generator", None)
+            own: Any = getattr(loader.sampler, "generator", None)
             if hasattr(own, "initial_seed") and not reason:
                 self._shuffling = [own]
         self._setup = [self.size, job.comm.broadcast_object(str(self._seed))]

@@ -1,4 +1,4 @@
-"""`UserProgram`: takes the program behind a `Run` from its top back to its checkpoint."""
+"""`LoopProgram`: takes the program behind a `Run` from its top back to its checkpoint."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _RUNS_AGAIN = (
 )
 
 
-class UserProgram:
+class LoopProgram:
     """The tracked state and the loops of a user's program. Its methods are collective.
 
     Attributes:

@@ -19,7 +19,7 @@ from hpcai.run import call_site, exchange
 from hpcai.run.epochs import Epochs
 from hpcai.run.job import Job
 from hpcai.run.loops import LoopRecord
-from hpcai.run.program import UserProgram
+from hpcai.run.program import LoopProgram
 from hpcai.run.settings import RunSettings
 from hpcai.run.sinks import Monitoring
 from hpcai.run.steps import StepFunction
@@ -94,7 +94,7 @@ class Run:
         )
         self._job = Job(job.default(comm), settings)
         self._epochs = Epochs(self._job)
-        self._program = UserProgram(self._job, self._epochs)
+        self._program = LoopProgram(self._job, self._epochs)
         self._steps = self._program.steps
         self._is_open = False
 

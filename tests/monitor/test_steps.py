@@ -248,14 +248,14 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
     assert steps(tmp_path / "run" / "metrics.jsonl") == []
     first = reporters[0]
     second = reporters[1]
-    first.run.events._metrics._records.clear()
-    first.run.events.close()
-    second.run.switch_to(threads.alone(), 3)
+    first.job.events._metrics._records.clear()
+    first.job.events.close()
+    second.job.switch_to(threads.alone(), 3)
     second.switch_ranks(second.replica, second.progress)
     assert steps(tmp_path / "run" / "metrics.jsonl") == [1, 2, 3]
     assert len(second.reports) == 3
-    second.run.events.close()
-    second.run.locks.close()
+    second.job.events.close()
+    second.job.locks.close()
 
 
 @pytest.mark.parametrize(

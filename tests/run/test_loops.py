@@ -10,6 +10,8 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import naming
+from hpcai.checkpoint.local import LocalStore
+from hpcai.checkpoint.retention import Retention
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, Preempted, RankMismatch, UsageError
 from hpcai.run import signals
@@ -206,6 +208,23 @@ def test_stopped_steps_stay_ended_if_the_start_was_cut_short(tmp_path, error, st
     with pytest.raises(type(error)):
         start(tmp_path, fails)
     assert len(start(tmp_path, with_a_budget)) == steps
+
+
+@pytest.mark.parametrize(
+    "body, leave_at, expected",
+    [(stops_early_without_a_counter, 2, list("aabb")), (with_a_budget, None, [0, 1, 2, 3])],
+)
+def test_reads_the_loops_of_format_6(tmp_path, body, leave_at, expected):
+    def as_format_6(meta):
+        for loop in meta["state"]["loops"]:
+            loop |= {"code": 7, "lines": [hash(loop.pop("place")) % 10**9]}
+            loop["end"] = loop["end"] or 2
+            del loop["name"], loop["labels"], loop["batch_index"]
+
+    start(tmp_path, body, leave_at=leave_at)
+    store = LocalStore(tmp_path / "checkpoints")
+    Retention(store, None).amend(store.names()[-1], as_format_6)
+    assert start(tmp_path, body) == expected
 
 
 def test_stopped_batches_stay_ended(tmp_path, capsys):

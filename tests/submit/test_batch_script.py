@@ -79,7 +79,7 @@ def script_run(
         ),
         sleep='#!/bin/sh\n[ "${1%.*}" -ge 1 ] && [ "$1" -lt 60 ] || exec /bin/sleep "$1"\n',
     )
-    (folder / "script").write_text(text or script.train(script.Job(max_restarts=3)))
+    (folder / "script").write_text(text or script.train(script.BatchJob(max_restarts=3)))
     slurms = {"SLURM_JOB_ID": "41", "SLURM_NNODES": "2", "SLURM_NTASKS_PER_NODE": "2"} | variables
     command = ["bash", "script", *flags.split()]
     environment = {

@@ -56,7 +56,7 @@ def test_random_submissions(capsys, monkeypatch, tmp_path, block):
 
 FIELDS = [
     name
-    for name, default in script.Job._field_defaults.items()
+    for name, default in script.BatchJob._field_defaults.items()
     if default is None or not isinstance(default, int)
 ]
 NUMBERS = {"cpus_per_rank", "gpus_per_rank"}
@@ -71,7 +71,7 @@ def test_no_field_of_a_script_takes_a_line_break(field, character):
     )
     for write in (script.train, script.bench):
         with pytest.raises(UsageError, match="take it out") as refused:
-            write(script.Job()._replace(**{field: value}))
+            write(script.BatchJob()._replace(**{field: value}))
         assert str(refused.value).isprintable()
 
 
@@ -112,7 +112,7 @@ WORDS = [
 
 @pytest.mark.parametrize("word", WORDS)
 def test_a_word_reaches_slurm_as_it_was_given(word):
-    job = script.Job(
+    job = script.BatchJob(
         name=word, partition=word, account=word, more=[f"--comment={word}", f"--mem {word}"]
     )
     headers = directives(script.train(job))
@@ -124,7 +124,7 @@ def test_a_word_reaches_slurm_as_it_was_given(word):
 
 
 def test_a_log_lies_in_the_folder_that_was_named():
-    headers = directives(script.train(script.Job(folder="/a %j/b%%c")))
+    headers = directives(script.train(script.BatchJob(folder="/a %j/b%%c")))
     assert asked_value(headers, "--output") == "/a %%j/b%%%%c/slurm-%j.log"
     with pytest.raises(UsageError, match="backslash"):
         bash.log_pattern("/a\\b", "slurm-%j.log")
@@ -144,6 +144,6 @@ def test_a_log_lies_in_the_folder_that_was_named():
 )
 def test_the_script_runs_no_command_from_a_variable(tmp_path, name):
     for value in ("a[$(touch canary)]", "$(touch canary)", "touch", "08", "1\ntouch canary"):
-        text = script.train(script.Job(launcher="mpirun"))
+        text = script.train(script.BatchJob(launcher="mpirun"))
         check(text, tmp_path, env={name: value})
         check(f"{text}\n", tmp_path, env={name: value})  # with the other MPI

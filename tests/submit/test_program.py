@@ -19,7 +19,7 @@ from tests.support.command import MPIRUN, needs_mpirun
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-PROGRAM = script.program(script.Job(arguments=["mine.py"], max_restarts=3))
+PROGRAM = script.program(script.BatchJob(arguments=["mine.py"], max_restarts=3))
 
 
 @pytest.fixture(autouse=True)
@@ -116,7 +116,9 @@ def test_the_exit_code_decides_on_requeueing(monkeypatch, tmp_path, case):
 
 
 @pytest.mark.long_except("Exited with exit code 85-0-program")
-@pytest.mark.parametrize("text", [PROGRAM, script.train(script.Job())], ids=["program", "training"])
+@pytest.mark.parametrize(
+    "text", [PROGRAM, script.train(script.BatchJob())], ids=["program", "training"]
+)
 @pytest.mark.parametrize(
     "first, code",
     [("Exited with exit code 85", 0), ("Exited with exit code 3", 3), ("Killed", 143)],
@@ -177,7 +179,7 @@ def test_a_loop_in_a_run_is_requeued_and_goes_on_in_the_folder_of_its_log(monkey
 def test_a_server_with_a_wrong_option_is_not_requeued(monkeypatch, tmp_path):
     does = "echo 'srun: error: n1: task 0: Exited with exit code 2' >&2; exit 143"
     assert script_run(
-        monkeypatch, tmp_path, does, text=f"exec 2>> log\n{script.serve(script.Job())}"
+        monkeypatch, tmp_path, does, text=f"exec 2>> log\n{script.serve(script.BatchJob())}"
     )[::2] == (2, "")
 
 

@@ -39,14 +39,14 @@ def test_the_scripts_in_the_repository_are_up_to_date_and_short(name):
 
 
 def test_scripts_are_bash(tmp_path):
-    job = script.Job(
+    job = script.BatchJob(
         arguments=["--data", "csv:a b'c.csv"],
         tasks=[["--lr=1"], ["--lr=2"]],
         python="/a b/python",
         site="/a b'c/site.sh",
         more=["--qos=x"],
     )
-    for text in (script.train(script.Job()), script.train(job), script.bench(script.Job())):
+    for text in (script.train(script.BatchJob()), script.train(job), script.bench(script.Job())):
         subprocess.run(["bash", "-n"], input=text, text=True, check=True)
     settings = (
         script.train(job).split("site=${HPCAI_SITE")[0]
@@ -214,7 +214,7 @@ BAD = {
         ["--batch", "32"],
         "smaller than the number of ranks",
     ),
-    "tp without gpt": (["--nodes", "2"], ["--mesh", "tp=2"], "--mesh tp=2 needs --model gpt"),
+    "tp without gpt": (["--nodes", "2"], ["--mesh", "tp=2", "--optimizer", "muon"], "--model gpt"),
     "data absent": ([], absent_text, "there is no file absent.txt"),
     "data unknown": ([], ["--data", "cifar"], "unknown data set"),
     "data damaged": ([], damaged_csv, "expected a number, got 'one'"),
@@ -610,7 +610,7 @@ def test_a_script_that_cannot_be_written_leaves_nothing(capsys, tmp_path, monkey
 
 
 def test_a_task_that_an_array_does_not_have_trains_nothing(tmp_path):
-    text = script.train(script.Job(tasks=[["--lr=1"], ["--lr=2"]]))
+    text = script.train(script.BatchJob(tasks=[["--lr=1"], ["--lr=2"]]))
     done = subprocess.run(
         ["bash"],
         input=text,
