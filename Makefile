@@ -151,10 +151,11 @@ $(VENV)/run-$(MPI): $(VENV)/bin/python $(SOURCES)
 	$(INSTALL) -e '.[$(MPI)]'
 	touch $@
 
-$(VENV)/test-$(MPI): $(VENV)/bin/python $(SOURCES)
+# Only the extra's packages, since installing hpcai again would set up its build tools again.
+$(VENV)/test-$(MPI): $(VENV)/run-$(MPI)
 	@echo "Installing the packages of the tests into $(VENV)"
-	$(INSTALL) -e '.[$(MPI),quicktest]'
-	touch $@ $(VENV)/run-$(MPI)
+	$(INSTALL) "hpcai[quicktest]==$$(python -c 'import hpcai; print(hpcai.__version__)')"
+	touch $@
 
 # Not in the environments themselves, whose tests see a machine without cupy. Where there is no such wheel, GPU tests are skipped.
 $(CUPY): | $(VENV)/bin/python

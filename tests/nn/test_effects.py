@@ -79,6 +79,7 @@ def test_a_teacher_has_its_weight_and_temperature(heat, weight):
 
 
 @pytest.mark.parametrize("model", ["logistic", "fm"])
+@pytest.mark.slow
 def test_sparse_models_are_sums_over_features_and_pairs(tmp_path, model):
     x = np.where(RNG.random((60, 7)) < 0.4, RNG.normal(size=(60, 7)), 0).round(3)
     lines = (

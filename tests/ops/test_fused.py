@@ -20,6 +20,7 @@ def rng(seed=0):
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("rows", [np.uint8, np.float32])
+@pytest.mark.slow
 def test_gather(dtype, rows):
     table = rng().integers(0, 255, (10, 7)).astype(rows)
     index = np.array([3, 3, 0, 9])
@@ -43,6 +44,7 @@ def test_activations(dtype, operation):
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("operation", ["relu_backward_into", "gelu_backward_into"])
+@pytest.mark.slow
 def test_activations_backward(dtype, operation):
     x, dy = rng().normal(0, 2, (2, 5, 21)).astype(dtype)
     close(
@@ -96,6 +98,7 @@ def test_softmax_cross_entropy_survives_extremes(dtype):
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("b", [0, 1, 7])
+@pytest.mark.slow
 def test_weighted_softmax_cross_entropy(dtype, b):
     logits = (rng().normal(size=(b, 4)) * 30).astype(dtype)
     labels = rng(1).integers(0, 4, b)
@@ -129,6 +132,7 @@ def test_mean_squared_error(dtype):
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("kernel, pad", [(1, 0), (3, 1), (3, 0), (5, 2), (2, 1)])
+@pytest.mark.slow
 def test_im2col_and_back(dtype, kernel, pad):
     x = rng().normal(size=(2, 6, 5, 3)).astype(dtype)
     shape = (2 * (6 + 2 * pad - kernel + 1) * (5 + 2 * pad - kernel + 1), kernel * kernel * 3)
@@ -141,6 +145,7 @@ def test_im2col_and_back(dtype, kernel, pad):
 
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.slow
 def test_max_pool_and_back(dtype, size):
     x = rng().integers(0, 4, (2, 7, 6, 3)).astype(dtype)  # with ties
     shape = (2, 7 // size, 6 // size, 3)

@@ -130,6 +130,7 @@ def test_attention_without_kernels_is_the_same(monkeypatch):
 
 
 @pytest.mark.parametrize("dtype", F)
+@pytest.mark.slow
 def test_embedding(dtype):
     table = rng().normal(size=(5, 3)).astype(dtype)
     positions = rng(1).normal(size=(4, 3)).astype(dtype)
@@ -152,6 +153,7 @@ def test_embedding(dtype):
 
 
 @pytest.mark.parametrize("dtype", F)
+@pytest.mark.slow
 def test_dropout_depends_only_on_key_and_index(dtype):
     x = np.ones((40, 25), dtype)
     whole = sequence.dropout_into(np.empty_like(x), x, 7, 0, 0.3)

@@ -101,6 +101,7 @@ def test_updates_refuse_steps_rates_and_states_that_make_no_sense(name):
 
 
 @pytest.mark.parametrize("name", MAKERS)
+@pytest.mark.slow
 def test_steps_are_counted_from_0(name):
     params = np.ones(LAYOUT.size)
     MAKERS[name]().update(params, params.copy(), MAKERS[name]().init(params), 0, 0.1, 1.0)

@@ -54,6 +54,7 @@ def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_
 @pytest.mark.parametrize(
     "name, ranks, micros, chunks", [case for case in CASES if case[2] >= case[1]]
 )
+@pytest.mark.slow
 def test_bubbles_are_those_of_the_papers(name, ranks, micros, chunks):
     plan = schedules.plan(name, ranks, micros, chunks)
     bubble = schedules.bubble(schedules.simulate(plan, EQUAL))

@@ -185,6 +185,7 @@ def test_replicated_state_ends_as_in_an_undisturbed_run(tmp_path, nodes, before,
 
 @pytest.mark.parametrize(("before", "after"), RANK_PAIRS)
 @pytest.mark.long_except("one node-1-2", "one node-4-1", "nodes-2-4", "nodes-3-3", "nodes-4-3")
+@pytest.mark.slow
 def test_sharded_and_per_rank_state_follow_their_declarations(tmp_path, nodes, before, after):
     saved = train(tmp_path, before, spread, step_spread, 2)
     resumed = train(tmp_path, after, spread, no_step, 2)
