@@ -75,6 +75,7 @@ INNER = {
     "nn.half.in_16_bits",
     "nn.layers.supports_16_bits",
     "nn.tf32.with_tf32",
+    "nn.split_linears.with_split_linears",
     "nn.table.build",
     "compress.blockwise.blockwise",
     "optim.movement.with_movement",

@@ -249,7 +249,7 @@ def _require_tensor_parallel(path: str, described: StoredModel, tp: int) -> None
         return
     if not described.is_language:
         raise UsageError(
-            f"--mesh: tensor parallelism is for gpt and llama, and {path} has the model "
+            f"--mesh: predictions take tp only for gpt and llama, and {path} has the model "
             f"{described.label}; take dp=N or pp=N"
         )
     context = described.transformer.context

@@ -90,8 +90,8 @@ def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
     for span in groups(model):
         layers = model.layers[span]
         names = " ".join(re.sub(r"\d+", "", layer.name) for layer in layers)
-        shapes = [p.shape for layer in layers for p in layer.parameters.values()]
-        settings = [layer.settings for layer in layers]
+        shapes = [(p.shape, p.full_shape) for layer in layers for p in layer.parameters.values()]
+        settings = [(layer.kind, layer.settings) for layer in layers]
         key = (names, str(shapes), str(settings), x.shape)
         if key not in timings:
             part = models.parts(model, [span])

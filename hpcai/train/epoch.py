@@ -24,7 +24,7 @@ from hpcai.nn.metrics import (
     class_metrics,
     regression_metrics,
 )
-from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
+from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor, Tally
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
@@ -285,6 +285,7 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     sums = np.array([tally.loss, tally.correct, *metrics.weight])
     if mesh.tp.rank:  # tensor-parallel ranks have the same sums, which must count once
         sums = sums * 0
+        tally = Tally(counts=None if tally.counts is None else tally.counts * 0)
     mesh.world.allreduce(sums)
     loss_sum, correct, *weight_sum = map(float, sums)
 

@@ -272,6 +272,7 @@ def new_replica(
     initial = models.initialize(model, plan.model.seed, dtype)
     if plan.model.is_own:
         user_objects.synchronize_model(model, initial, mesh.dp)
+        user_objects.synchronize_given(model, initial, mesh.tp)
     rules = UntrainedRules(
         is_sync=plan.strategy.is_sync,
         is_guarded=plan.guard is not None,

@@ -22,6 +22,8 @@ RUNS = {
     "ZeRO-2": f"{MLP} --zero 2",
     "ZeRO-3": f"{MLP} --zero 3",
     "tp": f"{GPT} --mesh tp=4",
+    "tp of an mlp": f"{MLP} --hidden 17,16 --mesh tp=4",
+    "tp of an mlp in bf16": f"{MLP} --hidden 17,16 --mesh tp=2 --dtype bf16",
     "pp": f"{GPT} --mesh pp=4 --micro-batches 4",
     "tp and pp in bf16": f"{GPT} --mesh tp=2,pp=2 --micro-batches 2 --dtype bf16",
 }

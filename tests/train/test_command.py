@@ -120,7 +120,11 @@ BAD = {
     "unwritable metrics": (lambda p: ["--metrics-file", "/proc/metrics.jsonl"], 2, "/proc"),
     "unwritable trace": (lambda p: ["--trace-file", "/proc/trace.json"], 2, "/proc"),
     "mesh that does not fit": (lambda p: ["--mesh", "tp=2"], 2, "there are 3"),
-    "tp of a model without": (lambda p: ["--mesh", "tp=3"], 2, "--mesh tp=3 needs --model gpt"),
+    "tp of a model without": (
+        lambda p: ["--mesh", "tp=3", "--optimizer", "muon"],
+        2,
+        "--model gpt",
+    ),
     "text that is too short": (short_text, 1, "has 5 bytes"),
     "corrupt checkpoint": (corrupt_checkpoint, 1, "corrupt"),
     "loss that explodes": (lambda p: ["--optimizer", "sgd", "--lr", "1e30"], 1, "in step"),

@@ -19,6 +19,7 @@ from hpcai.errors import UsageError
 from hpcai.nn import models, packed
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split
+from hpcai.nn.split_linears import with_split_linears
 from hpcai.optim import schedules
 from hpcai.optim.movement import with_movement
 from hpcai.optim.optimizers import OPTIMIZERS, Optimizer
@@ -120,10 +121,13 @@ def build_model(settings: ModelSettings, dataset: Dataset, split: Split = UNSPLI
     """Return the model for the shape, classes and class weights of this data.
 
     Args:
-        split: the tensor-parallel part of a language model that this rank holds.
+        split: the tensor-parallel part that this rank holds.
     Raises: UsageError.
     """
     model = _build_model(settings, dataset, split)
+    if settings.builtin is None or not settings.builtin.is_language:
+        model = with_split_linears(model, split)
+        split = UNSPLIT  # all other layers have whole rows
     model = class_weights.with_weighted_loss(model, settings.has_class_weights, dataset)
     return packed.packed(model, split) if dataset.is_packed else model
 

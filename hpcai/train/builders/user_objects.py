@@ -31,7 +31,7 @@ from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation, split
 from hpcai.errors import UsageError
 from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, is_module, of_object
-from hpcai.nn.models import Model, caches, forward, per_layer
+from hpcai.nn.models import Model, caches, forward, parameters, per_layer
 from hpcai.ops.signature import is_array
 from hpcai.optim.optimizers import Optimizer
 from hpcai.train.options.own_name import NAME, short_name, value_of
@@ -203,6 +203,13 @@ def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
         )
     if is_external(model):
         comm.broadcast(initial)
+
+
+def synchronize_given(model: Model, initial: Array, tp: Communicator) -> None:
+    """Give tensor-parallel ranks the first one's "given" parameters, which are never split."""
+    for slot, parameter in zip(model.layout.slots, parameters(model).values(), strict=True):
+        if parameter.initial == "given" and tp.size > 1:
+            tp.broadcast(initial[slot.start : slot.stop])
 
 
 LOSS_CHECK_SAMPLES = 32

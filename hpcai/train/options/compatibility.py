@@ -204,8 +204,11 @@ RULES: list[tuple[Requirements, Requirements]] = [
     # parallelism
     (
         {"tp": SEVERAL},
-        {"model": LANGUAGE, "teacher": because(OFF, "a rank must have the scores of all classes")},
+        {"teacher": because(OFF, "a rank must have the scores of all classes")},
     ),
+    ({"tp": SEVERAL, "optimizer": "muon"}, {"model": LANGUAGE}),
+    ({"tp": SEVERAL, "private": ON}, {"model": LANGUAGE}),
+    ({"tp": SEVERAL, "quantize": ("int8", "int4")}, {"model": LANGUAGE}),
     ({"pipeline_chunks": other_than(None, 1)}, {"pipeline_schedule": "interleaved", "pp": SEVERAL}),
     (
         {"pipeline_schedule": "zb-h1"},

@@ -13,6 +13,7 @@ from hpcai.data import augment
 from hpcai.data.dataset import Dataset
 from hpcai.data.spec import DataSpec
 from hpcai.errors import UsageError
+from hpcai.nn.split import UNSPLIT
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.parallel import mesh, schedules, stages
 from hpcai.train import early_stopping
@@ -60,6 +61,8 @@ def require_data(options: Options, dataset: Dataset, ranks: int) -> None:
     early_stopping.require(from_options.early_stopping(options), dataset)
     if options.optimizer == "muon":
         parts.require_matrices(parts.build_model(model, dataset))
+    if (tp := mesh.sizes(options.mesh, ranks).tp) > 1 and options.model not in LANGUAGE:
+        parts.build_model(model, dataset, UNSPLIT._replace(parts=tp))  # only for its errors
     if options.device != "auto":
         require_own_objects(options, dataset, ranks, options.device)
     origins = from_options.origins(options)

@@ -150,7 +150,9 @@ def estimate_activation_bytes(
         samples = min(samples, plan.compression.fixed_micro_batch)
     layer_elements = [layer.elements for layer in layers]
     elements = max(layer_elements) if plan.parallelism.recompute else sum(layer_elements) // axes.pp
-    return samples * elements * plan.compute.compute_dtype.itemsize // axes.tp
+    splits_rows = plan.model.builtin is not None and plan.model.builtin.is_language
+    nbytes = samples * elements * plan.compute.compute_dtype.itemsize
+    return nbytes // axes.tp if splits_rows else nbytes
 
 
 def _steps(

@@ -161,7 +161,7 @@ def test_a_file_may_be_named_instead_of_a_module(tmp_path, layers):
         (f"--model {HERE}:Program --recompute", "--recompute is for layers of hpcai"),
         (f"--model {HERE}:Program --dtype bf16", "--dtype bf16 is for layers of hpcai"),
         (f"--model {HERE}:Program --mesh pp=2", "too few for 2 pipeline stages"),
-        (f"--model {HERE}:model --mesh tp=2", "--mesh tp=2 needs --model gpt"),
+        (f"--model {HERE}:model --mesh tp=2 --optimizer muon", "--model gpt"),
         (
             "--model mpl",
             "one of softmax, mlp, cnn, resnet, gpt, llama, logistic, fm, or "
