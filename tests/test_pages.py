@@ -38,8 +38,9 @@ RUN_ELSEWHERE = (
     "own_loop_numpy",
     "own_loop_torch",
     "own_loop_jax",
+    "torch_halos",
 )
-"""tests/compress/test_numba_cuda.py and tests/run/ run these."""
+"""tests/compress/test_numba_cuda.py, tests/torch/ and tests/run/ run these."""
 
 
 README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [None]

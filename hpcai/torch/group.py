@@ -46,7 +46,7 @@ from hpcai.torch.tensors import (
     unflatten_into,
     unwrapped,
 )
-from hpcai.torch.work import COMPLETED, CompletedWork, PointToPoint, seconds
+from hpcai.torch.work import COMPLETED, MAX_COMPARED_RANKS, CompletedWork, PointToPoint, seconds
 
 CALLED_BY_TORCH = (
     "allreduce",
@@ -294,11 +294,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
         """Reduce a tensor to one rank. The other ranks' tensors do not change."""
         x = single_tensor(tensors)
-        is_root = self._is_root(opts.rootRank)
-        total = copy_of(x)
-        reductions.reduce(self.enter(), total, opts.reduceOp)
-        if is_root:
-            overwrite(x, total)
+        self._reduce_to(opts.rootRank, x, x, opts.reduceOp)
         return CompletedWork([x])
 
     # Collectives with separate inputs and outputs.
@@ -320,7 +316,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     @backend_call("allgather_", "all_gather", 1)
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
-        """Gather tensors of equal size into a list."""
+        """Gather tensors of any sizes into a list."""
         for by_rank, x in _pairs(outputs, inputs):
             self._gather_into_list(by_rank, x)
         return CompletedWork([list(by_rank) for by_rank in outputs])
@@ -340,33 +336,40 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @backend_call("gather_", "gather", 1)
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> Work:
         """Gather tensors of equal size on one rank."""
+        x = single_tensor(inputs)
+        by_rank: Tensors = []
         if self._is_root(opts.rootRank):
-            self._gather_into_list(outputs[0], single_tensor(inputs))
-        else:
-            self._gather_rows(single_tensor(inputs))  # take part in the all-gather; drop its result
+            by_rank = outputs[0]
+            require_count("tensors to gather into", len(by_rank), self.comm.size)
+            require_like(by_rank, x)
+        self._gather_to(opts.rootRank, by_rank, x)
         return CompletedWork([list(by_rank) for by_rank in outputs])
 
     @backend_call("gather_", "gather", 1)
     def gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any) -> Work:
         """Gather tensors of equal size on one rank, concatenated into one tensor."""
         if self._is_root(opts.rootRank):
-            self._gather_into(output, x)
-        else:
-            self._gather_rows(x)  # take part in the all-gather; drop its result
+            require_dtype([output], x.dtype)
+            require_count("elements to gather into", output.numel(), self.comm.size * x.numel())
+        self._gather_to(opts.rootRank, [output], x)
         return CompletedWork([output])
 
     @backend_call("scatter_", "scatter", 1)
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
-        """Send each rank one of the root's tensors."""
+        """Send each rank one of the root's tensors, which may differ in size.
+
+        Under the name "gloo", PyTorch's differentiable all-to-all is a scatter from each rank. So
+        in a large group this is no collective, and an empty part costs no message.
+        """
         output = single_tensor(outputs)
-        rows = empty((self.comm.size, output.numel()), output.dtype)
+        parts: Tensors = []
         if self._is_root(opts.rootRank):
-            require_count("tensors to scatter", len(inputs[0]), self.comm.size)
-            require_like(inputs[0], output)
-            for row, x in zip(rows, inputs[0], strict=True):
-                row.view(x.shape).copy_(unwrapped(x))
-        self._alltoall_in_place(rows)  # only the row that comes from the root has meaning
-        overwrite(output, rows[opts.rootRank])
+            parts = inputs[0]
+            require_count("tensors to scatter", len(parts), self.comm.size)
+            require_dtype(parts, output.dtype)
+        if self.comm.size <= MAX_COMPARED_RANKS:  # the communicator compares root and dtype
+            self.enter().broadcast(array(empty([0], output.dtype)), opts.rootRank)
+        self._p2p.exchange({opts.rootRank: output}, dict(enumerate(parts)))
         return CompletedWork([output])
 
     @backend_call("_reduce_scatter_base_", "reduce_scatter", 1)
@@ -393,9 +396,14 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             require_count("tensors to reduce and scatter", len(parts), self.comm.size)
             require_dtype(parts, output.dtype)
             require_like([output], parts[self.comm.rank])
-            flat = torch.cat([contiguous(x).view(-1) for x in parts])
-            reductions.reduce(self.enter(), flat, SUM if opts is None else opts.reduceOp)
-            assign(output, flat.split([x.numel() for x in parts])[self.comm.rank])
+            op = SUM if opts is None else opts.reduceOp
+            if all(x.numel() == output.numel() for x in parts):
+                self._reduce_scatter(output, flatten(parts), op)
+                continue
+            own = empty(output.shape, output.dtype)  # the output may be one of the parts
+            for root, x in enumerate(parts):
+                self._reduce_to(root, own, x, op)
+            assign(output, own)
         return CompletedWork(list(outputs))
 
     @backend_call("alltoall_base_", "all_to_all", 1)
@@ -413,7 +421,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             parts = self._split_rows(contiguous(x), sizes)
             self._in_place(
                 output,
-                lambda buffer: self._alltoallv(self._split_rows(buffer, output_sizes), parts),
+                lambda buffer: self._p2p.exchange(self._split_rows(buffer, output_sizes), parts),
             )
             return CompletedWork([output])
         require_like([output], x)
@@ -436,7 +444,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         require_count("tensors to send", len(inputs), self.comm.size)
         require_count("tensors to receive", len(outputs), self.comm.size)
         require_dtype([*outputs, *inputs], inputs[0].dtype)
-        self._alltoallv([unwrapped(output) for output in outputs], [contiguous(x) for x in inputs])
+        self._p2p.exchange(dict(enumerate(outputs)), dict(enumerate(inputs)))
         increment_version(outputs)
         return CompletedWork(list(outputs))
 
@@ -524,11 +532,25 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             gathered[rank * local.size : (rank + 1) * local.size] = local
         self.enter().allgather(gathered)
 
-    def _gather_rows(self, x: torch.Tensor) -> torch.Tensor:
-        """Return a row for each rank with the elements of its `x`."""
-        rows = empty((self.comm.size, x.numel()), x.dtype)
-        self._gather(rows, x)
-        return rows
+    def _gather_to(self, root: int, outputs: Tensors, x: torch.Tensor) -> None:
+        """Fill the root's outputs, one after the other, with the elements of all ranks' `x`."""
+        source = contiguous(x)
+        rows = self.enter().gather(array(source), root)
+        if rows is not None and rows.size:
+            unflatten_into(torch.frombuffer(rows.view("u1"), dtype=x.dtype), outputs)
+            increment_version(outputs)
+
+    def _reduce_to(self, root: int, output: torch.Tensor, x: torch.Tensor, op: Any) -> None:
+        """Reduce `x` over all ranks, into the root's output."""
+        is_root = self._is_root(root)
+        kernel_op = reductions.kernel_op(x, op)
+        total = contiguous(x) if kernel_op and (output is x or not is_root) else copy_of(x)
+        if kernel_op:
+            self.enter().reduce(array(total), kernel_op, root, out=array(total))
+        else:
+            reductions.reduce(self.enter(), total, op)
+        if is_root:
+            overwrite(output, total)
 
     def _gather_into(self, output: torch.Tensor, x: torch.Tensor) -> None:
         require_dtype([output], x.dtype)
@@ -538,33 +560,33 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     def _gather_into_list(self, by_rank: Tensors, x: torch.Tensor) -> None:
         require_count("tensors to gather into", len(by_rank), self.comm.size)
-        require_like(by_rank, x)
-        unflatten_into(self._gather_rows(x).view(-1), by_rank)
+        require_dtype(by_rank, x.dtype)
+        require_like([by_rank[self.comm.rank]], x)
+        sizes = [part.numel() for part in by_rank]
+        flat = empty([sum(sizes)], x.dtype)
+        if len(set(sizes)) == 1:
+            self._gather(flat, x)
+        else:
+            source = contiguous(x)
+            _, counts = self.enter().allgatherv(array(source), out=array(flat), return_counts=True)
+            sent = (counts * array(flat).itemsize // x.element_size()).tolist()
+            if sent != sizes:
+                raise InvalidCall(f"invalid tensor size: expected the sizes {sent}, got {sizes}")
+        unflatten_into(flat, by_rank)
         increment_version(by_rank)
 
     def _alltoall_in_place(self, x: torch.Tensor) -> None:
         elements = array(x)
         self.enter().alltoall(elements.reshape(self.comm.size, elements.size // self.comm.size))
 
-    def _split_rows(self, x: torch.Tensor, sizes: Sequence[int]) -> Tensors:
+    def _split_rows(self, x: torch.Tensor, sizes: Sequence[int]) -> dict[int, torch.Tensor]:
         """Return each rank's rows of `x`: as many as in `sizes`, or equal parts if it is empty."""
         sizes = list(sizes) or [len(x) // self.comm.size] * self.comm.size
         require_count("split sizes", len(sizes), self.comm.size)
         require_count("rows in the split sizes", sum(sizes), len(x))
-        return x.detach().split(sizes)
-
-    def _alltoallv(self, outputs: Tensors, inputs: Tensors) -> None:
-        """Send `inputs[r]` to each rank r and receive `outputs[r]` from it, as messages."""
-        pending: list[Work] = []
-        for distance in range(self.comm.size):
-            source = (self.comm.rank - distance) % self.comm.size
-            destination = (self.comm.rank + distance) % self.comm.size
-            pending += [
-                self._p2p.receive(outputs[source], source, None),
-                self._p2p.send(inputs[destination], destination, None),
-            ]
-        for work in pending:
-            work.wait()
+        ranks = [rank for rank, rows in enumerate(sizes) if self._p2p.sends(rows)]
+        parts = x.detach().split([sizes[rank] for rank in ranks])
+        return dict(zip(ranks, parts, strict=False))
 
     def _reduce_scatter(self, output: torch.Tensor, x: torch.Tensor, op: Any) -> None:
         """Reduce `x` over all ranks, and write this rank's equal part of it to `output`."""

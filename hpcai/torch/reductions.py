@@ -38,6 +38,7 @@ TORCH_OPS: dict[Any, Callable[..., torch.Tensor]] = {
     OP.BXOR: torch.bitwise_xor,
 }
 BITWISE_OPS = (OP.BAND, OP.BOR, OP.BXOR)
+COMPLEX_DTYPES = (torch.complex64, torch.complex128)
 KERNEL_DTYPES = {dtype for dtype, numpy_dtype in DTYPES.items() if numpy_dtype in CODES}
 
 
@@ -77,7 +78,9 @@ def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
 
 def kernel_op(x: torch.Tensor, op: Any) -> str:
     """Return the kernels' name of this operation; empty if they lack it for this dtype."""
-    return KERNEL_OPS.get(hash(op), "") if x.dtype in KERNEL_DTYPES else ""
+    name = KERNEL_OPS.get(hash(op), "")
+    has_kernel = x.dtype in KERNEL_DTYPES or (x.dtype in COMPLEX_DTYPES and name in ("sum", "mean"))
+    return name if has_kernel else ""
 
 
 def _reduce_by_allgather(comm: Communicator, x: torch.Tensor, op: Any) -> None:

@@ -16,13 +16,23 @@ from hpcai.comm import NAP_S, tagged
 from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.torch import progress
 from hpcai.torch.calls import InvalidCall
-from hpcai.torch.tensors import array, contiguous, is_viewable, overwrite, require_rank
+from hpcai.torch.tensors import (
+    array,
+    contiguous,
+    empty,
+    is_viewable,
+    overwrite,
+    require_rank,
+    unwrapped,
+)
 
 EAGER_BYTES = 1 << 13
 """MPI usually sends a message of up to this size at once, and then nothing needs to poll it."""
 
 CANCEL_S = 0.1
 """How long the cancellation of a receive waits for another thread that polls it."""
+
+_NOTHING = empty([0], torch.uint8)
 
 
 class WaitTimeout(StallError):
@@ -189,6 +199,9 @@ class MessageWork(CompletedWork):
 
 TO_ALL = tagged.TO_ALL
 
+MAX_COMPARED_RANKS = 8
+"""In a group of up to so many ranks, an exchange sends its empty parts too, to find mismatches."""
+
 
 class PointToPoint:
     """Sends and receives a group's point-to-point messages.
@@ -202,6 +215,7 @@ class PointToPoint:
         self.transport = transport
         self.balance = 0
         self._enter = enter
+        self._exchanges = 0
         self._high_tags: dict[int, int] = {}
 
     def send(self, x: torch.Tensor, to: int, tag: int | None) -> Work:
@@ -234,6 +248,36 @@ class PointToPoint:
         message.receiver = self
         return self._track(message)
 
+    def exchange(self, outputs: dict[int, torch.Tensor], inputs: dict[int, torch.Tensor]) -> None:
+        """Receive and send tensors by rank. All ranks call it."""
+        rank = self.transport.rank
+        outputs = {other: unwrapped(x) for other, x in outputs.items() if self.sends(x.numel())}
+        inputs = {other: contiguous(x) for other, x in inputs.items() if self.sends(x.numel())}
+        written = {x.untyped_storage()._cdata for x in outputs.values()}
+        for other, x in inputs.items():
+            if x.untyped_storage()._cdata in written:
+                inputs[other] = x.clone()
+        own_output = outputs.pop(rank, _NOTHING)
+        own_input = inputs.pop(rank, _NOTHING)
+        if own_output.numel() != own_input.numel():
+            raise InvalidCall(
+                f"invalid tensor size: expected {tuple(own_input.shape)} from this rank itself, "
+                f"got {tuple(own_output.shape)}"
+            )
+        self._enter()
+        self._exchanges += 1
+        pending = [self.receive(x, source, None) for source, x in outputs.items()]
+        for other in sorted(inputs, key=lambda other: other < rank):  # not all begin with rank 0
+            pending.append(self.send(inputs[other], other, None))
+        for work in pending:
+            work.wait()
+        if own_input.numel():
+            overwrite(own_output, own_input)
+
+    def sends(self, length: int) -> bool:
+        """Return whether an exchange sends a part of this length."""
+        return length > 0 or self.transport.size <= MAX_COMPARED_RANKS
+
     def cancel_receives(self) -> None:
         """Withdraw the receives that no message has matched."""
         for message in list(progress.in_flight):
@@ -246,19 +290,22 @@ class PointToPoint:
 
     @functools.cached_property
     def _direct_tags(self) -> int:
-        """The number of tags that are sent as they are: the lower half of MPI's."""
-        return tagged.max_tag(self.transport) // 2
+        """The number of tags that are sent as they are: nearly half of MPI's."""
+        return tagged.max_tag(self.transport) // 17 * 8
 
     def _mpi_tag(self, tag: int | None) -> int:
         """Return the MPI tag for a PyTorch tag.
 
-        PyTorch has more tags than MPI, so the higher ones share the upper half of MPI's.
+        PyTorch has more tags than MPI, so the higher ones share as many again. Exchanges take
+        turns with the rest, lest one get a message that its receiver did not expect in another.
 
         Raises: InvalidCall for a negative tag, and for one that shares its number with another that
             this rank has used.
         """
-        if tag is None:
+        if tag is None and self.sends(0):  # no message can be left behind
             return TO_ALL
+        if tag is None:
+            return 2 * self._direct_tags + self._exchanges % (self._direct_tags // 8)
         if tag < 0:
             raise InvalidCall(f"Tag must be nonnegative, got {tag}")
         if tag < self._direct_tags:
