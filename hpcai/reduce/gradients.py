@@ -136,8 +136,9 @@ class GradientReducer:
 
         Args:
             grads: an array, or dicts, lists, tuples and JAX's pytrees of arrays and None, or an
-                iterator of these. Arrays have f16, bf16, f32 or f64, and any strides. Names, shapes
-                and dtypes are equal on all ranks and in all calls.
+                iterator of these. Arrays have f16, bf16, f32 or f64, and any strides; complex ones
+                count as pairs of reals. Names, shapes and dtypes are equal on all ranks and in
+                all calls.
             weight: this rank's weight in the mean, such as its number of samples; on all ranks or
                 on none. With 0 the rank's gradients are ignored.
         Returns: `grads`; a list for an iterator; a new nest if it has arrays of JAX.

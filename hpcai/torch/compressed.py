@@ -19,7 +19,7 @@ import torch
 
 from hpcai.comm import Communicator, WorkGroup, has_two_levels
 from hpcai.compress.codec import Codec
-from hpcai.core import arena
+from hpcai.core import arena, log
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError
@@ -42,6 +42,7 @@ from hpcai.reduce import (
     residuals,
     unpack_spans,
 )
+from hpcai.torch.tensors import real_shape
 
 ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
 """Returns the reducer of a parameter, from the parameter's name and shape."""
@@ -79,8 +80,9 @@ def views(x: Array, parameters: list[torch.Tensor]) -> dict[torch.Tensor, Array]
     """Return each parameter's part of their concatenated gradients."""
     gradients = {}
     for parameter in parameters:
-        gradients[parameter] = x[: parameter.numel()].reshape(parameter.shape)
-        x = x[parameter.numel() :]
+        shape = real_shape(parameter)
+        gradients[parameter] = x[: shape.numel()].reshape(shape)
+        x = x[shape.numel() :]
     return gradients
 
 
@@ -104,6 +106,8 @@ class ParameterReducers:
             smallest: parameters with fewer elements are not compressed.
         """
         self._enter = enter
+        self._comm: Communicator | None = None  # of the engine's groups
+        self._empty_state: dict[str, Any] = {}  # the latest `state_dict` that had no residuals
         self._names = names
         self._make = make
         self._min_elements = smallest
@@ -124,7 +128,7 @@ class ParameterReducers:
     def buckets(self, parameters: Container[torch.Tensor]) -> list[list[torch.Tensor]]:
         """Return these parameters in buckets, the model's last first."""
         by_name = {name: p for p, name in self._names.items() if p in parameters}
-        layout = arena.layout({name: p.shape for name, p in by_name.items()})
+        layout = arena.layout({name: real_shape(p) for name, p in by_name.items()})
         return [
             [
                 by_name[slot.name]
@@ -149,6 +153,10 @@ class ParameterReducers:
                 else:
                     comm.allreduce(x, "mean")
             return
+        if comm is not self._comm:  # after a failure the ranks may have made different calls
+            state = self._engine.state()
+            self._engine.restore(EngineState(shapes=state.shapes, residuals=state.residuals))
+            self._comm = comm
         if self._loaded:
             self._engine.restore(self._engine_state(comm))
             self._loaded = {}
@@ -163,7 +171,7 @@ class ParameterReducers:
     def _engine_state(self, comm: Communicator) -> EngineState:
         """Return this rank's share of the loaded state. Raises: CheckpointError."""
         state = EngineState(**_engine_fields(self._loaded))
-        sizes = {name: parameter.numel() for parameter, name in self._names.items()}
+        sizes = {name: real_shape(parameter).numel() for parameter, name in self._names.items()}
         for name, by_rank in self._loaded.items():
             spans_of = partial(_stored_spans, by_rank, sizes[name])
             padded_size = round_up(sizes[name], arena.ALIGN)
@@ -177,7 +185,7 @@ class ParameterReducers:
         """Replace one parameter's gradient `x` by what the user's reducer makes of it."""
         name = self._names[parameter]
         if name not in self._reducers:
-            self._reducers[name] = self._new_reducer(comm, name, x, tuple(parameter.shape))
+            self._reducers[name] = self._new_reducer(comm, name, x, tuple(real_shape(parameter)))
         reducer, state = self._reducers[name]
         reduced = reducer.reduce(x, comm, state)
         if reduced.mean is not x:
@@ -209,12 +217,11 @@ class ParameterReducers:
             one gradient for each node. The ranks of a node share them, so do not change the tensors
             in place.
         """
-        # Imported here, so that importing hpcai.torch does not import hpcai.data.
-
         comm = self._enter()
         gathered = {name: comm.gather_object(entry) for name, entry in self._entries(comm)}
         shared = WorkGroup(comm).share(lambda: gathered)
-        return {**self._loaded, **_map_leaves(shared, np.ndarray, _as_tensor)}
+        self._empty_state = {}
+        return {**self._loaded, **_map_leaves(shared, np.ndarray, _as_tensor)} or self._empty_state
 
     def _entries(self, comm: Communicator) -> Iterator[tuple[str, Any]]:
         """Yield this rank's entries of `state_dict`, with numpy arrays. Collective."""
@@ -237,6 +244,13 @@ class ParameterReducers:
 
         Raises: CheckpointError (residuals of parameters that the model does not have).
         """
+        compresses = getattr(self._make, "compress", "") != "none"
+        if saved is self._empty_state and not saved and compresses and self._enter().rank == 0:
+            log.warn(
+                "no residuals were loaded; if you use dcp, which fills only existing tensors, give "
+                'dcp.save and dcp.load state = {"hook": (hook.state_dict(),)}, and then call '
+                'hook.load_state_dict(*state["hook"])'
+            )
         unknown = sorted(set(saved) - set(self._names.values()))
         if unknown:
             raise CheckpointError(
@@ -244,9 +258,10 @@ class ParameterReducers:
             )
         shapes = _engine_fields(saved).get("shapes", {})
         for parameter, name in self._names.items():
-            if name in saved and tuple(shapes.get(name, parameter.shape)) != parameter.shape:
+            shape = real_shape(parameter)
+            if name in saved and tuple(shapes.get(name, shape)) != shape:
                 raise CheckpointError(
-                    f"{name}: expected residuals of shape {list(parameter.shape)}, got "
+                    f"{name}: expected residuals of shape {list(shape)}, got "
                     f"{shapes[name]}; start another model without them"
                 )
         self._loaded = dict(saved)

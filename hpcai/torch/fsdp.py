@@ -54,7 +54,7 @@ class ShardedHook:
             codec = self._choice = self._choice or advice.fastest_format(comm, n, dtype=dtype)
 
         x = input_tensor
-        if codec in ("none", "auto") or x.dtype == torch.float64 or not n:
+        if codec in ("none", "auto") or x.dtype == torch.float64 or x.is_complex() or not n:
             comm.reduce_scatter(array(x), "mean")
         else:
             x = x.float()

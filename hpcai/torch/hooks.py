@@ -31,7 +31,7 @@ from hpcai.torch.group import SUM, ProcessGroupHpcai
 from hpcai.torch.symmetric import BucketMover
 from hpcai.torch.tensors import array
 
-CODED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
+CODED_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.complex64)
 
 
 def hook(
@@ -199,7 +199,7 @@ class Hook:
             future.set_result(x)
 
     def _compresses(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> bool:
-        is_coded = parameters[0].dtype in CODED_DTYPES  # a complex bucket looks like one of f32
+        is_coded = parameters[0].dtype in CODED_DTYPES  # a complex bucket has pairs of reals
         return is_coded and not self._is_uncompressed and not x.is_sparse
 
     def _divisor(self) -> int:

@@ -27,6 +27,7 @@ from hpcai.nn.models import Model
 from hpcai.nn.per_sample import EXTERNAL
 from hpcai.torch import module_state, per_sample
 from hpcai.torch.module_state import trainable_parameters
+from hpcai.torch.tensors import as_real, from_real, real_shape
 
 Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -84,7 +85,7 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
     trained, state = untrained.separate(parameters)
     arrays = {name.removeprefix(f"{NAME}."): array for name, array in trained.items()}
     trainable = trainable_parameters(module)
-    expected_shapes = {name: tuple(p.shape) for name, p in trainable.items()}
+    expected_shapes = {name: tuple(real_shape(p)) for name, p in trainable.items()}
     if expected_shapes != {name: array.shape for name, array in arrays.items()}:
         raise UsageError(
             f"these parameters are of another module: {', '.join(arrays)}; this one has "
@@ -92,7 +93,7 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
         )
     with torch.no_grad():
         for name, p in trainable.items():
-            p.copy_(torch.from_numpy(arrays[name].copy()))
+            p.copy_(from_real(arrays[name].copy(), p))
     if state:
         access = module_state.access({NAME: module})
         kept = untrained.reconfigured_names(access, state)
@@ -114,10 +115,10 @@ def on_flat_arrays(
     Copies of the module compute on flat arrays, in evaluation mode.
     """
     trainable = trainable_parameters(module)
-    layout = arena.layout({name: tuple(p.shape) for name, p in trainable.items()})
+    layout = arena.layout({name: tuple(real_shape(p)) for name, p in trainable.items()})
     initial = np.zeros(layout.size, np.float32)
     for view, p in zip(arena.views(initial, layout).values(), trainable.values(), strict=True):
-        view[...] = p.detach().cpu().float().numpy()
+        view[...] = as_real(p).cpu().float().numpy()
 
     def bind(
         flat: Array, flat_grads: Array | None
@@ -130,7 +131,7 @@ def on_flat_arrays(
         outputs = list[torch.Tensor]()  # holds the last output of `forward`, for `backward`
         tensors = list(trainable_parameters(clone).values())
         for p, view in zip(tensors, arena.views(flat, layout).values(), strict=True):
-            p.data = torch.from_numpy(view)
+            p.data = from_real(view, p)
         grads = [] if flat_grads is None else list(arena.views(flat_grads, layout).values())
 
         def forward(x: Array) -> Array:
@@ -145,7 +146,7 @@ def on_flat_arrays(
                 outputs.pop(), tensors, torch.from_numpy(dy), materialize_grads=True
             )
             for grad, gradient in zip(grads, computed, strict=True):
-                grad[...] = gradient.numpy()
+                grad[...] = as_real(gradient).numpy()
 
         return forward, backward
 
@@ -205,7 +206,10 @@ def _external(
             gradients = torch.autograd.grad(
                 batch_loss, list(trained.values()), allow_unused=True, materialize_grads=True
             )
-        arrays = {name: gradient.numpy() for name, gradient in zip(trained, gradients, strict=True)}
+        arrays = {
+            name: as_real(gradient).numpy()
+            for name, gradient in zip(trained, gradients, strict=True)
+        }
         return batch_loss.item(), arrays
 
     @torch.no_grad()
@@ -216,7 +220,7 @@ def _external(
     @torch.no_grad()
     def predict(parameters: Mapping[str, Array], x: Array) -> Array:
         with _with_parameters(module, parameters):
-            return outputs(x, False).detach().reshape(len(x), -1).numpy()
+            return as_real(outputs(x, False)).reshape(len(x), -1).numpy()
 
     def weigh(target: Array) -> Any:
         assert weight is not None
@@ -246,7 +250,7 @@ def _external(
         with _with_parameters(module, parameters):
             require_sum(functions, offsets, y.numpy(), target)
 
-    initial = {name: p.detach().float().numpy() for name, p in trainable_parameters(module).items()}
+    initial = {name: as_real(p).float().numpy() for name, p in trainable_parameters(module).items()}
     wrapped = external(
         initial,
         loss_and_gradients,
@@ -290,7 +294,7 @@ def _with_parameters(
     torch.clear_autocast_cache()  # it keeps a cast for each parameter object, whatever its memory
     try:
         for name, parameter in parameters.items():
-            parameter.data = torch.from_numpy(arrays[name])
+            parameter.data = from_real(arrays[name], parameter)
         yield parameters
     finally:
         for name, parameter in parameters.items():

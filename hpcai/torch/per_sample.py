@@ -119,6 +119,12 @@ class _Clipper:
 
     def require(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
         """Raise UsageError, which names the layer, unless this sample's gradient can be clipped."""
+        for name, parameter in self.module.named_parameters():
+            if parameter.is_complex() and name in params:
+                raise UsageError(
+                    f"--private expected real parameters, got the complex {name}; store it as "
+                    "pairs of reals, and call torch.view_as_complex in forward"
+                )
         if self.reduction not in ("mean", "sum"):
             if self.reduction == "weighted":
                 got = "weights of classes or targets"

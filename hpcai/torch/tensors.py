@@ -140,6 +140,23 @@ def is_viewable(x: torch.Tensor) -> bool:
     return is_plain and x.is_cpu and x.is_contiguous() and not x.is_conj() and not x.is_neg()
 
 
+def as_real(x: torch.Tensor) -> torch.Tensor:
+    """Return `x`, detached; a complex one as pairs of reals, along a last axis of 2."""
+    x = x.detach()
+    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
+
+
+def real_shape(x: torch.Tensor) -> torch.Size:
+    """Return the shape of `as_real(x)`."""
+    return torch.Size((*x.shape, 2)) if x.is_complex() else x.shape
+
+
+def from_real(values: Array, like: torch.Tensor) -> torch.Tensor:
+    """Return a tensor in an array's memory; a complex one of its pairs if `like` is complex."""
+    x = torch.from_numpy(values)
+    return torch.view_as_complex(x) if like.is_complex() else x
+
+
 def overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
     """Return whether two viewable tensors have bytes in common."""
     return x.data_ptr() < y.data_ptr() + y.nbytes and y.data_ptr() < x.data_ptr() + x.nbytes

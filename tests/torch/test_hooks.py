@@ -386,3 +386,18 @@ def test_a_dtensor_is_refused(world, comm):
     for call in (hpcai.GradientReducer(comm).mean, comm.allreduce, comm.allgatherv):
         with pytest.raises((UsageError, TypeError), match="to_local"):
             call(x)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_dcp_loads_residuals_as_its_warning_advises(world, comm, tmp_path, capsys):
+    dcp = pytest.importorskip("torch.distributed.checkpoint")
+    folder = comm.broadcast_object(tmp_path)
+    models = [torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64)) for _ in range(2)]
+    used, fresh = (hpcai.torch.hook(model, "int8") for model in models)
+    models[0](torch.randn(4, 64)).sum().backward()
+    dcp.save({"plain": used, "hook": (used.state_dict(),)}, checkpoint_id=folder)
+    state = {"plain": fresh, "hook": (fresh.state_dict(),)}
+    dcp.load(state, checkpoint_id=folder)
+    assert comm.allreduce(capsys.readouterr().err.count("no residuals were loaded")) == 1
+    fresh.load_state_dict(*state["hook"])
+    assert repr(fresh.state_dict()) == repr(used.state_dict())

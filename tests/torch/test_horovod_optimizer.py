@@ -193,3 +193,46 @@ def test_options_that_do_not_fit_are_refused():
     for phrase, options in wrong.items():
         with pytest.raises(ValueError, match=phrase):
             hvd.DistributedOptimizer(adam(net), **options)
+
+
+def stepping(compression, dtype=torch.float32):
+    """Return weights, and a function that subtracts the ranks' mean of a value from them."""
+    weights = torch.zeros(2000, dtype=dtype, requires_grad=True)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weights], 1), compression=compression)
+
+    def step(value):
+        weights.grad = torch.full_like(weights, value)
+        optimizer.step()
+
+    return weights.detach(), step
+
+
+@pytest.mark.parametrize("compression", ["fp8", hvd.Compression.fp16])
+def test_complex_gradients_are_compressed(compression):
+    weights, step = stepping(compression, torch.complex64)
+    step(1 + 0.1234j)
+    assert weights[0].item() == pytest.approx(-1 - 0.1234j, abs=0.05)
+    assert hvd.size() == 1 or weights[0].imag != -0.1234
+
+
+def test_ranks_join_under_a_codec():
+    weights, step = stepping("fp8")
+    for _ in range(1 + hvd.rank()):
+        step(hvd.size())
+    hvd.join()
+    step(1)
+    expected = 1 + sum(hvd.size() - joined for joined in range(1 + hvd.rank()))
+    assert weights[0].item() == pytest.approx(-expected, rel=0.05)
+
+
+@pytest.mark.mpi(min_size=3)
+def test_a_codec_goes_on_with_fewer_ranks(comm):
+    weights, step = stepping("fp8")
+    step(1)
+    hvd.shutdown()
+    if comm.rank < 2:
+        hvd.init([0, 1])
+        step(4 * comm.rank)
+        assert weights[0].item() == pytest.approx(-3, rel=0.05)
+        hvd.shutdown()
+    hvd.init()

@@ -1,6 +1,7 @@
 """Converts the leaves of a nest of gradients to arrays of numpy or cupy.
 
-Mutable leaves become views, and JAX's arrays become copies.
+Mutable leaves become views, and JAX's arrays become copies. A complex array becomes pairs of reals,
+along a last axis of 2.
 """
 
 from __future__ import annotations
@@ -106,7 +107,10 @@ class GradientArrays:
             leaves[index].sharding if leaves[index].committed else None
             for index in self._jax_indices
         ]
-        host_means = [self.arrays[index] for index in self._jax_indices]
+        host_means = [
+            self.arrays[index].view(leaves[index].dtype).reshape(leaves[index].shape)
+            for index in self._jax_indices
+        ]
         means = sys.modules["jax"].device_put(host_means, shardings)
         for index, mean in zip(self._jax_indices, means, strict=True):
             leaves[index] = mean
@@ -123,6 +127,8 @@ class GradientArrays:
                 f"{name}: expected an array that can be averaged in place, got {got}: "
                 f"{one_line(error)}"
             ) from None
+        if array.dtype.kind == "c":
+            array = array[..., None].view(array.real.dtype)
         if array.dtype not in FLOAT_NAMES:
             raise UsageError(
                 f"{name}: expected f16, bf16, f32 or f64, got {array.dtype}; reduce it with "
@@ -145,6 +151,8 @@ class GradientArrays:
         elif foreign.is_torch(leaf) and leaf.layout is not sys.modules["torch"].strided:
             raise TypeError("it is sparse; first assign p.grad = p.grad.to_dense()")
         elif foreign.is_foreign(leaf):
+            if foreign.is_torch(leaf) and leaf.is_conj():  # the gradient of w.conj()
+                leaf.data = leaf.resolve_conj()
             borrowed = foreign.Borrowed(leaf)
             self._borrowed.append(borrowed)
             array = borrowed.view

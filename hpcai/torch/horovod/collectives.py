@@ -62,7 +62,8 @@ class HorovodCollective(NamedTuple):
 
     def allows_joined_ranks(self, how: Any) -> bool:
         """Return whether it can run after a rank has joined: zeros do not change a sum."""
-        return self.name == "allreduce" and how.op in ("Sum", "Average")
+        precedes_codec = self.name == "barrier" and how is not None
+        return precedes_codec or (self.name == "allreduce" and how.op in ("Sum", "Average"))
 
 
 def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Tensors:

@@ -27,12 +27,14 @@ class FP16Compressor(NoneCompressor):
     @staticmethod
     def compress(tensor: torch.Tensor) -> tuple[torch.Tensor, Any]:
         """Return the tensor as float16, and its original dtype."""
+        if tensor.is_complex():
+            return torch.view_as_real(tensor.resolve_conj()).half(), tensor.dtype
         return (tensor.half() if tensor.is_floating_point() else tensor), tensor.dtype
 
     @staticmethod
     def decompress(tensor: torch.Tensor, ctx: Any) -> torch.Tensor:
         """Return the sum in the original dtype."""
-        return tensor.to(ctx)
+        return torch.view_as_complex(tensor.to(ctx.to_real())) if ctx.is_complex else tensor.to(ctx)
 
 
 class Compression:

@@ -160,6 +160,11 @@ class Negotiation:
             last = self._meet(JOINED, "join")
         return last
 
+    @property
+    def has_joined_ranks(self) -> bool:
+        """Whether a rank had joined at the latest meeting, and waits for the others."""
+        return len(self._active) < self.group.comm.size
+
     def _ended(self, call: PendingCall) -> bool:
         return call.results is not None or call.error is not None
 

@@ -255,6 +255,8 @@ class OptimizerGradients:
                 p.grad = torch.zeros_like(p)
             elif self._dense and p.grad.is_sparse:
                 p.grad = p.grad.to_dense()
+            elif p.grad.is_conj():
+                p.grad = p.grad.resolve_conj()
         if self.compressed is None:
             self._reduce_together(parameters)
         else:
@@ -296,7 +298,10 @@ class OptimizerGradients:
         negotiation = self._ranks.negotiation
         gradients = [p.grad for p in parameters]
         negotiation.wait(negotiation.request(COLLECTIVES["barrier"], self._compression, gradients))
-        compressed.mean({p: p.grad.detach() for p in parameters})
+        if negotiation.has_joined_ranks:  # they add zeros to sums, but run no codec
+            self._allreduce(gradients, "gradients")
+        else:
+            compressed.mean({p: p.grad.detach() for p in parameters})
 
 
 def _names(
