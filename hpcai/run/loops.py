@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from hpcai.errors import CheckpointError, UsageError
@@ -40,8 +40,8 @@ class LoopRecord:
     epochs: int | None
     name: str | None = None
     place: str = ""
-    outer: Sequence[int] = ()
-    labels: Sequence[str] = ()
+    outer: list[int] = field(default_factory=list)
+    labels: list[str] = field(default_factory=list)
     number: int = 0
     end: int | None = None
     first_step: int = 0

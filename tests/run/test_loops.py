@@ -212,13 +212,19 @@ def test_stopped_steps_stay_ended_if_the_start_was_cut_short(tmp_path, error, st
 
 @pytest.mark.parametrize(
     "body, leave_at, expected",
-    [(stops_early_without_a_counter, 2, list("aabb")), (with_a_budget, None, [0, 1, 2, 3])],
+    [
+        (shares_an_iterator, 2, list("aabb")),
+        (phases, 2, list("aabb")),
+        (stops_early_without_a_counter, 2, list("aabb")),
+        (with_a_budget, None, [0, 1, 2, 3]),
+    ],
 )
 def test_reads_the_loops_of_format_6(tmp_path, body, leave_at, expected):
     def as_format_6(meta):
         for loop in meta["state"]["loops"]:
             loop |= {"code": 7, "lines": [hash(loop.pop("place")) % 10**9]}
-            loop["end"] = loop["end"] or 2
+            if body is with_a_budget:  # version 0.3 left it stopped
+                loop["end"] = 2
             del loop["name"], loop["labels"], loop["batch_index"]
 
     start(tmp_path, body, leave_at=leave_at)
