@@ -216,10 +216,11 @@ class PointToPoint:
         self.balance = 0
         self._enter = enter
         self._exchanges = 0
+        self._in_use: list[Any] = []  # after an error MPI may still use an exchange's tensors
         self._high_tags: dict[int, int] = {}
 
-    def send(self, x: torch.Tensor, to: int, tag: int | None) -> Work:
-        """Start to send a tensor. tag: None for a part of a collective."""
+    def send(self, x: torch.Tensor, to: int, tag: int) -> Work:
+        """Start to send a tensor."""
         require_rank("destination", to, self.transport.size)
         buffer = x.detach() if is_viewable(x) else contiguous(x)
         self._enter()
@@ -229,19 +230,17 @@ class PointToPoint:
             return CompletedWork([x])
         return self._track(MessageWork(request, x, buffer, copies_back=False))
 
-    def receive(self, x: torch.Tensor, source: int | None, tag: int | None) -> Work:
+    def receive(self, x: torch.Tensor, source: int | None, tag: int) -> Work:
         """Start to receive a tensor, from any rank if `source` is None.
 
         As over Gloo, a shorter message fills its start.
-
-        tag: None for a part of a collective, which must have the tensor's length.
         """
         if source is not None:
             require_rank("source", source, self.transport.size)
         buffer = x if is_viewable(x) else contiguous(x)
         self._enter()
         request = tagged.receive(
-            self.transport, array(buffer), source, self._mpi_tag(tag), exact=tag is None
+            self.transport, array(buffer), source, self._mpi_tag(tag), exact=False
         )
         self.balance -= 1
         message = MessageWork(request, x, buffer, copies_back=buffer is not x)
@@ -251,12 +250,20 @@ class PointToPoint:
     def exchange(self, outputs: dict[int, torch.Tensor], inputs: dict[int, torch.Tensor]) -> None:
         """Receive and send tensors by rank. All ranks call it."""
         rank = self.transport.rank
-        outputs = {other: unwrapped(x) for other, x in outputs.items() if self.sends(x.numel())}
-        inputs = {other: contiguous(x) for other, x in inputs.items() if self.sends(x.numel())}
+        outputs = {
+            other: x if is_viewable(x) else unwrapped(x)
+            for other, x in outputs.items()
+            if self.sends(x.numel())
+        }
+        inputs = {
+            other: x if is_viewable(x) else contiguous(x)
+            for other, x in inputs.items()
+            if self.sends(x.numel())
+        }
         written = {x.untyped_storage()._cdata for x in outputs.values()}
         for other, x in inputs.items():
             if x.untyped_storage()._cdata in written:
-                inputs[other] = x.clone()
+                inputs[other] = x.detach().clone()
         own_output = outputs.pop(rank, _NOTHING)
         own_input = inputs.pop(rank, _NOTHING)
         if own_output.numel() != own_input.numel():
@@ -266,13 +273,35 @@ class PointToPoint:
             )
         self._enter()
         self._exchanges += 1
-        pending = [self.receive(x, source, None) for source, x in outputs.items()]
-        for other in sorted(inputs, key=lambda other: other < rank):  # not all begin with rank 0
-            pending.append(self.send(inputs[other], other, None))
-        for work in pending:
-            work.wait()
+        self._transfer(outputs, inputs)
         if own_input.numel():
-            overwrite(own_output, own_input)
+            overwrite(own_output, own_input.detach())
+
+    def _transfer(self, outputs: dict[int, torch.Tensor], inputs: dict[int, torch.Tensor]) -> None:
+        """Send and receive an exchange's parts, without handles and without the polling thread."""
+        transport = self.transport
+        tag = self._mpi_tag(None)
+        buffers = {other: x if is_viewable(x) else contiguous(x) for other, x in outputs.items()}
+        self._in_use.append((buffers, inputs))
+        requests = [
+            tagged.receive(transport, array(x), other, tag, exact=True)
+            for other, x in buffers.items()
+        ]
+        for other in sorted(inputs, key=lambda other: other < transport.rank):  # not all to 0 first
+            requests.append(tagged.send(transport, array(inputs[other]), other, tag))
+        self.balance += len(inputs) - len(outputs)
+        mismatch = None
+        for request in requests:
+            try:
+                request.wait()
+            except RankMismatch as error:  # the other messages still end
+                mismatch = error
+        self._in_use.pop()
+        if mismatch:
+            raise mismatch
+        for other, x in outputs.items():
+            if buffers[other] is not x:
+                overwrite(x, buffers[other])
 
     def sends(self, length: int) -> bool:
         """Return whether an exchange sends a part of this length."""
@@ -294,7 +323,7 @@ class PointToPoint:
         return tagged.max_tag(self.transport) // 17 * 8
 
     def _mpi_tag(self, tag: int | None) -> int:
-        """Return the MPI tag for a PyTorch tag.
+        """Return the MPI tag for a PyTorch tag; for None, that of the present exchange.
 
         PyTorch has more tags than MPI, so the higher ones share as many again. Exchanges take
         turns with the rest, lest one get a message that its receiver did not expect in another.

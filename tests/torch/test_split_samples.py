@@ -89,10 +89,12 @@ def test_the_example_equals_its_serial_run():
 
 
 @pytest.mark.parametrize("call", ["list", "single", "scatters"])
-def test_a_halo_costs_two_requests_for_each_neighbor(call):
+def test_a_halo_costs_two_requests_for_each_neighbor(call, monkeypatch):
     comm = SimpleNamespace(rank=500, size=1024)
     p2p = PointToPoint(comm, lambda: None)
-    p2p.send = p2p.receive = request = mock.Mock()
+    request = mock.Mock()
+    tagged = SimpleNamespace(send=request, receive=request, max_tag=lambda transport: 1 << 20)
+    monkeypatch.setattr("hpcai.torch.work.tagged", tagged)
     with mock.patch("hpcai.torch.background.should_overlap"):
         group = ProcessGroupHpcai(comm, None, False, SimpleNamespace(comm=comm, p2p=p2p))
     rows = [int(abs(other - 500) in (1, 8, 64)) for other in range(1024)]
