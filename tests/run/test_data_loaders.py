@@ -427,3 +427,13 @@ def test_equal_noise_on_all_ranks_gets_a_warning(comm, capsys, offset):
             torch.rand(len(x))
     advice = "torch.manual_seed(seed + run.comm.rank)"
     assert comm.allreduce(capsys.readouterr().err.count(advice)) == 1 - offset
+
+
+def test_data_stay_shared_or_own_within_a_run(tmp_path):
+    def body(run, make, whose):
+        for batch in run.batches(data.DataLoader(SAMPLES), data=whose):
+            make(batch.item())
+
+    start(tmp_path, functools.partial(body, whose="own"), leave_at=0)
+    with pytest.raises(hpcai.errors.CheckpointError, match="with data='own'"):
+        start(tmp_path, functools.partial(body, whose="shared"))

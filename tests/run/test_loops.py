@@ -586,3 +586,29 @@ def test_a_run_keeps_no_earlier_value_of_a_variable_alive(tmp_path):
             make(sum(reference() is not None for reference in references))
 
     assert start(tmp_path, body) == [0, 0, 0]
+
+
+def test_an_endless_loop_of_epochs_that_never_reaches_the_checkpoint_is_refused(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("hpcai.run.loops.MAX_LEFT_OUT", 3)
+    start(tmp_path, loops_of(("a", 1), ("b", 1)), leave_at=2)
+    with pytest.raises(CheckpointError, match="got loop 6"):
+        start(tmp_path, loops_of(*[("a", 1)] * 9))
+
+
+def test_code_between_loops_that_a_resume_cannot_repeat_is_named(tmp_path, capsys):
+    def body(run, make):
+        rng, sums = run.track(rng=np.random.default_rng(0), sums=np.zeros(1))
+        for total in (2, 4):
+            for step in run.steps(total):
+                sums += 1
+                make(step)
+            sums = rng.random(1)
+            run.track(sums=sums)
+
+    start(tmp_path, body, leave_at=2)
+    start(tmp_path, body)
+    warnings = capsys.readouterr().err
+    assert "write sums = run.track(sums=sums)" in warnings
+    assert "rng is drawn from outside of the steps" in warnings
