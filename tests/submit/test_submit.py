@@ -46,7 +46,11 @@ def test_scripts_are_bash(tmp_path):
         site="/a b'c/site.sh",
         more=["--qos=x"],
     )
-    for text in (script.train(script.BatchJob()), script.train(job), script.bench(script.Job())):
+    for text in (
+        script.train(script.BatchJob()),
+        script.train(job),
+        script.bench(script.BatchJob()),
+    ):
         subprocess.run(["bash", "-n"], input=text, text=True, check=True)
     settings = (
         script.train(job).split("site=${HPCAI_SITE")[0]
