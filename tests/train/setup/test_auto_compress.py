@@ -10,6 +10,7 @@ from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.ops import wire
+from hpcai.reduce import advice
 from hpcai.reduce.advice import KINDS, LinkModel, TimeCurve
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
@@ -25,7 +26,14 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 @pytest.fixture
 def set_link(monkeypatch):
-    """Pretend that a byte on the wire takes so long."""
+    """Pretend that a byte on the wire takes so long, and coding a bucket a millisecond."""
+    measure_coding = advice._measure_coding
+
+    def coding_s(*arguments):
+        measure_coding(*arguments)  # which also counts the calls
+        return 1e-3
+
+    monkeypatch.setattr(advice, "_measure_coding", coding_s)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
 
     def pretend(byte_s):
@@ -114,7 +122,6 @@ def test_time_hidden_by_overlap_counts(tmp_path, set_link, monkeypatch, capsys):
         "hpcai.train.setup.auto_compress.computing_s", lambda *arguments, **named: 1e9
     )
     monkeypatch.setattr("hpcai.reduce.advice.measure_overlap", lambda comm, nbytes: 1.0)
-    monkeypatch.setattr("hpcai.reduce.advice.perf_counter", lambda: 0.0)  # coding takes no time
     set_link(1e-3)
     tables = []
     for overlap in ("never", "always"):
