@@ -59,6 +59,11 @@ def feed_of(loader: Any, job: Job, data: str | None, start: tuple[int, int]) -> 
     name = type(loader).__name__
     is_known = type(loader).__module__.startswith(("hpcai.", "torch."))  # others may read ahead
     if is_known and (inner := loader_within(loader)) is not None:
+        if data == "own" and inner.feed.ranks.size > 1:
+            raise UsageError(
+                "data='own' expected a loader of this rank alone, got an hpcai.data.loader that "
+                "divides its samples among the ranks; leave data= out"
+            )
         return LoaderFeed(loader, job, inner)
     if not isinstance(loader, Iterable) or isinstance(loader, (str, bytes, Mapping)):
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
@@ -317,7 +322,8 @@ def _has_state(dataset: Any) -> bool:
 
 
 def _differs(comm: Communicator, value: Any) -> bool:
-    return len(votes.distinct(comm, digest_of_text(repr(value)))) > 1
+    digest = digest_of_text(repr(value))
+    return votes.any_true(comm, comm.broadcast_object(digest) != digest)
 
 
 def _values_in(batch: Any) -> tuple[str, ...]:

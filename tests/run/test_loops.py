@@ -612,3 +612,13 @@ def test_code_between_loops_that_a_resume_cannot_repeat_is_named(tmp_path, capsy
     warnings = capsys.readouterr().err
     assert "write sums = run.track(sums=sums)" in warnings
     assert "rng is drawn from outside of the steps" in warnings
+
+
+def test_a_loader_that_the_ranks_share_is_refused_as_their_own(tmp_path):
+    np.save(tmp_path / "x.npy", np.arange(10))
+
+    def body(run, make):
+        run.batches(hpcai.data.loader(tmp_path / "x.npy", 4, run.comm, workers=0), data="own")
+
+    with pytest.raises(UsageError, match="leave data= out"):
+        start(None, body, 2)
