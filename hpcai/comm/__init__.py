@@ -45,8 +45,10 @@ if TYPE_CHECKING:
     from hpcai.comm.checking.checks import name_ranks as name_ranks
     from hpcai.comm.communicator import Communicator as Communicator
     from hpcai.comm.executors.cost_model import Constants as Constants
+    from hpcai.comm.executors.cost_model import efficient_bytes as efficient_bytes
     from hpcai.comm.gpu import memory as gpu_memory  # noqa: F401
     from hpcai.comm.gpu import pinned as pinned
+    from hpcai.comm.gpu.device import device_of as device_of
     from hpcai.comm.jobs import guest as guest
     from hpcai.comm.jobs import job as job
     from hpcai.comm.jobs import rank_failure as rank_failure

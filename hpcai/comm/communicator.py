@@ -542,7 +542,12 @@ class Communicator:
 
     @exclusive
     def compressed_mean(
-        self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0
+        self,
+        call: CompressedCall,
+        runs: Sequence[Array],
+        residual: Array | None,
+        key: int = 0,
+        by_nccl: bool = False,
     ) -> float:
         """Internal: replace a bucket by its mean, which travels in a wire format.
 
@@ -551,11 +556,12 @@ class Communicator:
             runs: an f32 array for each of its runs. No two overlap.
             residual: of error feedback, or None. A rank uses it only where it encodes.
             key: of stochastic rounding; 32 bits, which should differ between ranks and calls.
+            by_nccl: whether NCCL must carry the records of GPU arrays; equal on all ranks.
         Returns: the seconds for which this rank has coded; 0 on a GPU.
         """
         self.dispatch.check(checks.COMPRESSED, checks.bucket_problem(call, runs, residual))
         if namespace(runs[0]) is not np:
-            device.compressed_mean(self, call, runs, residual, key)
+            device.compressed_mean(self, call, runs, residual, key, by_nccl)
             return 0.0
         executor = self.dispatch.runner.executor
         coded_before_s = executor.coding_s
@@ -574,7 +580,7 @@ class Communicator:
             x, op: as for `allreduce`.
             out: an array with as many elements as the chunk, which is written and returned. `x` is
                 then only read.
-            algorithm: "auto", "node" or "ring".
+            algorithm: "auto", "node", "ring", or "nccl" on GPUs.
         Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. With several axes that are not in C
             order it is a copy, which is read-only in numpy, and comes with a warning in PyTorch.
             Such an array on a GPU needs `out`.
@@ -601,7 +607,7 @@ class Communicator:
                 ranks.
             out: the full array, with `size` times the elements of `x`. Then `x` is only
                 this rank's part.
-            algorithm: "auto", "node" or "ring".
+            algorithm: "auto", "node", "ring", or "nccl" on GPUs.
         Returns: `x`, or `out`. For a number, the list of all ranks' numbers. An array without axes
             is only read, and gives a new array of all ranks' values.
         Raises: as `allreduce`.

@@ -6,12 +6,14 @@
     srun -N 2 -n 2 python -m hpcai.doctor.gpus mpi  # the MPI library takes addresses of GPUs
 
 The trial of MPI caches its own result: "no" before each risky part, and "yes" after it. So it can
-be started by hand too.
+be started by hand too. Batch scripts ask `python -m hpcai.doctor.gpus stored` for the result, and
+without one start the trial on the job's ranks, of which two take part.
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import operator
 import os
@@ -50,6 +52,9 @@ SIZES = (8, 1 << 12, 1 << 17, 1 << 24)
 
 TRIAL_S = 90
 """How long a trial may take; the first use of a GPU compiles kernels."""
+
+NOT_TRIED = 3
+"""An exit code that submit/job.sh knows."""
 
 END_S = 5
 """How long a launcher gets to end its ranks."""
@@ -110,7 +115,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
         elif isinstance(transfers.nccl, str):
             yield "  NCCL", f"chosen, but not possible: {transfers.nccl}", False
         else:
-            yield "  NCCL", f"takes all-reduces from {counted(min(sizes), 'byte')}", True
+            yield "  NCCL", f"takes arrays from {counted(min(sizes), 'byte')}", True
 
 
 def first_two_nodes(comm: Communicator) -> list[str]:
@@ -200,14 +205,14 @@ def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
 
 
 def run_job(
-    arguments: Sequence[str], hosts: Sequence[str], limit_s: int
+    arguments: Sequence[str], hosts: Sequence[str], limit_s: int, ranks: int = 2
 ) -> tuple[list[dict[str, Any]], str, str]:
-    """Run a module with its arguments on 2 ranks of these hosts; without hosts, in one process.
+    """Run a module with its arguments on ranks of these hosts; without hosts, in one process.
 
     Returns: the lines of JSON that it has printed, how it has ended, and its stderr.
     """
     launched_by = launch().name if hosts else ""
-    launcher = trial_job.command(launched_by, hosts, os.environ) if hosts else []
+    launcher = trial_job.command(launched_by, hosts, os.environ, ranks) if hosts else []
     if launcher is None:
         return [], "no launcher here is known to start a trial", ""
     command = [*launcher, *commands.python(), "-m", *arguments]
@@ -252,9 +257,18 @@ def _await_end(process: subprocess.Popen[str], limit_s: int) -> tuple[str, str, 
 
 def main(path: str) -> int:
     """Run the trial on this rank. Rank 0 prints each result as a line of JSON."""
+    if path == "stored":
+        return _print_stored()
     signal.alarm(TRIAL_S)  # ends the process even if a library hangs
     os.environ.update(TRIALS[path])
     comm = job.init()
+    if path == "mpi" and comm.size > 2:
+        host_names = comm.allgather_object(socket.gethostname())
+        elsewhere = (rank for rank, name in enumerate(host_names) if name != host_names[0])
+        pair = comm.split(0 if comm.rank in (0, next(elsewhere, 1)) else None)
+        if pair is None:
+            return 0
+        comm = pair
     if comm.size != 2:
         raise UsageError(f"a trial expected 2 ranks, got {comm.size}")
     xp = comm.on_all(lambda: device.gpu(launch().local_rank))
@@ -264,6 +278,18 @@ def main(path: str) -> int:
     seconds = _try_transfers(comm, xp)
     transfers = device_of(comm, xp)
     _report(comm, directly=transfers.peers is not None, why=transfers.why, seconds=seconds)
+    return 0
+
+
+def _print_stored() -> int:
+    """Without starting MPI, print the stored result of its trial. Return NOT_TRIED without one."""
+    if importlib.util.find_spec("cupy") is None:
+        return 0  # hpcai will get no GPU arrays
+    support = mpi_aware.known(library.name_before_start())
+    if support is None:
+        return NOT_TRIED
+    way = "CUDA-aware MPI" if support.messages else "host memory, since MPI failed its trial"
+    print(f"between nodes GPU arrays go through {way}")
     return 0
 
 

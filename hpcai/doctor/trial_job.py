@@ -1,4 +1,4 @@
-"""Start a job of 2 ranks from within a running job, so that its crash ends nothing else.
+"""Start a job of a few ranks from within a running job, so that its crash ends nothing else.
 
 The launcher is the running job's. The row of PALS follows its documentation, and was never run.
 """
@@ -47,6 +47,7 @@ FORWARDED_PREFIXES = (
     "CUDA_PATH",
     "CUPY_",
     "UCX_",
+    "NCCL_",
     *SETTINGS,
 )
 """The variables that Open MPI is told to pass on, since it passes none by ssh."""
@@ -67,16 +68,18 @@ def node_name(launched_by: str, variables: Mapping[str, str]) -> str:
 
 
 def command(
-    launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]
+    launched_by: str, hosts: Sequence[str], variables: Mapping[str, str], ranks: int = 2
 ) -> list[str] | None:
-    """Return the launcher's command for 2 ranks; None if no launcher is known to start them.
+    """Return the launcher's command; None if no launcher is known to start the ranks.
 
     Args:
         launched_by: the name of the running job's launcher.
         hosts: one or two hosts.
         variables: this rank's environment.
+        ranks: they fill the hosts in equal blocks.
     """
     names = ",".join(hosts)
+    per_host = ranks // len(hosts)
     if launched_by == launcher.SRUN.name:
         sharing = [
             "--overlap",
@@ -85,21 +88,43 @@ def command(
             f"--immediate={STEP_WAIT_S}",
             "--kill-on-bad-exit=1",
         ]
-        placement = [f"--nodes={len(hosts)}", "--ntasks=2", f"--nodelist={names}"]
+        placement = [f"--nodes={len(hosts)}", f"--ntasks={ranks}", f"--nodelist={names}"]
+        if ranks > 2:
+            placement.append(f"--ntasks-per-node={per_host}")
         return ["srun", *_plugin(variables), *sharing, *placement]
     if launched_by == launcher.PALS.name:
-        per_host = str(2 // len(hosts))
-        return ["mpiexec", "-n", "2", "--ppn", per_host, "--hosts", names, "--no-transfer"]
+        return [
+            "mpiexec",
+            "-n",
+            str(ranks),
+            "--ppn",
+            str(per_host),
+            "--hosts",
+            names,
+            "--no-transfer",
+        ]
     sibling = Path(sys.executable).with_name("mpirun")
     mpirun = str(sibling) if sibling.exists() else shutil.which("mpirun")
     if mpirun is None:
         return None
     if len(hosts) == 1:
-        return [mpirun, "-n", "2"]
+        return [mpirun, "-n", str(ranks)]
     if launched_by == launcher.HYDRA.name:
-        return [mpirun, "-n", "2", "-ppn", "1", "-hosts", names]
+        return [mpirun, "-n", str(ranks), "-ppn", str(per_host), "-hosts", names]
     if launched_by == launcher.OPEN_MPI.name:
-        words = [mpirun, "-n", "2", "--host", names, "--map-by", "node", "--bind-to", "none"]
+        slots = ",".join(host for host in hosts for _ in range(per_host))
+        mapping = "node" if per_host == 1 else f"ppr:{per_host}:node:oversubscribe"
+        words = [
+            mpirun,
+            "-n",
+            str(ranks),
+            "--host",
+            slots,
+            "--map-by",
+            mapping,
+            "--bind-to",
+            "none",
+        ]
         for name in sorted(variables):
             if name.startswith(FORWARDED_PREFIXES):
                 words += ["-x", name]

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.algorithms.table import SHORT, WorldShape
+from hpcai.comm.base import tuning_cache
 from hpcai.comm.base.levels import has_two_levels
 from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.base.timing import Work, seconds_of
@@ -19,9 +20,11 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.gpu import winners
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.transport.shared_memory import staging
+from hpcai.comm.watchdog import streams
 from hpcai.core.text import format_size
 from hpcai.errors import UsageError
-from hpcai.ops.gpu import device
+from hpcai.ops.gpu import collective_launches, device
+from hpcai.reduce.advice import measure_seconds
 
 SIZES = tuple(8**k for k in range(1, 10))
 """Bytes of the arrays that --tune reduces: 8 B to 128 MiB."""
@@ -81,7 +84,7 @@ def tune(comm: Communicator, largest: int) -> int:
 
 
 def tune_gpus(comm: Communicator, largest: int) -> int:
-    """If all ranks have GPUs, time the all-reduces there, and cache the fastest for each size.
+    """If all ranks have GPUs, cache their costs, and the fastest all-reduce for each size.
 
     Return the number of failures. Collective.
     """
@@ -96,6 +99,8 @@ def tune_gpus(comm: Communicator, largest: int) -> int:
     transfers = device_of(comm, xp)
     transfers.winners = {}  # so that "auto" is the untuned choice
     transfers.speaks = False  # its advice is to tune
+    costs = gpu_costs(comm, xp, min(largest, SIZES[-1]))
+    transfers.use_costs(costs)
     if not comm.shares_memory:
         names.insert(0, "auto")
     elif not transfers.why:
@@ -112,9 +117,38 @@ def tune_gpus(comm: Communicator, largest: int) -> int:
         print_head(*names, "choice")
         for nbytes, row in times.items():
             print_row(nbytes, *microseconds(row.values()), fastest[nbytes])
+        print_constants(costs._asdict())
     if max(fastest) < LONG_BYTES:  # short arrays say nothing about longer ones
         fastest[8 * max(fastest)] = "auto"
-    return save_to_cache(comm, lambda: winners.save(transfers.key, fastest), transfers.key)
+
+    def save() -> object:
+        tuning_cache.write(cost_model.GPU_FILE, {transfers.hardware: costs._asdict()})
+        return winners.save(transfers.key, fastest)
+
+    return save_to_cache(comm, save, transfers.key)
+
+
+def gpu_costs(comm: Communicator, xp: Any, fold_bytes: int) -> cost_model.GpuCosts:
+    """Measure the slowest rank's launches, events, waits and folds. Collective."""
+    x = xp.zeros(max(1, fold_bytes // 4), np.float32)
+    event = xp.cuda.Event(disable_timing=True)
+
+    def launch(nbytes: int = 4) -> None:
+        start = device.address(x)
+        collective_launches.fold_pair(x, start, start, start, nbytes, x.dtype, "sum", 1)
+
+    def step(nbytes: int = 4) -> None:
+        launch(nbytes)
+        event.record()
+        streams.synchronize(event, comm.transport, "a trial of the GPU")
+
+    calls = launch, event.record, step, lambda: step(x.nbytes)
+    launch_s, event_s, step_s, fold_s = (measure_seconds(comm, call, 10) for call in calls)
+    wait_s = max(0.0, step_s - launch_s - event_s)
+    costs = cost_model.GpuCosts(launch_s, event_s, wait_s)
+    if fold_s > 2 * step_s:  # else the array is too short to tell
+        costs = costs._replace(fold_byte_s=(fold_s - step_s) / x.nbytes)
+    return costs
 
 
 def checking_s(comm: Communicator) -> float:
@@ -257,10 +291,12 @@ def show(
         timed_as = "ring" if choice == "hierarchical" and choice not in row else choice
         slower = "" if choice == SHORT else f"{row[timed_as] / min(row.values()) - 1:.0%}"
         print_row(nbytes, *microseconds(row.values()), choice, slower)
-    fitted = ", ".join(
-        f"{name} {value:.3g}" for name, value in cost_model.fitted(constants).items()
-    )
-    print(f"\n{fitted}")
+    print_constants(cost_model.fitted(constants))
+
+
+def print_constants(by_name: dict[str, float]) -> None:
+    """Print constants of the cost model on a line of their own."""
+    print("\n" + ", ".join(f"{name} {value:.3g}" for name, value in by_name.items()))
 
 
 def print_head(*titles: str) -> None:

@@ -22,12 +22,15 @@ from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.levels import Levels, layout_of, levels_of
 from hpcai.comm.base.timing import Work, local_seconds, seconds_of
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors.cost_model import efficient_bytes
+from hpcai.comm.gpu.device import device_of
 from hpcai.comm.watchdog.background import Background
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import wire
 from hpcai.ops.blocks import BLOCK
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
+from hpcai.reduce.buckets.compression import BUCKET_BYTES
 from hpcai.reduce.buckets.counting import Counting, Sent, SilentRank, node_bytes, sent_bytes
 from hpcai.reduce.overlap import ThreadWork, exposed_s
 from hpcai.reduce.reducers.reducer import Reducer
@@ -256,10 +259,16 @@ def fastest_format(comm: Communicator, elements: int, xp: Any = np, dtype: Any =
 
     dtype: in which they travel without compression.
     """
-    n = int(np.clip(elements, *TIMED_ELEMENTS))
-    x = xp.empty(n, np.float32)
+    shortest, longest = TIMED_ELEMENTS
+    if xp is not np:  # in shorter arrays than a GPU's buckets, launches would hide the gain
+        bucket_bytes = efficient_bytes(comm.layout, device_of(comm, xp).constants)
+        longest = max(longest, int(min(bucket_bytes, BUCKET_BYTES)) // 4)
+    n = int(np.clip(elements, shortest, longest))
+    empty = np.empty if xp is np else partial(comm.symmetric_empty, xp=xp)
+    x = empty(n, np.float32)
     _fill(x)
-    uncompressed = x.astype(dtype)
+    uncompressed = empty(n, dtype)
+    uncompressed[:] = x
     residual = xp.zeros_like(x)
 
     def mean(call: CompressedCall) -> None:

@@ -202,7 +202,7 @@ prepare() { # WORK COMMAND: set launch, the launcher with its options, and what 
     shift
     restarts=0
     facts=()
-    child= timer= next_job= record=
+    child= timer= next_job= record= has_gpu_nodes=
     if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # others end all ranks when one fails
     if [[ $launcher == auto ]]; then launcher=${HPCAI_LAUNCHER:-auto}; fi
     unset PMIX_NAMESPACE PMIX_RANK PMI_FD PMI_RANK PMI_SIZE # of a step that has submitted this job by hand
@@ -230,6 +230,22 @@ print(MPI.Get_library_version().strip("\0"))' 2>&1) || refuse 1 "${python[*]} ha
         rank_python=("$staged")
     fi
     eval "$plan"
+    if [[ -n $has_gpu_nodes && -z $signals && ${HPCAI_GPU_MPI:-auto} == auto ]]; then try_gpu_mpi; fi
+}
+
+try_gpu_mpi() { # unless a result is stored; in a launch of its own, since MPI may crash in it
+    local result
+    result=$(shielded "${python[@]}" -m hpcai.doctor.gpus stored)
+    if (($? == 3)); then
+        say "trying once whether MPI can send from GPU memory; HPCAI_GPU_MPI=0 or 1 skips this"
+        (
+            ulimit -c 0
+            timeout -k 5 120 "${launch[@]}" "${rank_python[@]}" -m hpcai.doctor.gpus mpi
+        ) </dev/null >/dev/null 2>&1
+        result=$(shielded "${python[@]}" -m hpcai.doctor.gpus stored) ||
+            result="the trial has stored no result; hpcai doctor tells why"
+    fi
+    if [[ -n $result ]]; then say "$result"; fi
 }
 
 # Intel's mpirun and sites' wrappers are scripts, which USR1 would kill.

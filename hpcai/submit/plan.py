@@ -69,15 +69,20 @@ def statements(
 
     notes = list(planned.notes)
     device_flags = []
+    reserved = job_allocation.reservation
+    has_gpus = reserved is not None and bool(reserved.per_rank or reserved.present)
     if job_allocation.reservation is not None and gpus.takes_device(command):
         given_device = gpus.given_device(command)
         device_flags = gpus.device_flags(given_device, job_allocation.reservation)
         notes += gpus.warnings(given_device, job_allocation.reservation)
+        has_gpus = "cuda" in (given_device, *device_flags) or (has_gpus and given_device == "auto")
 
     yield f"launcher={shlex.quote(launcher)}"
     yield f"launch=({shlex.join(planned.command)})"
     yield f"device=({shlex.join(device_flags)})"
     yield f"nodes={job_allocation.nodes}"
+    if has_gpus and job_allocation.nodes > 1:
+        yield "has_gpu_nodes=1"
     for name, value in planned.variables.items():
         yield f"unset {name}" if value is None else f"export {name}={shlex.quote(value)}"
     if timeout := variables.get("OPENBLAS_THREAD_TIMEOUT"):

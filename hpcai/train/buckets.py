@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
 
 from hpcai import reduce
-from hpcai.comm import Communicator, Constants, NodeLayout, votes
+from hpcai.comm import Communicator, Constants, NodeLayout, device_of, efficient_bytes, votes
 from hpcai.comm.launch import host
 from hpcai.reduce import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
 
@@ -18,10 +21,7 @@ BUCKET_BYTES = reduce.BUCKET_BYTES
 """The size of buckets that are all reduced after backward, and the largest size that is chosen."""
 
 OVERLAPPED_BUCKET_BYTES = 1 << 20
-"""The size of overlapped buckets on one node, and the smallest size that is chosen."""
-
-TRANSFER_PER_LATENCY = 4
-"""A bucket's transfer takes about this many times as long as the latency of its call."""
+"""The size of overlapped buckets on one node of CPUs, and the smallest size that is chosen."""
 
 
 def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
@@ -35,27 +35,28 @@ def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
     >>> [size_between_nodes(layout, fabric) >> 20 for layout in layouts]
     [4, 16, 25]
     """
-    ring_steps = 2 * (len(layout.nodes) - 1)
-    latency_s = ring_steps * constants.message_s + HANDOVER_S
-    byte_s = _sent_per_byte(layout) * constants.network_byte_s
-    if TRANSFER_PER_LATENCY * latency_s >= BUCKET_BYTES * byte_s:
+    nbytes = max(efficient_bytes(layout, constants, HANDOVER_S), OVERLAPPED_BUCKET_BYTES)
+    if nbytes >= BUCKET_BYTES:
         return BUCKET_BYTES
-    nbytes = max(TRANSFER_PER_LATENCY * latency_s / byte_s, OVERLAPPED_BUCKET_BYTES)
     return min(1 << round(math.log2(nbytes)), BUCKET_BYTES)
 
 
-def choose_size(comm: Communicator, may_overlap: bool, previous_size: int | None) -> int:
+def choose_size(
+    comm: Communicator, may_overlap: bool, previous_size: int | None, xp: Any = np
+) -> int:
     """Return the bytes of a bucket, if no option sets them. Collective.
 
     Args:
         may_overlap: whether the options allow overlap with backward.
         previous_size: the size with which this run has trained between nodes so far, if any.
+        xp: the gradient's array library.
     """
     if len(comm.layout.nodes) == 1:
-        return OVERLAPPED_BUCKET_BYTES if may_overlap else BUCKET_BYTES
+        return OVERLAPPED_BUCKET_BYTES if may_overlap and xp is np else BUCKET_BYTES
     if not may_overlap:
         return BUCKET_BYTES
-    return previous_size or size_between_nodes(comm.layout, comm.selection().constants)
+    constants = comm.selection().constants if xp is np else device_of(comm, xp).constants
+    return previous_size or size_between_nodes(comm.layout, constants)
 
 
 def overlap_gain_s(

@@ -257,7 +257,7 @@ def new_replica(
     reduction = plan.reduction
     overlap = parts.overlaps(reduction.overlap, plan.strategy, plan.parallelism.zero, mesh)
     bucket_bytes = reduction.bucket_bytes or bucket_sizes.choose_size(
-        mesh.world, overlap, bucket_bytes
+        mesh.world, overlap, bucket_bytes, xp
     )
     buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
     units = buckets if plan.parallelism.zero < 2 else _units(model, storage, reduction.bucket_bytes)

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import socket
+import subprocess
 import sys
 import threading
 from types import SimpleNamespace
@@ -19,7 +20,7 @@ from hpcai.ops import native
 from tests.submit import slurm_cluster
 from tests.submit.test_slurm import ROOT
 from tests.support import device, hosts
-from tests.support.command import MPIRUN, OPEN_MPI, environment, needs_mpirun, pretend
+from tests.support.command import MPIRUN, OPEN_MPI, environment, needs_mpirun, pretend, run
 from tests.support.hosts import prefix  # noqa: F401
 
 pytestmark = [
@@ -266,3 +267,17 @@ def test_the_trial_runs_between_hosts_without_a_scheduler(
     assert cached(tmp_path / "hpcai") == {
         "between nodes": {"messages": is_aware, "collectives": is_aware}
     }
+
+
+@pytest.mark.slow
+def test_a_batch_script_finds_what_two_of_the_jobs_ranks_have_tried(monkeypatch):
+    monkeypatch.setenv("STANDIN_FAULTS", "aware")
+    stored = [sys.executable, "-m", gpus.__name__, "stored"]
+    assert subprocess.run(stored, check=False).returncode == gpus.NOT_TRIED
+    on_two_hosts = (
+        "from hpcai.doctor import gpus; gpus.SIZES = (8,); "
+        "gpus.socket.gethostname = lambda: 'aab'[gpus.launch().rank]; gpus.main('mpi')"
+    )
+    code, _, stderr = run(3, program=("-c", on_two_hosts), HPCAI_CACHE=os.environ["HPCAI_CACHE"])
+    assert code == 0, stderr
+    assert "through CUDA-aware MPI" in subprocess.check_output(stored, text=True)

@@ -32,6 +32,7 @@ PYTHON = """#!/bin/bash
 case "$1 $2" in
 "-m hpcai.submit.job") cat {root}/hpcai/submit/job.sh ;;
 "-m hpcai.submit.plan") PYTHONPATH={root} exec {python} "$@" ;;
+"-m hpcai.doctor.gpus") cat {folder}/stored 2>/dev/null || exit 3 ;;
 "-m hpcai.stage") {stage} ;;
 *hpcai.submit.finished*) echo "$*" > {folder}/judged; exit {finished} ;;
 *) {probe}; echo "{library}" ;;
@@ -426,3 +427,23 @@ def test_the_benchmark_is_the_installed_one_unless_it_lacks_an_option(
     text = script.templates()["bench.sbatch"]
     assert script_run(monkeypatch, tmp_path, "exit 3", flags=flags, text=text)[0] == 3
     assert (tmp_path / "bin" / "launched").read_text().endswith(f"python -m {module} {flags}\n")
+
+
+@pytest.mark.parametrize(
+    "changes, trials",
+    [
+        ({}, 1),
+        ({"SLURM_NNODES": "1"}, 0),
+        ({"HPCAI_GPU_MPI": "0"}, 0),
+        ({"flags": "--device cpu"}, 0),
+    ],
+)
+def test_gpu_nodes_try_their_mpi_once_and_train_although_it_crashes(
+    monkeypatch, tmp_path, changes, trials
+):
+    does = "if [[ $* == *doctor.gpus* ]]; then echo through the host > bin/stored; exit 139; fi"
+    for _ in range(2):
+        code, said, _ = script_run(monkeypatch, tmp_path, does, SLURM_GPUS_PER_NODE="2", **changes)
+        assert (code, said.count("through the host")) == (0, trials)
+    launched = (tmp_path / "bin" / "launched").read_text()
+    assert (launched.count("doctor.gpus mpi"), launched.count("hpcai.train")) == (trials, 2)

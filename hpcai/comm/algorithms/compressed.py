@@ -57,9 +57,6 @@ SHARE_PER_NODE = 1 << 18
 MAX_SHARE = 1 << 21
 """Limits the elements of a share, and so the scratch memory."""
 
-GPU_SHARE = 7 << 20
-"""A GPU joins stages up to about this share, since each costs launches and waits."""
-
 MIN_STAGES = 4
 """With this many stages, most of the work on a node overlaps with transfers."""
 
@@ -236,9 +233,9 @@ def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Ite
     """Yield the stages, joined for a GPU and cut further for a CPU, which changes no bit."""
     nodes = len(place.layout.nodes)
     stages = _cut_stages(place, call)
-    groups = (
-        ceil_div(sum(call.lengths), place.rails * GPU_SHARE) if pacing.is_for_gpu else len(stages)
-    )
+    groups = len(stages)
+    if pacing.is_for_gpu:
+        groups = min(groups, ceil_div(F32_BYTES * sum(call.lengths), pacing.block_bytes))
     for number in range(groups):
         group = stages[split(len(stages), groups, number)]
         tables = [_blocks(call.pieces(_share(place, spans))) for spans in group]
@@ -280,6 +277,8 @@ def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> Non
         _blocks(call.pieces(_chunks(place, call, ranks, place.rail_index))) for ranks in nodes
     ]
     count = ceil_div(length, place.rails * min(MAX_SHARE, len(nodes) * SHARE_PER_NODE))
+    if builder.pacing.is_for_gpu:
+        count = min(count, ceil_div(F32_BYTES * length, builder.pacing.block_bytes))
 
     def stage(index: int) -> _Stage:
         tables = [blocks[split(len(blocks), count, index)] for blocks in by_node]
@@ -305,15 +304,14 @@ def _pipeline(
     is_exchange = len(place.layout.nodes) == 2 and call.kind == "allreduce"
 
     def turns(index: int, stage: _Stage) -> Iterator[bool]:
-        for span in stage.spans:
-            place.reduce_to_rails(builder, span, F32_BYTES)
+        on_node = stage.spans if place.local_size > 1 else ()
+        builder.on_node_each("reduce_scatter", on_node, F32_BYTES, place.rail_ranks)
         if rail is None:
             yield True
         else:
             records = _Records(builder, rail, call, stage, place.layout.size, index % depth)
             yield from records.exchange() if is_exchange else records.in_rounds()
-        for span in stage.spans:
-            place.spread(builder, span, F32_BYTES)
+        builder.on_node_each("allgather", on_node, F32_BYTES, place.rail_ranks)
 
     waiting = itertools.starmap(turns, enumerate(stages))
     active: deque[Iterator[bool]] = deque()
@@ -324,6 +322,8 @@ def _pipeline(
         current = starting or active.popleft()
         if next(current, False):
             active.append(current)
+        if builder.pacing.in_rounds:
+            builder.wait_for_all()
 
 
 class _RoundPeer(NamedTuple):

@@ -27,7 +27,7 @@ from hpcai.comm.algorithms.schedule import (
     split,
 )
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.integers import ceil_div, round_up
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 
 BYTES_PER_PEER = 1 << 20
@@ -35,9 +35,6 @@ BYTES_PER_PEER = 1 << 20
 
 BLOCK_BYTES = 32 << 20
 """The longest block that passes through scratch memory."""
-
-SLOT_MULTIPLE = 8
-"""Slots of joined blocks have a multiple of this many elements, which aligns them for a GPU."""
 
 # Up to both sizes, two copies through shared segments are faster than a system call for each piece
 # of a `Fetch`.
@@ -160,17 +157,16 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
     16-bit floats are rounded once, between the laps. While the last messages of a block travel, the
     node spreads the block before it, and sums the next.
     """
-    block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
-    if len(place.layout.nodes) == 2 and place.layout.largest > 1 and not builder.pacing.is_for_gpu:
+    nodes = len(place.layout.nodes)
+    rail = place.rail
+    block_bytes = BYTES_PER_PEER * nodes * place.rails
+    if nodes == 2 and place.layout.largest > 1:
         block_bytes //= 4  # a finer pipeline; on two nodes the blocks change no sum
     if call.widens:
         block_bytes = min(block_bytes, BLOCK_BYTES)
+    block_bytes = max(block_bytes, builder.pacing.block_bytes)
     block_count = ceil_div(call.length * call.fold_itemsize, block_bytes)
     blocks = call.array.cut(block_count, call.itemsize)
-    group_size = min(block_count, builder.pacing.block_bytes // block_bytes)
-    if group_size > 1:
-        _allreduce_joined(builder, place, call, rail_algorithm, blocks, group_size)
-        return
     for index, block in enumerate(blocks):
         sums = block
         if call.widens:
@@ -178,68 +174,14 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
             as_f32 = builder.scratch("block", longest_block * call.fold_itemsize)
             sums = as_f32.at(0, 2 * block.nbytes)  # an f32 for each 16-bit float
             builder.copy(sums, block)
-        _allreduce_block(builder, place, call, rail_algorithm, sums, block)
+        place.reduce_to_rails(builder, sums, call.fold_itemsize)
+        if rail is not None:
+            chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
+            results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
+            rail_algorithm.allreduce(builder, rail, call, chunks, results)
         if index:
             place.spread(builder, blocks[index - 1], call.itemsize)
     place.spread(builder, blocks[-1], call.itemsize)
-
-
-def _allreduce_block(
-    builder: Builder,
-    place: Place,
-    call: Call,
-    rail_algorithm: RailAlgorithm,
-    sums: Span,
-    block: Span,
-) -> None:
-    """Fold `sums`, and leave each rail's result in `block`: that span, or one of 16-bit floats."""
-    nodes = len(place.layout.nodes)
-    rail = place.rail
-    place.reduce_to_rails(builder, sums, call.fold_itemsize)
-    if rail is not None:
-        chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
-        results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
-        rail_algorithm.allreduce(builder, rail, call, chunks, results)
-
-
-def _allreduce_joined(
-    builder: Builder,
-    place: Place,
-    call: Call,
-    rail_algorithm: RailAlgorithm,
-    blocks: Sequence[Span],
-    group_size: int,
-) -> None:
-    """Reduce `group_size` blocks at a time, in longer messages and with the same bits.
-
-    An element's order of folds depends on the node that owns its chunk. So the chunks are sorted by
-    rail and node into a table, each in a slot of equal length, and the table is reduced as one
-    block.
-    """
-    nodes = len(place.layout.nodes)
-    longest_block = ceil_div(call.length, len(blocks))
-    longest_chunk = ceil_div(longest_block, place.rails * nodes)
-    slot_length = round_up(longest_chunk, SLOT_MULTIPLE)
-
-    def pack(group: Sequence[Span], table: Span, itemsize: int, unpacks: bool) -> None:
-        """Copy the blocks' chunks to their slots in the table, or back if `unpacks`."""
-        for rail, row in enumerate(table.cut(place.rails, itemsize)):
-            for number, block in enumerate(group):
-                part = block.cut(place.rails, call.itemsize)[rail]
-                from_slot = row._replace(start=row.start + number * slot_length * itemsize)
-                slots = Slots(from_slot, itemsize, slot_length, pitch=len(group) * slot_length)
-                pieces = ChunkPieces(part, call.itemsize, nodes, range(nodes), 0, slot_length)
-                builder.pack(pieces, slots, unpacks)
-
-    for first in range(0, len(blocks), group_size):
-        group = blocks[first : first + group_size]
-        length = place.rails * nodes * len(group) * slot_length
-        sums = builder.scratch("block", length * call.fold_itemsize)
-        results = builder.scratch("results", length * call.itemsize) if call.widens else sums
-        pack(group, sums, call.fold_itemsize, unpacks=False)
-        _allreduce_block(builder, place, call, rail_algorithm, sums, results)
-        place.spread(builder, results, call.itemsize)
-        pack(group, results, call.itemsize, unpacks=True)
 
 
 def broadcast(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:

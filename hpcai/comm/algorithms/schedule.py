@@ -234,6 +234,7 @@ class OnNode(NamedTuple):
         root: a local rank.
         out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk
             there, divided by `divisor`.
+        joins: whether it may run at once with the step before it; equal on the node's ranks.
     """
 
     kind: str
@@ -243,6 +244,7 @@ class OnNode(NamedTuple):
     root: int
     out: Span | None = None
     divisor: int = 1
+    joins: bool = False
 
 
 PIECE_FIELDS = ("rank", "offset", "buffer", "start", "nbytes")
@@ -358,16 +360,17 @@ class Call(NamedTuple):
 class Pacing(NamedTuple):
     """How long transfers are cut into messages for a transport.
 
-    It changes no bit of a result, and must be equal on all ranks.
+    It must be equal on all ranks. Only `block_bytes` can change the bits of a result.
 
     Attributes:
         segment_bytes: the longest message that is folded or forwarded.
         depth: how many segments a rank sends, and receives, ahead of the one that it folds.
         copy_bytes: the longest message that is only stored, if that is more.
-        block_bytes: the longest block that passes through scratch memory; 0 for blocks that suit a
-            CPU's cache.
+        block_bytes: the longest block or stage of a GPU; 0 for those that suit a CPU's cache.
         overlaps: whether the executor moves messages during a collective on the node. This alone
             may differ between ranks.
+        in_rounds: whether all messages of a wire format's round end before the next step, as those
+            of a group of NCCL do.
     """
 
     segment_bytes: int
@@ -375,6 +378,7 @@ class Pacing(NamedTuple):
     copy_bytes: int = 0
     block_bytes: int = 0
     overlaps: bool = False
+    in_rounds: bool = False
 
     @property
     def is_for_gpu(self) -> bool:
@@ -509,6 +513,16 @@ class Builder:
         else:
             self.wait_for_all()
         self._steps.append(OnNode(kind, span, itemsize, owners, root, out, divisor))
+
+    def on_node_each(
+        self, kind: str, spans: Sequence[Span], itemsize: int, owners: Sequence[int]
+    ) -> None:
+        """Add an `OnNode` for each of some disjoint spans, which no message touches."""
+        for index, span in enumerate(spans):
+            if index and span.buffer == spans[index - 1].buffer:
+                self._steps.append(OnNode(kind, span, itemsize, owners, 0, joins=True))
+            else:
+                self.on_node(kind, span, itemsize, owners, 0)
 
     def fetch(self, step: Fetch) -> None:
         """Add a `Fetch`, after all messages have ended."""

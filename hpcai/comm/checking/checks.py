@@ -109,6 +109,7 @@ OBJECT_CALLS = {
 MAX_NAMED_RANKS = 8
 """The maximum number of ranks that an error message lists."""
 
+NCCL_KINDS = ("allreduce", "reduce_scatter", "allgather")
 _ALGORITHMS_OF_ALL_KINDS = [name for name in ALGORITHMS if name in ("auto", "node", "ring")]
 
 
@@ -554,7 +555,9 @@ def choice_problem(
     """
     if problem := root_problem(kind, root, transport.size):
         return problem
-    known = ALGORITHMS if kind == "allreduce" else _ALGORITHMS_OF_ALL_KINDS
+    known: tuple[str, ...] = _ALGORITHMS_OF_ALL_KINDS
+    if kind in NCCL_KINDS:
+        known = ALGORITHMS if kind == "allreduce" else (*known, "nccl")
     if not isinstance(algorithm, str) or algorithm not in known:
         return ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(known)}")
     if algorithm in ("mpi", "nccl") and is_encrypted(transport):

@@ -5,7 +5,7 @@ seconds per byte, and the node's own collectives, as in Thakur, Rabenseifner & G
 2005, doi:10.1177/1094342005051521. The amounts are counted in the schedules that run. The constants
 are those of a fast fabric until `python -m hpcai.doctor --tune` fits them and writes them to a
 cache; they hold for any number of nodes. The library's own MPI_Allreduce is a candidate only where
-measured.
+measured. On GPUs the same model has other constants (`on_gpus`).
 """
 
 from __future__ import annotations
@@ -105,6 +105,69 @@ def with_cores(constants: Constants, cores: int) -> Constants:
         if getattr(constants, name) == assumed[name]
     }
     return constants._replace(**shared)
+
+
+class GpuCosts(NamedTuple):
+    """The seconds that a GPU adds, with their Python. The defaults are assumptions for an A100.
+
+    Attributes:
+        launch_s: the host queues a kernel.
+        event_s: it records an event, or makes a stream wait for one.
+        wait_s: it waits for a short kernel that it has just queued.
+        fold_byte_s: a folded byte.
+    """
+
+    launch_s: float = 15e-6
+    event_s: float = 5e-6
+    wait_s: float = 25e-6
+    fold_byte_s: float = 3 / 1.3e12
+
+
+GPU_FILE = "gpu_costs"
+"""The file of the tuning cache that has the `GpuCosts`, by the kind of GPU and of host."""
+
+NVLINK_BYTE_S = 1 / 230e9
+
+
+def load_gpu_costs(gpu_key: str) -> GpuCosts:
+    """Return the costs that tuning has measured, or else the assumed ones."""
+
+    def parse(entry: Mapping[str, Any]) -> GpuCosts:
+        costs = GpuCosts(**entry)
+        return costs if all(0 <= seconds < math.inf for seconds in costs) else GpuCosts()
+
+    return tuning_cache.read(GPU_FILE, parse).get(gpu_key, GpuCosts())
+
+
+def on_gpus(hosts: Constants, gpu: GpuCosts, per_node: int) -> Constants:
+    """Return the constants for GPU arrays, on nodes of `per_node` ranks.
+
+    A round of messages follows a kernel, for which the host must wait. In a collective on a node,
+    the hosts meet twice, and each time a stream waits for the events of all ranks.
+    """
+    return with_measured_node(_without_library(hosts))._replace(
+        message_s=hosts.message_s + gpu.launch_s + gpu.event_s + gpu.wait_s,
+        fold_byte_s=gpu.fold_byte_s,
+        node_call_s=gpu.launch_s + 2 * (hosts.node_call_s + per_node * gpu.event_s),
+        node_byte_s=NVLINK_BYTE_S,
+    )
+
+
+TRANSFER_PER_LATENCY = 4
+"""The transfer of a bucket or a stage takes about this many times as long as its latency."""
+
+
+def efficient_bytes(layout: NodeLayout, constants: Constants, extra_s: float = 0.0) -> float:
+    """Return the bytes of the shortest all-reduce whose transfer outweighs its latency.
+
+    extra_s: the caller's own latency.
+    """
+    nodes = len(layout.nodes)
+    ring_steps = 2 * (nodes - 1)
+    node_calls = 2 if layout.largest > 1 else 0
+    latency_s = ring_steps * constants.message_s + node_calls * constants.node_call_s + extra_s
+    byte_s = ring_steps / nodes * constants.network_byte_s
+    return TRANSFER_PER_LATENCY * latency_s / byte_s if byte_s else math.inf
 
 
 def _without_library(constants: Constants) -> Constants:

@@ -3,8 +3,8 @@
 A communicator makes its `Device` in its first collective on such an array, on all ranks.
 
 The ranks compare their calls in host memory. Then the ranks of one node work in each other's GPU
-memory (node.py), and ranks on several nodes run the CPU's schedules on the GPU executor
-(gpu/executor.py).
+memory (node.py), and ranks on several nodes run schedules on the GPU executor (executor.py). NCCL
+takes what the user or tuning has given it (nccl.py, winners.py).
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ import numpy as np
 
 from hpcai.comm.algorithms import node_messages, schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Schedule
-from hpcai.comm.base import votes
+from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Rail, Schedule
+from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.base import tuning_cache, votes
 from hpcai.comm.base.protocols import SplittableComm
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord
+from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.executors.plan_cache import Plan
 from hpcai.comm.executors.python import Buffers, Routine
@@ -31,7 +33,7 @@ from hpcai.comm.executors.runner import call_of
 from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, winners
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.executor import GpuExecutor
-from hpcai.comm.gpu.nccl import Nccl
+from hpcai.comm.gpu.nccl import Nccl, network_warning
 from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import streams
@@ -40,6 +42,7 @@ from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.core.xp import Array, copy_into, namespace, on_host, to_host
 from hpcai.errors import UsageError
+from hpcai.ops import wire
 from hpcai.ops.gpu.device import address
 
 # Reasons for the lack of peer access that need no warning.
@@ -75,6 +78,7 @@ class Device:
         why: why the ranks of some node cannot address each other's GPUs; else empty.
         mpi_takes_gpus: whether messages between nodes are sent from GPU memory.
         winners: the all-reduce algorithms that "auto" takes, by size (winners.py).
+        constants: of the cost model, which chooses the other algorithms, and stages and buckets.
         speaks: whether this rank tells the user about slow ways.
     """
 
@@ -94,9 +98,8 @@ class Device:
         self._warn_no_peer_access(self.why)
         self._warn_of_idle_gpus(max(other.layout.largest for other in family))
         self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport)
-        staged: Sequence[int] = neighbors if self.peers is None else ()  # MPI would need IPC too
-        if not self.mpi_takes_gpus:
-            staged = range(comm.size)
+        self._out_of_reach = neighbors if self.peers is None else ()  # MPI would need IPC too
+        staged = self._out_of_reach if self.mpi_takes_gpus else range(comm.size)
         self._node = None if self.peers is None else NodeGpus(self.peers, comm.dispatch.meet)
         self._last_work = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
         self._executor = GpuExecutor(comm.transport, xp, self._node, staged, self._last_work.event)
@@ -104,6 +107,15 @@ class Device:
         self._nccl: Nccl | str | None = None
         loaded = None if comm.rank else winners.load(self.key, comm.transport, comm.shares_memory)
         self.winners: dict[int, str] = comm.transport.broadcast_object(loaded) or {}
+        costs = None if comm.rank else cost_model.load_gpu_costs(self.hardware)
+        self.use_costs(comm.transport.broadcast_object(costs))
+
+    def use_costs(self, costs: cost_model.GpuCosts) -> None:
+        """Plan new calls with these costs, which are equal on all ranks."""
+        comm = self.comm
+        selection = None if comm.shares_memory else comm.dispatch.runner.selection
+        hosts = selection.constants if selection else cost_model.Constants()
+        self.constants = cost_model.on_gpus(hosts, costs, comm.layout.largest)
 
     @property
     def paths(self) -> str:
@@ -119,12 +131,20 @@ class Device:
         return ", ".join(paths)
 
     @property
+    def _gpu_name(self) -> str:
+        return str(self.xp.cuda.runtime.getDeviceProperties(self.gpu.id)["name"].decode())
+
+    @property
+    def hardware(self) -> str:
+        """What its `GpuCosts` depend on."""
+        return f"{self._gpu_name} on {tuning_cache.machine()}"
+
+    @property
     def key(self) -> str:
         """What the times of its algorithms depend on."""
         comm = self.comm
-        name = self.xp.cuda.runtime.getDeviceProperties(self.gpu.id)["name"].decode()
         shape = f"{counted(comm.size, 'rank')}, {counted(len(comm.layout.nodes), 'node')}"
-        return f"{shape} with {name}; {self.paths}; {comm.transport.describe()}"
+        return f"{shape} with {self._gpu_name}; {self.paths}; {comm.transport.describe()}"
 
     @property
     def nccl(self) -> Nccl | str:
@@ -135,7 +155,23 @@ class Device:
             except peers.GpuSetupError as error:
                 hint = "; it needs a GPU for each rank" if "INVALID_USAGE" in str(error) else ""
                 self._nccl = f"{error}{hint}"
+            else:
+                self._last_work.check = self._nccl.check
+                if len(self.comm.layout.nodes) > 1 and (warning := network_warning()):
+                    self._notice(warning)
         return self._nccl
+
+    @functools.cached_property
+    def _nccl_executor(self) -> GpuExecutor:
+        comm = self.comm
+        staged = self._out_of_reach if len(comm.layout.nodes) > 1 else ()
+        return GpuExecutor(
+            comm.transport, self.xp, self._node, staged, self._last_work.event, self._require_nccl()
+        )
+
+    @functools.cached_property
+    def _shape(self) -> WorldShape:
+        return WorldShape.of(self.comm.dispatch.runner.layout)
 
     def _attach(self) -> tuple[peers.Peers | None, str]:
         """Return the node's peers, or None and the reason why there is no peer access."""
@@ -203,7 +239,7 @@ class Device:
         # the last call may have used another stream
         self.xp.cuda.get_current_stream().wait_event(self._last_work.event)
         if self.peers is not None and self.comm.shares_memory:
-            self.peers.publish(x)
+            self.peers.publish(address(x) if x.size else 0)
 
     def run(
         self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_published: bool = False
@@ -213,14 +249,13 @@ class Device:
         is_published: whether `begin` got this array with these values; equal on all ranks.
         """
         may_round = algorithm == "nccl" or self.winners == winners.ALL_NCCL  # the user's choice
-        if algorithm == "auto" and kind == "allreduce" and self.winners:
-            algorithm = winners.nearest(self.winners, flat.nbytes)
-            if algorithm == "nccl" and isinstance(self.nccl, str):
-                self._notice(f"NCCL is not used: {self.nccl}")
-                algorithm = "auto"
+        if algorithm == "auto" and kind in checks.NCCL_KINDS:
+            winner = self._winner(flat.nbytes)
+            if kind == "allreduce" or winner == "nccl":  # the others are halves of an all-reduce
+                algorithm = winner
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         if algorithm == "nccl":
-            self._by_nccl(flat, op, may_round)
+            self._require_nccl().run(kind, flat, op, may_round)
         elif algorithm == "mpi":
             self._by_hosts(kind, flat, op, root, algorithm)
         elif not is_on_node:
@@ -229,36 +264,64 @@ class Device:
             self._by_hosts(kind, flat, op, root, algorithm)
         self._last_work.watch(kind)
 
+    def _winner(self, nbytes: int) -> str:
+        """Return the all-reduce that tuning or the user has chosen for this size, or "auto"."""
+        algorithm = winners.nearest(self.winners, max(1, nbytes)) if self.winners else "auto"
+        if algorithm == "nccl" and isinstance(self.nccl, str):
+            self._notice(f"NCCL is not used: {self.nccl}")
+            return "auto"
+        return algorithm
+
     def _by_schedule(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         """Run the collective by messages, on the GPU executor."""
         call = call_of(kind, flat, op, root, self.comm.size)
-        program = self._program(call, algorithm, _real_dtype(flat.dtype), _fold_op(op))
+        if algorithm == "auto":
+            algorithm = cost_model.choose_for(call, self._shape, self.constants)
+        program = self._program(
+            self._executor, call, algorithm, _real_dtype(flat.dtype), _fold_op(op)
+        )
         self._executor.run(program, (flat,), kind)
 
-    def run_compressed(self, call: CompressedCall, arrays: Buffers, key: int) -> None:
+    def run_compressed(
+        self, call: CompressedCall, arrays: Buffers, key: int, by_nccl: bool
+    ) -> None:
         """Run a call in a wire format, after all ranks have compared their calls."""
         # the last call may have used another stream
         self.xp.cuda.get_current_stream().wait_event(self._last_work.event)
-        if self.peers is not None and self.comm.shares_memory and not self.mpi_takes_gpus:
+        executor = self._executor
+        if by_nccl or self._winner(sum(call.lengths) * wire.BITS[call.form] // 8) == "nccl":
+            executor = self._nccl_executor
+        elif self.peers is not None and self.comm.shares_memory and not self.mpi_takes_gpus:
             self._notice(
                 "on one node compressed gradients go through host memory, while those of "
-                '--compress none (compress="none") stay on the GPUs'
+                '--compress none (compress="none") stay on the GPUs, as all do with '
+                "HPCAI_ALGORITHM=nccl"
             )
-        program = self._program(call, "", np.dtype(np.float32), "sum")
-        self._executor.run(program, arrays, checks.COMPRESSED, key)
+        program = self._program(executor, call, "", np.dtype(np.float32), "sum")
+        executor.run(program, arrays, checks.COMPRESSED, key)
         self._last_work.watch(checks.COMPRESSED)
 
     def _program(
-        self, call: Call | CompressedCall, algorithm: str, dtype: np.dtype, op: str
+        self,
+        executor: GpuExecutor,
+        call: Call | CompressedCall,
+        algorithm: str,
+        dtype: np.dtype,
+        op: str,
     ) -> Any:
         """Return what the GPU executor runs for a call."""
-        key = ("gpu", call, algorithm, dtype, op)
+        by_nccl = executor is not self._executor
+        key = ("gpu", by_nccl, call, algorithm, dtype, op)
         plan = self.comm.dispatch.plans.get(key)
         if plan is None:
-            if self.speaks and len(self.comm.layout.nodes) > 1 and not self.mpi_takes_gpus:
+            if (
+                self.speaks
+                and len(self.comm.layout.nodes) > 1
+                and not (self.mpi_takes_gpus or by_nccl)
+            ):
                 mpi_aware.announce_staging(self.comm.transport)
-            routine = Routine(self._schedule(call, algorithm), dtype, op)
-            plan = self.comm.dispatch.plans.keep(key, Plan.of(self._executor, routine))
+            routine = Routine(self._schedule(call, algorithm, executor.pacing), dtype, op)
+            plan = self.comm.dispatch.plans.keep(key, Plan.of(executor, routine))
         return plan.routine
 
     def _run_on_node(self, kind: str, flat: Array, op: str, root: int, is_published: bool) -> bool:
@@ -275,7 +338,7 @@ class Device:
         location = node_peers.common_location() if is_published else None
         if location is not None:
             block, offset = location
-            self._node.in_place(block, offset, flat.size, flat.itemsize, call)
+            self._node.in_place(block, [(offset, flat.size)], flat.itemsize, call)
         elif node_peers.segments() is not None:
             self._node.through_segments(address(flat), flat.size, flat.itemsize, call)
         else:
@@ -283,23 +346,26 @@ class Device:
             return False
         return True
 
-    def _schedule(self, call: Call | CompressedCall, algorithm: str) -> Schedule:
-        """Return this rank's schedule, by the algorithm that a host array would take."""
+    def _schedule(self, call: Call | CompressedCall, algorithm: str, pacing: Pacing) -> Schedule:
+        """Return this rank's schedule."""
         rank = self.comm.rank
-        pacing = self._executor.pacing
         runner = self.comm.dispatch.runner
+        if isinstance(call, CompressedCall) and not pacing.in_rounds:  # else stages overlap nothing
+            record_bytes = cost_model.efficient_bytes(self.comm.layout, self.constants)
+            stage_bytes = min(record_bytes * 32 / wire.BITS[call.form], pacing.block_bytes)
+            pacing = pacing._replace(block_bytes=max(1, int(stage_bytes)))
         built = runner.schedule(call, algorithm, pacing, opens=False)
         if self._node is not None:
             return built
         node, local_rank = runner.layout.locate(rank)
         node_ranks = Rail(runner.layout.nodes[node], local_rank)
-        return node_messages.replace_steps(built, node_ranks, Builder(pacing))
+        return node_messages.replace_steps(built, node_ranks, Builder(self._executor.pacing))
 
-    def _by_nccl(self, flat: Array, op: str, may_round: bool) -> None:
-        """All-reduce by NCCL, whose communicator the first call makes. Raises: UsageError."""
+    def _require_nccl(self) -> Nccl:
+        """Return NCCL's communicator, which the first call makes. Raises: UsageError."""
         if isinstance(self.nccl, str):
             raise UsageError(f'algorithm="nccl" is not possible here: {self.nccl}; use "auto"')
-        self.nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op, may_round)
+        return self.nccl
 
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         """Run the host collective on pinned pieces: in shared memory, or by MPI_Allreduce."""
@@ -368,7 +434,12 @@ def collective(comm: DeviceComm, call: CallRecord) -> None:
 
 
 def compressed_mean(
-    comm: DeviceComm, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int
+    comm: DeviceComm,
+    call: CompressedCall,
+    runs: Sequence[Array],
+    residual: Array | None,
+    key: int,
+    by_nccl: bool,
 ) -> None:
     """As Communicator.compressed_mean, for valid GPU arrays."""
     if not comm.dispatch.mixes_gpu_and_host:
@@ -379,7 +450,7 @@ def compressed_mean(
         return
     device = device_of(comm, namespace(runs[0]))
     with comm.guard.nested(), device.holding([residual, *runs]) as arrays:
-        device.run_compressed(call, tuple(arrays), key)
+        device.run_compressed(call, tuple(arrays), key, by_nccl)
 
 
 def _aligned(xp: Any, flat: Array) -> Array:
@@ -449,7 +520,7 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
         if comm.dispatch.mixes_gpu_and_host:
             return None
         device = device_of(comm, xp)
-        if device.peers is not None and comm.shares_memory:
+        if device.peers is not None:
             with device.gpu:
                 symmetric = device.peers.empty(shape, dtype)
             if symmetric is not None and device.gpu == element.device:

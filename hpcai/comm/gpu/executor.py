@@ -1,8 +1,8 @@
 """The GPU executor: folds and copies are kernels, and messages are sent from GPU memory.
 
 A CUDA-aware MPI gets device addresses. Any other transport gets pinned memory, segment by segment.
-The ranks have compared their calls in host memory before, so these schedules have no opening. They
-fold in the CPU's order, and give the same bytes.
+NCCL can carry the records of a wire format instead.
+The ranks have compared their calls in host memory before, so these schedules have no opening.
 """
 
 from __future__ import annotations
@@ -32,8 +32,18 @@ from hpcai.comm.executors.python import LANE, Buffers, Routine
 from hpcai.comm.gpu import memory, pinned
 from hpcai.comm.gpu import plan as gpu_plan
 from hpcai.comm.gpu.direct import NodeCall
+from hpcai.comm.gpu.nccl import Nccl
 from hpcai.comm.gpu.node import NodeGpus
-from hpcai.comm.gpu.plan import Action, AwaitGpu, Copies, Record, Upload
+from hpcai.comm.gpu.plan import (
+    Action,
+    AwaitGpu,
+    Copies,
+    Download,
+    NcclGroup,
+    NodeSteps,
+    Record,
+    Upload,
+)
 from hpcai.comm.watchdog import streams
 from hpcai.core.xp import Array
 from hpcai.ops import wire
@@ -45,6 +55,9 @@ DEVICE_PACING = Pacing(segment_bytes=8 << 20, depth=2, copy_bytes=64 << 20, bloc
 
 STAGED_PACING = Pacing(segment_bytes=2 << 20, depth=3, block_bytes=128 << 20)
 """Through pinned memory, where the copies of some segments overlap with the transfer of others."""
+
+NCCL_PACING = Pacing(segment_bytes=1 << 62, depth=1, block_bytes=128 << 20, in_rounds=True)
+"""NCCL cuts messages into segments itself."""
 
 
 @dataclass
@@ -68,6 +81,7 @@ class GpuExecutor:
         node: NodeGpus | None,
         staged: Collection[int],
         last_event: Any,
+        nccl: Nccl | None = None,
     ):
         """Make an executor.
 
@@ -76,14 +90,18 @@ class GpuExecutor:
             staged: the ranks whose messages pass through pinned memory.
             last_event: the caller records it after each call, and makes the stream of the next
                 call wait for it.
+            nccl: carries the messages that are not staged, in place of the transport.
         """
         self._transport = transport
         self._xp = xp
         self._node = node
         self._last_event = last_event
         self._staged = staged
+        self._nccl = nccl
         self._staging = pinned.Staging(transport, xp)
         self.pacing = STAGED_PACING if len(staged) == transport.size else DEVICE_PACING
+        if nccl is not None:
+            self.pacing = NCCL_PACING
         self._scratch: list[Array] = []  # at most one array; a list, which outlives this object
         self._idle_events: list[Any] = []
         streams.keep_after(self, last_event, self._scratch)
@@ -91,7 +109,7 @@ class GpuExecutor:
     def compile(self, routine: Routine) -> GpuProgram:
         """Return what `run` takes, and grow the scratch memory if necessary."""
         schedule = routine.schedule
-        actions = gpu_plan.plan(schedule.steps, self._staged)
+        actions = gpu_plan.plan(schedule.steps, self._staged, by_nccl=self._nccl is not None)
         for i, action in enumerate(actions):
             if isinstance(action, Copies):
                 actions[i] = action._replace(spans=self._xp.asarray(action.spans))
@@ -124,6 +142,7 @@ class GpuExecutor:
         fold_dtype = program.routine.fold_dtype
         in_flight: dict[int, Pending] = {}
         events: deque[Any] = deque()
+        downloaded: deque[Array] = deque()
 
         def at(span: Span) -> int:
             return bases[span.buffer] + span.start
@@ -131,14 +150,10 @@ class GpuExecutor:
         def on_device(span: Span) -> Any:
             return memory.DeviceBytes(at(span), span.nbytes, buffers[span.buffer])
 
-        staging.release(activity)
         for action in program.actions:
             match action:
                 case Send(slot, peer, span):
-                    if peer not in self._staged:
-                        sent = on_device(span)
-                    else:
-                        sent = staging.download(at(span), span.nbytes, activity)
+                    sent = downloaded.popleft() if peer in self._staged else on_device(span)
                     in_flight[slot] = transport.send(sent, peer, LANE)
                 case Receive(slot, peer, span):
                     if peer not in self._staged:
@@ -171,6 +186,15 @@ class GpuExecutor:
                         kernels.code_wire(
                             "encode", *operands, bases[ARRAY], at(records), np.uint32(key)
                         )
+                case NcclGroup(messages):
+                    assert self._nccl is not None
+                    self._nccl.exchange(messages, bases)
+                case Download(sends, follows_event):
+                    sources = [(at(send.span), send.span.nbytes) for send in sends]
+                    event = events[0] if follows_event else None
+                    downloaded.extend(staging.download(sources, event, activity))
+                    if follows_event:
+                        self._idle_events.append(events.popleft())
                 case Upload(slot, span):
                     staging.upload(slot, at(span), activity)
                 case Copy(out, source) if out.nbytes == source.nbytes:
@@ -182,7 +206,7 @@ class GpuExecutor:
                     kernels.copy_spans(
                         spans, bases[out.buffer], bases[source.buffer], longest, cast, dtype
                     )
-                case OnNode(kind, span, itemsize, owners, root):
+                case NodeSteps(OnNode(kind, span, itemsize, owners, root), spans):
                     assert self._node is not None
                     call = NodeCall(kind, owners, root, fold_dtype, op)
-                    self._node.through_segments(at(span), span.nbytes // itemsize, itemsize, call)
+                    self._node.run(bases[span.buffer], spans, itemsize, call)

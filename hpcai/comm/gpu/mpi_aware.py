@@ -73,7 +73,7 @@ def announce_staging(transport: Transport) -> None:
         remedy = "load an MPI that passes the trial of `hpcai doctor`"
     log.notice_once(
         f"between nodes GPU arrays go through host memory, more slowly; {remedy}. "
-        "HPCAI_ALGORITHM=nccl helps uncompressed all-reduces only"
+        "With HPCAI_ALGORITHM=nccl, NCCL carries gradients and parameters"
     )
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.algorithms.schedule import Span
 from hpcai.comm.gpu import direct, memory, peers
 from hpcai.comm.gpu.direct import NodeCall, PeerArrays
 
@@ -50,16 +51,31 @@ class NodeGpus:
         self._rank = node_peers.transport.rank
         self._copy_stream = node_peers.xp.cuda.Stream(non_blocking=True)
 
+    def run(self, base: int, spans: Sequence[Span], itemsize: int, call: NodeCall) -> None:
+        """Run a schedule's collective on each of these spans of the buffer at address `base`."""
+        first = spans[0].start
+        self.peers.publish(base + first)
+        self._meet(call.kind)
+        if location := self.peers.common_location():
+            block, offset = location
+            parts = [(offset + span.start - first, span.nbytes // itemsize) for span in spans]
+            self.in_place(block, parts, itemsize, call)
+            return
+        self._meet(call.kind)  # all have read the locations, even if the spans are empty
+        for span in spans:
+            self.through_segments(base + span.start, span.nbytes // itemsize, itemsize, call)
+
     def in_place(
-        self, block: peers.GpuBlock, offset: int, n: int, itemsize: int, call: NodeCall
+        self, block: peers.GpuBlock, parts: Sequence[tuple[int, int]], itemsize: int, call: NodeCall
     ) -> None:
-        """Run a collective at this offset of a block.
+        """Run a collective on each part of a block, given by its offset and its elements.
 
         All ranks have recorded `ready`, and the hosts have met since.
         """
         self.peers.ready.wait_on_stream()
-        arrays = PeerArrays(block.bases, offset, n, itemsize, self._rank)
-        direct.COLLECTIVES[call.kind](arrays, call)
+        for offset, n in parts:
+            arrays = PeerArrays(block.bases, offset, n, itemsize, self._rank)
+            direct.COLLECTIVES[call.kind](arrays, call)
         self.peers.finished.record()
         self._meet(call.kind)
         self.peers.finished.wait_on_stream()
@@ -95,7 +111,7 @@ class NodeGpus:
                 copy_around(index, self._copy_stream)
             try:
                 self._meet(call.kind)
-                self.in_place(segments, index % 2 * half_bytes, piece.n, itemsize, call)
+                self.in_place(segments, [(index % 2 * half_bytes, piece.n)], itemsize, call)
             finally:
                 if len(pieces) > 1:
                     current.wait_event(self._copy_stream.record())

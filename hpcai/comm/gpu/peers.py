@@ -254,9 +254,9 @@ class Peers:
         array: Array = self.xp.ndarray(shape, dtype, self.xp.cuda.MemoryPointer(unowned, 0))
         return array
 
-    def publish(self, x: Any) -> None:
+    def publish(self, address: int) -> None:
         """Before the hosts meet, publish the location of this rank's array, and record `ready`."""
-        self._locations[self.transport.rank] = self._locate(x.data.ptr) if x.size else 0
+        self._locations[self.transport.rank] = self._locate(address)
         self.ready.record()
 
     def common_location(self) -> tuple[GpuBlock, int] | None:

@@ -20,7 +20,7 @@ from hpcai.ops.gpu.memory import address
 HALF_BYTES = 8 << 20
 """The bytes of a piece. The buffer has two halves: for the piece in flight, and for the next."""
 
-UPLOADS = 3
+UPLOADS = 32
 """The maximum number of messages on their way from pinned memory to the GPU."""
 
 
@@ -50,13 +50,19 @@ class Staging:
         for event in self._events:
             streams.keep_after(self, event, self._uploads)
 
-    def download(self, source: int, nbytes: int, activity: str) -> Array:
-        """Return a copy of GPU memory that no queued work writes."""
-        copy = empty(self._xp, nbytes)
-        gpu_memory.copy(self._xp, address(copy), source, nbytes, self._download_stream)
+    def download(
+        self, sources: Sequence[tuple[int, int]], after: Any, activity: str
+    ) -> list[Array]:
+        """Return copies of GPU memory, by its addresses and bytes. after: an event, or None."""
+        if after is not None:
+            self._download_stream.wait_event(after)
+        copies = []
+        for source, nbytes in sources:
+            copies.append(empty(self._xp, nbytes))
+            gpu_memory.copy(self._xp, address(copies[-1]), source, nbytes, self._download_stream)
         self._downloaded.record(self._download_stream)
         streams.synchronize(self._downloaded, self._transport, activity)
-        return copy
+        return copies
 
     def receive_buffer(self, slot: int, nbytes: int) -> Array:
         """Return the memory in which this slot receives."""
@@ -65,19 +71,15 @@ class Staging:
 
     def upload(self, slot: int, to: int, activity: str) -> None:
         """Queue the copy of what this slot has received."""
-        self.release(activity, keep=UPLOADS - 1)
+        if len(self._uploads) == UPLOADS:
+            streams.synchronize(self._uploads[0][0], self._transport, activity)
+        while self._uploads and streams.is_done(self._uploads[0][0]):
+            self._uploads.popleft()  # its memory returns to the pool
         received = self._receive_buffers.pop(slot)
         self._events.rotate()
         self._uploads.append((self._events[0], received))
         gpu_memory.copy(self._xp, to, address(received), received.nbytes)
         self._events[0].record()
-
-    def release(self, activity: str, keep: int = 0) -> None:
-        """Wait for all but the last `keep` uploads, and return their memory to the pool."""
-        while len(self._uploads) > keep:
-            event, _ = self._uploads[0]
-            streams.synchronize(event, self._transport, activity)
-            self._uploads.popleft()
 
 
 class Pinned:

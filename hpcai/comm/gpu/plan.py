@@ -1,8 +1,8 @@
-"""Turns a schedule into GPU actions: it joins `Pack`s, and inserts the host's waits for the GPU.
+"""Turns a schedule into GPU actions: it joins steps, and inserts the host's waits for the GPU.
 
 Folds, copies and the collectives of a node are queued on one stream, in order. MPI knows nothing of
-streams. So before a message starts, the host waits for the last queued step that touches its bytes,
-and for nothing later.
+streams. So before a round of messages starts, the host waits for the last queued step that touches
+their bytes, and for nothing later. NCCL's messages are queued on the stream too, and need no wait.
 """
 
 from __future__ import annotations
@@ -44,6 +44,29 @@ class Copies(NamedTuple):
     cast: str
 
 
+class NodeSteps(NamedTuple):
+    """Collectives on a node that differ only in their spans, and share their events."""
+
+    first: OnNode
+    spans: list[Span]
+
+
+class NcclGroup(NamedTuple):
+    """Queue a round of messages as one kernel of NCCL."""
+
+    messages: Sequence[Send | Receive]
+
+
+class Download(NamedTuple):
+    """Copy what these sends will send to pinned memory, and wait for the copies on the host.
+
+    follows_event: whether the copies first wait as `AwaitGpu` does, but on their own stream.
+    """
+
+    sends: Sequence[Send]
+    follows_event: bool
+
+
 class Upload(NamedTuple):
     """Queue the copy of the message that this slot has received in pinned memory."""
 
@@ -59,7 +82,11 @@ class AwaitGpu(NamedTuple):
     """Wait on the host for the oldest event that it has not waited for."""
 
 
-Action = Send | Receive | Await | Fold | Copy | Code | OnNode | Copies | Upload | Record | AwaitGpu
+Queued = Fold | Copy | Code | NodeSteps | Copies | NcclGroup | Upload | Record
+Action = Send | Receive | Await | Queued | Download | AwaitGpu
+
+DOWNLOAD_BYTES = 2 << 20
+"""Sends share a `Download` up to this size, beyond which the link would idle for too long."""
 
 
 class _Access(NamedTuple):
@@ -74,10 +101,11 @@ EARLIER_WORK = _Access(0, (), ())
 """The work before the call, which may have touched anything."""
 
 
-def plan(steps: Iterable[Step], staged: Container[int]) -> list[Action]:
+def plan(steps: Iterable[Step], staged: Container[int], by_nccl: bool = False) -> list[Action]:
     """Return the actions for the steps of a schedule without an opening.
 
     staged: the peers whose messages pass through pinned memory.
+    by_nccl: whether NCCL carries all other messages. The schedule must be paced `in_rounds`.
 
     >>> first, second = Span(0, 0, 8), Span(0, 8, 16)
     >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1)]
@@ -85,7 +113,10 @@ def plan(steps: Iterable[Step], staged: Container[int]) -> list[Action]:
     >>> [type(action).__name__ for action in plan(steps, staged=())]
     ['Fold', 'Record', 'Fold', 'AwaitGpu', 'Send', 'Await']
     """
-    return _with_waits(_with_uploads(_join_packs(steps), staged), staged)
+    actions = _join_steps(steps)
+    if by_nccl:
+        actions = list(_with_groups(actions, staged))
+    return _with_waits(_with_uploads(actions, staged), staged)
 
 
 def cast_of(copy: Copy) -> str:
@@ -136,11 +167,12 @@ def _hull(spans: Sequence[Span]) -> Span:
     return Span(spans[0].buffer, start, stop)
 
 
-def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
-    """Join consecutive `Pack`s, of which a schedule has one for each node.
+def _join_steps(steps: Iterable[Step]) -> list[Action]:
+    """Join consecutive `Pack`s, of which a schedule has one for each node, and `OnNode`s.
 
-    `Await`s among them move to the front.
+    `Await`s among the `Pack`s move to the front.
     """
+    actions: list[Action] = []
     batch = None
     for step in steps:
         if isinstance(step, Pack):
@@ -151,16 +183,38 @@ def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
             if batch is None:
                 batch = later
             elif not batch.absorb(later):
-                yield batch.action()
+                actions.append(batch.action())
                 batch = later
             continue
         if batch is not None and not isinstance(step, Await):
-            yield batch.action()
+            actions.append(batch.action())
             batch = None
-        assert isinstance(step, Send | Receive | Await | Fold | Copy | Code | OnNode)
-        yield step
-    if batch is not None:
-        yield batch.action()
+        if not isinstance(step, OnNode):
+            assert isinstance(step, Send | Receive | Await | Fold | Copy | Code)
+            actions.append(step)
+        elif step.joins and isinstance(actions[-1], NodeSteps):
+            actions[-1].spans.append(step.span)
+        else:
+            actions.append(NodeSteps(step, [step.span]))
+    return actions if batch is None else [*actions, batch.action()]
+
+
+def _with_groups(actions: Iterable[Action], staged: Container[int]) -> Iterator[Action]:
+    """Replace each round of messages that are not staged, and their `Await`s, by a group."""
+    group: list[Send | Receive] = []
+    slots = set()
+    for action in actions:
+        if isinstance(action, Send | Receive) and action.peer not in staged:
+            group.append(action)
+            slots.add(action.slot)
+            continue
+        if group:
+            yield NcclGroup(group)
+            group = []
+        if isinstance(action, Await) and action.slot in slots:
+            slots.remove(action.slot)
+        else:
+            yield action
 
 
 def _with_uploads(actions: Iterable[Action], staged: Container[int]) -> Iterator[Action]:
@@ -175,17 +229,26 @@ def _with_uploads(actions: Iterable[Action], staged: Container[int]) -> Iterator
 
 
 def _with_waits(unordered: Iterable[Action], staged: Container[int]) -> list[Action]:
-    """Insert an `AwaitGpu` before each message that needs queued work, and a `Record` after it."""
+    """Insert a wait before each round that needs queued work, and a `Record` after that work."""
     actions: list[Action] = []
     queued = [EARLIER_WORK]  # the work that the host has not waited for
     record_positions = set()
-    for action in unordered:
-        if isinstance(action, Send) or (isinstance(action, Receive) and action.peer not in staged):
-            needed_count = _needed_by(action, queued)
-            if needed_count:
-                record_positions.add(queued[needed_count - 1].after)
-                del queued[:needed_count]
+
+    def records_event_for(messages: Iterable[Send | Receive]) -> bool:
+        needed_count = max((_needed_by(message, queued) for message in messages), default=0)
+        if needed_count:
+            record_positions.add(queued[needed_count - 1].after)
+            del queued[:needed_count]
+        return needed_count > 0
+
+    for action in _in_rounds(unordered, staged):
+        if isinstance(action, list):
+            if records_event_for(message for message in action if message.peer not in staged):
                 actions.append(AwaitGpu())
+            if sends := _staged_sends(action, staged):
+                actions.append(Download(sends, records_event_for(sends)))
+            actions += action
+            continue
         actions.append(action)
         match action:
             case Fold(out, left, right):
@@ -194,11 +257,37 @@ def _with_waits(unordered: Iterable[Action], staged: Container[int]) -> list[Act
                 queued.append(_Access(len(actions), (source,), (out,)))
             case Code(values, _, terms, records):
                 queued.append(_Access(len(actions), (values, *terms), (records or values,)))
-            case OnNode(span=span) | Upload(span=span):
+            case NodeSteps(_, spans):
+                queued.append(_Access(len(actions), (), spans))
+            case NcclGroup(messages):
+                queued.append(_Access(len(actions), (), [message.span for message in messages]))
+            case Upload(_, span):
                 queued.append(_Access(len(actions), (), (span,)))
     for position in sorted(record_positions, reverse=True):
         actions.insert(position, Record())
     return actions
+
+
+def _in_rounds(
+    actions: Iterable[Action], staged: Container[int]
+) -> Iterator[Action | list[Send | Receive]]:
+    """Yield the actions, with a list in place of consecutive messages."""
+    messages: list[Send | Receive] = []
+    for action in actions:
+        if not isinstance(action, Send | Receive):
+            yield from (messages, action) if messages else (action,)
+            messages = []
+            continue
+        sends = _staged_sends([*messages, action], staged)
+        if len(sends) > 1 and sum(send.span.nbytes for send in sends) > DOWNLOAD_BYTES:
+            yield messages
+            messages = []
+        messages.append(action)
+    yield messages
+
+
+def _staged_sends(messages: Iterable[Send | Receive], staged: Container[int]) -> list[Send]:
+    return [message for message in messages if isinstance(message, Send) and message.peer in staged]
 
 
 def _needed_by(message: Send | Receive, queued: Sequence[_Access]) -> int:

@@ -9,13 +9,14 @@ they read the memory.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import sys
 import threading
 import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.base.protocols import Transport
@@ -36,6 +37,9 @@ HIGH_PRIORITY = -1
 
 NOT_READY = 600
 """cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
+
+RELAXED_CAPTURE = 2
+"""CU_STREAM_CAPTURE_MODE_RELAXED."""
 
 
 class Pollable(Protocol):
@@ -136,11 +140,29 @@ latest_gpu: Any = None
 """The GPU of this process's latest message or collective."""
 
 
+@cache
+def _driver() -> Any:
+    """Return CUDA's driver, for a function that cupy does not offer; None without one."""
+    with contextlib.suppress(OSError):
+        return ctypes.CDLL("libcuda.so.1")
+    return None
+
+
+def use_as_helper(gpu: Any) -> None:
+    """Make a GPU current on one of hpcai's own threads.
+
+    By default a query or a wait on any thread spoils the program's capture of a CUDA graph.
+    """
+    if _driver() and threading.current_thread() is not threading.main_thread():
+        _driver().cuThreadExchangeStreamCaptureMode(ctypes.pointer(ctypes.c_int(RELAXED_CAPTURE)))
+    gpu.use()
+
+
 def use_latest_gpu() -> None:
     """Give a helper thread that GPU's context, since any MPI call may advance a GPU request."""
     if latest_gpu is not None:
         with contextlib.suppress(RuntimeError):  # the request's own wait reports a broken GPU
-            latest_gpu.use()
+            use_as_helper(latest_gpu)
 
 
 class SideStream:
@@ -164,7 +186,7 @@ class SideStream:
         if start is None:
             yield
             return
-        start.device.use()
+        use_as_helper(start.device)
         device_id = start.device.id
         cuda = sys.modules["cupy"].cuda
         if device_id not in self._streams:
@@ -236,7 +258,10 @@ def _is_unused(event: Any, used: object) -> bool:
 class WatchedWork:
     """The latest GPU work of one kind, such as collectives, whose timeout a thread enforces.
 
-    The host itself may wait for the work in cupy, which has no timeout.
+    The host itself may wait for the work in cupy, which has no timeout. The GPU counts its finished
+    work in pinned memory, so the thread calls CUDA only while some is pending.
+
+    check: raises if a library has noticed a failure of the work.
     """
 
     def __init__(self, transport: Transport, event: Any):
@@ -246,7 +271,12 @@ class WatchedWork:
         self.activity = ""
         self.since = 0.0
         self._is_queued = True
-        self._device = sys.modules["cupy"].cuda.Device()
+        self.check: Callable[[], None] = lambda: None
+        self._cuda = sys.modules["cupy"].cuda
+        self._device = self._cuda.Device()
+        self._counter = ctypes.c_uint8.from_buffer(self._cuda.alloc_pinned_memory(1))
+        self._counter.value = 0
+        keep_after(self, event, self._counter)
         self._started = 0
         self._finished = 0
         _watched.add(self)
@@ -264,6 +294,9 @@ class WatchedWork:
         self._started += 1
         try:
             yield
+            stream = stream or self._cuda.get_current_stream()
+            counter = ctypes.addressof(self._counter)
+            self._cuda.runtime.memsetAsync(counter, self._started % 256, 1, stream.ptr)
             self.event.record(stream)
         finally:
             self._is_queued = True
@@ -289,7 +322,9 @@ class WatchedWork:
         started = self._started
         if started == self._finished:
             return False
-        if self._is_queued and self._poll():
+        has_finished = self._is_queued and (self._counter.value == started % 256 or self._poll())
+        self.check()
+        if has_finished:
             self._finished = started
             return False
         return time.monotonic() - self.since > self.transport.timeout_s + WATCH_INTERVAL_S
@@ -297,7 +332,7 @@ class WatchedWork:
     def _poll(self) -> bool:
         with contextlib.suppress(RuntimeError):  # the query reports a broken device
             # a thread starts on GPU 0, where a query could create a context for every rank
-            self._device.use()
+            use_as_helper(self._device)
         return is_done(self.event)
 
 

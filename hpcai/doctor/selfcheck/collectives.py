@@ -26,8 +26,6 @@ def cases(comm: Communicator, xp: Any, many: int, algorithms: str) -> Iterator[C
         for name, dtype in DTYPES.items():
             run = partial(_allreduce, comm, xp, sizes, dtype, algorithm)
             yield f"allreduce {name} by {algorithm}", run
-    if algorithms == "nccl":
-        return
     for n in sizes:
         yield f"other collectives of {n} a rank", partial(_others, comm, xp, n)
     for row in CODECS:

@@ -71,7 +71,7 @@ class KernelReport:
         while first < total and not (hosts and crashes == MAX_CRASHES):
             arguments = [worker.__name__, name, "--first", str(first)]
             arguments += [f"--seconds={worker.CASE_S}", "--broken", *self.broken_files]
-            records, why, stderr = gpus.run_job(arguments, hosts, JOB_S)
+            records, why, stderr = gpus.run_job(arguments, hosts, JOB_S, part.ranks)
             start, *cases = self._by_case(records)
             if "unavailable" in start or (hosts and not records):
                 return f"not available: {start.get('unavailable', why)}"

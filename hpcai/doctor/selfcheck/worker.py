@@ -21,6 +21,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu import winners
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.jobs import job
 from hpcai.comm.launch.launcher import launch
@@ -40,29 +41,31 @@ class CheckPart(NamedTuple):
 
     Attributes:
         variables: force the arrays onto the transport.
-        nodes: the most nodes of the job of 2 ranks; 0 for a process whose ranks are `threads`.
+        nodes: the most nodes of the job; 0 for a process whose ranks are threads.
         algorithms: of the all-reduces.
     """
 
     on_gpu: bool
     variables: dict[str, str]
     nodes: int = 0
-    threads: int = 1
+    ranks: int = 2
     algorithms: str = "auto ring"
 
 
 APART = {"HPCAI_RANKS_PER_NODE": "1"}
+AS_IN_JOBS = {"HPCAI_RANKS_PER_NODE": "2", "HPCAI_GPU_MPI": "auto"}
 SCHEDULES = "ring halving_doubling"
 PARTS = {
-    "C++ kernels": CheckPart(False, {}),
+    "C++ kernels": CheckPart(False, {}, ranks=1),
     "shared memory": CheckPart(False, {}, nodes=1, algorithms="auto"),
     "messages": CheckPart(False, APART, nodes=2, algorithms=SCHEDULES),
-    "CUDA kernels": CheckPart(True, {}),
-    "threads on a GPU": CheckPart(True, {}, threads=3),
+    "CUDA kernels": CheckPart(True, {}, ranks=1),
+    "threads on a GPU": CheckPart(True, {}, ranks=3),
     "CUDA IPC": CheckPart(True, {}, nodes=1, algorithms="auto"),
     "pinned memory": CheckPart(True, {"HPCAI_REACH": "0"}, nodes=1, algorithms="auto"),
     "staged messages": CheckPart(True, APART, nodes=2, algorithms=SCHEDULES),
     "CUDA-aware MPI": CheckPart(True, gpus.TRIALS["mpi"], nodes=2, algorithms=SCHEDULES),
+    "IPC and messages": CheckPart(True, AS_IN_JOBS, nodes=2, ranks=4, algorithms="auto"),
     "NCCL": CheckPart(True, {}, nodes=2, algorithms="nccl"),
 }
 
@@ -122,10 +125,11 @@ def cases_of(comm: Communicator, name: str, small: bool) -> list[Case]:
         raise UsageError("the ranks share no memory; `hpcai doctor` tells why")
     if part.on_gpu and comm.size > 1:
         device_of(comm, xp).winners = {}  # a tuned "auto" may take another transport
-    if name == "CUDA IPC" and (why := device_of(comm, xp).why):
+    if "IPC" in name and (why := device_of(comm, xp).why):
         raise UsageError(why)
     if name == "NCCL":
         comm.allreduce(xp.zeros(1), algorithm="nccl")
+        device_of(comm, xp).winners = winners.ALL_NCCL
     if comm.size == 1:
         cases = operations.cases(xp, many)
     else:
@@ -184,7 +188,7 @@ def main() -> int:
         faulthandler.dump_traceback_later(CASE_S, exit=True)
     if part.nodes:
         return run(job.init(), options)
-    return any(threads.run(part.threads, run, options))
+    return any(threads.run(part.ranks, run, options))
 
 
 if __name__ == "__main__":

@@ -200,7 +200,8 @@ class Counting:
     def compressed_mean(self, call: CompressedCall, *arguments: Any) -> float:
         """Call Communicator.compressed_mean and record it."""
         begin = perf_counter()
-        coding_s: float = self.comm.compressed_mean(call, *arguments)
+        way = {"by_nccl": True} if self.algorithm == "nccl" else {}
+        coding_s: float = self.comm.compressed_mean(call, *arguments, **way)
         seconds = perf_counter() - begin - coding_s
         nbytes = compressed.payload_bytes(self.layout, call)
         kind = call.form if call.kind == "allreduce" else call.kind

@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Sequence
+from itertools import chain, compress
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +24,8 @@ from hpcai.ops.gpu import copy_launches
 from hpcai.reduce.engine.gradient_nest import MISSING_ADVICE, UNCHANGED_ADVICE
 
 FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
+
+_shape_and_dtype = attrgetter("shape", "dtype")
 
 
 class GradientSpec(NamedTuple):
@@ -51,6 +55,7 @@ class GradientArrays:
         self.arrays = _torch_views(leaves) or leaves.copy()
         self.parameter: Any = None
         self._names = names
+        self._are_plain_on_gpu = False
         self._leaves = leaves
         self._borrowed: list[foreign.Borrowed] = []
         self._jax_indices: list[int] = []  # immutable leaves, whose arrays are copies
@@ -75,6 +80,10 @@ class GradientArrays:
             specs: the specs of the first call.
         Raises: UsageError for a leaf that differs from its spec.
         """
+        self._are_plain_on_gpu = specs[0].on_gpu and _are_plain_on_gpu(self.arrays, specs)
+        if self._are_plain_on_gpu:
+            _copy_on_gpu(slots, self.arrays, slots)
+            return
         not_copied = _copy_plain_arrays(slots, self.arrays)
         for index in not_copied:
             x = self.arrays[index]
@@ -91,7 +100,10 @@ class GradientArrays:
 
     def unpack(self, slots: list[Any]) -> None:
         """Copy each slot that is not None to its leaf's array."""
-        _copy_others(self.arrays, slots, _copy_plain_arrays(self.arrays, slots))
+        if self._are_plain_on_gpu:
+            _copy_on_gpu(self.arrays, slots, slots)
+        else:
+            _copy_others(self.arrays, slots, _copy_plain_arrays(self.arrays, slots))
 
     def finish(self) -> list[Any] | None:
         """Give the arrays back to their libraries.
@@ -173,6 +185,22 @@ class GradientArrays:
                 "p.grad = p.grad.contiguous()"
             )
         return array
+
+
+def _are_plain_on_gpu(arrays: list[Any], specs: Sequence[GradientSpec]) -> bool:
+    """Return whether all are cupy's arrays as in their specs, without a Python call for each."""
+    return (
+        set(map(type, arrays)) == {sys.modules["cupy"].ndarray}
+        and all(map(attrgetter("on_gpu"), specs))
+        and list(map(_shape_and_dtype, arrays)) == list(map(_shape_and_dtype, specs))
+        and 0 not in chain.from_iterable(map(attrgetter("strides"), arrays))
+    )
+
+
+def _copy_on_gpu(targets: list[Any], sources: list[Any], slots: list[Any]) -> None:
+    """Copy the pairs that have a slot."""
+    has_slot = [slot is not None for slot in slots]
+    copy_launches.copy_arrays([*compress(targets, has_slot)], [*compress(sources, has_slot)])
 
 
 def _is_broadcast(array: Array) -> bool:

@@ -46,7 +46,10 @@ class OverlapFinder:
         """Return "a and b" -> how they overlap, for each pair of arrays that share memory."""
         if not self._on_gpu and len({id(x) for x in arrays if x.base is None}) == len(arrays):
             return {}  # each owns its memory
-        starts = list(map(address if self._on_gpu else native.address, arrays))
+        if self._on_gpu:
+            starts = [address(x) if isinstance(x, np.ndarray) else x.data.ptr for x in arrays]
+        else:
+            starts = list(map(native.address, arrays))
         strides = [x.strides for x in arrays]
         if strides != self._strides:
             self._extents = np.array([_extent(x) for x in arrays]).T

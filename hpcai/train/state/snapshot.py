@@ -95,7 +95,7 @@ def _wait(event: Any, arrays: list[Array], pinning: pinned.Pinned | None) -> Non
 
     `pinning` keeps the buffer pinned until then, even if a recovery replaces the replica.
     """
-    arrays[0].device.use()  # type: ignore[attr-defined]  # this may be another thread
+    streams.use_as_helper(arrays[0].device)  # type: ignore[attr-defined]
     event.synchronize()
     arrays.clear()
 

@@ -123,13 +123,9 @@ def test_the_longest_array_of_one_block(hosts, call, pacing):
         assert len(lengths_of(steps, OnNode)) == blocks * per_block
 
 
-def test_only_several_blocks_of_a_gpu_are_sorted_into_aligned_slots():
-    one, two = (
-        steps_of("aab", 0, Call("allreduce", n), pacing=DEVICE_PACING)
-        for n in (2 * MIB, 2 * MIB + 1)
-    )
-    assert initials(one) == "ORSFRSO"
-    assert lengths_of(two) == [2 * (MIB // 2 + 8)] * 2
+def test_a_gpu_reduces_several_blocks_of_a_cpu_as_one_and_copies_nothing():
+    steps = steps_of("aab", 0, Call("allreduce", 8 * MIB), pacing=DEVICE_PACING)
+    assert initials(steps) == "ORSFRSO"
 
 
 @pytest.mark.parametrize("parts, limit", [((), 32 * KIB), ((3,), 96 * KIB), ((999,), 8 * MIB)])

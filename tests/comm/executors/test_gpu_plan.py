@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from hpcai.comm.algorithms import compressed, table
 from hpcai.comm.algorithms.schedule import (
     Await,
     Call,
@@ -18,8 +19,10 @@ from hpcai.comm.algorithms.schedule import (
     Slots,
     Span,
 )
-from hpcai.comm.gpu.executor import DEVICE_PACING
-from hpcai.comm.gpu.plan import Copies, plan
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.executors import cost_model
+from hpcai.comm.gpu.executor import DEVICE_PACING, NCCL_PACING
+from hpcai.comm.gpu.plan import AwaitGpu, Copies, NcclGroup, plan
 from tests.comm.algorithms.steps import lengths_of, steps_of
 
 FIRST, SECOND, THIRD = Span(0, 0, 24).cut(3, 1)
@@ -67,7 +70,7 @@ def test_packs_are_joined_across_waits():
     ],
 )
 def test_a_message_waits_for_the_last_work_in_its_way(work, reads):
-    name = type(work).__name__
+    name = names([work])
     for span in (FIRST, SECOND, THIRD):
         for kind, in_the_way in ((Send, [FIRST]), (Receive, [FIRST, *reads])):
             queued = f"{name} Record" if span in in_the_way else f"Record {name}"
@@ -77,7 +80,7 @@ def test_a_message_waits_for_the_last_work_in_its_way(work, reads):
 
 def test_a_staged_receive_waits_for_nothing_and_is_uploaded_before_it_is_forwarded():
     steps = [Receive(0, 1, FIRST), Await(0), Send(0, 2, FIRST), Await(0)]
-    assert names(steps, staged=range(9)) == "Receive Await Upload Record AwaitGpu Send Await"
+    assert names(steps, staged=range(9)) == "Receive Await Upload Record Download Send Await"
 
 
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
@@ -104,3 +107,46 @@ def test_an_alltoall_along_a_rail_takes_one_copy_and_one_wait():
 def test_the_messages_of_a_long_array_are_longer_than_on_cpus():
     steps = steps_of("aaaabbbbcccc", 0, Call("allreduce", 24 << 20, 4), pacing=DEVICE_PACING)
     assert lengths_of(steps) == [8 << 20] * 4
+
+
+@pytest.mark.parametrize("nodes", [12, 128, 1000])
+@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter"])
+def test_the_waits_of_auto_grow_with_the_logarithm_of_the_nodes(nodes, kind):
+    shape = table.WorldShape(nodes, 4, 4 * nodes)
+    call = Call(kind, 25 << 18, 4)
+    constants = cost_model.on_gpus(cost_model.Constants(), cost_model.GpuCosts(), 4)
+    algorithm = cost_model.choose_for(call, shape, constants)
+    for rank in (0, shape.ranks - 3):
+        built = table.build(shape.layout(), rank, call, algorithm, DEVICE_PACING, opens=False)
+        assert names(built.steps).count("AwaitGpu") <= nodes.bit_length() + 3
+
+
+@pytest.mark.parametrize("sizes", [[1, 1], [5], [2, 3, 2], [4] * 6, [1] * 17, [1] * 35])
+@pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter"])
+@pytest.mark.parametrize(
+    "form, n", [("fp8", 5), ("int4", 3000), ("int4", 600_000), ("fp8", 600_000)]
+)
+def test_each_group_of_nccl_meets_its_partners_and_the_host_never_waits(sizes, kind, form, n):
+    """A stream begins a group only when its last one has ended, and no message is buffered."""
+    layout = NodeLayout.of_sizes(sizes)
+    call = compressed.CompressedCall(form, (((0, n),),), kind)
+    pacing = NCCL_PACING._replace(block_bytes=1 << 20)
+    queues = []
+    for rank in range(layout.size):
+        actions = plan(compressed.build(layout, rank, call, pacing, False).steps, (), by_nccl=True)
+        assert not any(isinstance(action, Send | Receive | Await | AwaitGpu) for action in actions)
+        groups = [action.messages for action in actions if isinstance(action, NcclGroup)]
+        queues.append([{(type(m), m.peer, m.span.nbytes) for m in group} for group in groups])
+    while any(queues):
+        running = [queue[0] if queue else set() for queue in queues]
+        matched = [
+            (rank, peer, nbytes)
+            for rank, group in enumerate(running)
+            for way, peer, nbytes in group
+            if way is Send and (Receive, rank, nbytes) in running[peer]
+        ]
+        assert matched, "deadlock"
+        for rank, peer, nbytes in matched:
+            running[rank].remove((Send, peer, nbytes))
+            running[peer].remove((Receive, rank, nbytes))
+        queues = [list(filter(None, queue)) for queue in queues]

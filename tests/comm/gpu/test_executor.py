@@ -1,5 +1,5 @@
-"""The GPU executor gives the CPU's bytes on any layout and by any way, and its host waits and
-launches little.
+"""The GPU executor gives the CPU's bytes if their blocks and algorithms are equal, on any layout
+and by any way, and its host waits and launches little.
 """
 
 import ctypes
@@ -81,8 +81,8 @@ def way(request, monkeypatch):
     if "without" in request.param:
         monkeypatch.setenv("HPCAI_REACH", "0")
     for name in ("DEVICE_PACING", "STAGED_PACING"):
-        monkeypatch.setattr(gpu, name, Pacing(segment_bytes=400, depth=2, block_bytes=4000))
-    monkeypatch.setattr(hierarchical, "BYTES_PER_PEER", 200)
+        monkeypatch.setattr(gpu, name, Pacing(segment_bytes=400, depth=2, block_bytes=1200))
+    monkeypatch.setattr(hierarchical, "BYTES_PER_PEER", 400)
     monkeypatch.setattr(table, "RING_MESSAGE_BYTES", 16)
     monkeypatch.setattr(table, "HALVING_RAIL_BYTES", 16)
     monkeypatch.setattr(peers, "SEGMENT_BYTES", 3000)
@@ -249,7 +249,7 @@ def repeated_calls(comm, n):
 
 
 def assert_stays_on_the_gpu(calls):
-    assert {call.kind for call in calls} <= {"kernel", "on device", "poll", "wait"}
+    assert {call.kind for call in calls} <= {"kernel", "on device", "memset", "poll", "wait"}
     assert {call.name for call in calls if call.kind == "wait"} <= {"polling"}
     assert {call.name for call in calls if call.kind == "poll"} <= {"event"}
 
@@ -257,7 +257,7 @@ def assert_stays_on_the_gpu(calls):
 @only_standin
 def test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits():
     for calls in run_on_gpus(4, repeated_calls, 1200):
-        assert {call.kind for call in calls} == {"kernel", "on device"}
+        assert {call.kind for call in calls} == {"kernel", "on device", "memset"}
         assert sum(call.kind == "kernel" for call in calls) <= 8
 
 
@@ -268,6 +268,7 @@ def test_without_aware_mpi_copies_are_asynchronous_and_nothing_is_allocated(monk
         assert {call.kind for call in calls} == {
             "kernel",
             "on device",
+            "memset",
             "to host",
             "to device",
             "poll",

@@ -2,9 +2,11 @@
 go through the host.
 """
 
+import contextlib
 import gc
 import importlib
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import MagicMock, call
@@ -17,9 +19,11 @@ from hpcai.comm import threads
 from hpcai.comm.gpu import memory, messages, peers
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import streams
+from hpcai.comm.watchdog.background import Background
 from hpcai.core.xp import copy_into
 from hpcai.errors import UsageError
 from tests.comm.gpu.test_gpu_ranks import all_are_right, needs_kernels
+from tests.standin.simulated import capture
 from tests.support import device
 
 pytestmark = [device.only_standin, pytest.mark.slow]
@@ -64,20 +68,46 @@ def test_an_event_that_does_not_exist_is_an_error(xp):
         streams.is_done(peers._Query(xp.cuda.runtime, 0))
 
 
-def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_work_on_its_gpu(xp):
+def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_work_on_its_gpu(
+    xp, monkeypatch
+):
     with xp.cuda.Device(2):
         finished, failing = (
             streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2)
         )
-        with finished.watching("allreduce"), failing.watching("allreduce"):
-            pass
+        finished.watch("allreduce")
         finished.event.synchronize()
-    assert not finished.is_late()
-    assert xp.cuda.get_device_id() == 2
+        monkeypatch.setattr(xp.cuda.machine, "LATE_S", 1e9)
+        failing.watch("allreduce")
     xp.cuda.machine.errors.append(xp.cuda.runtime.CUDARuntimeError(700))
     assert not finished.is_late()
     with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorIllegalAddress"):
         failing.is_late()
+    assert xp.cuda.get_device_id() == 2
+
+
+@pytest.mark.parametrize("is_pending, has_driver", [(False, False), (True, True), (True, False)])
+def test_the_watcher_spoils_no_capture_of_a_graph(xp, monkeypatch, is_pending, has_driver):
+    monkeypatch.setattr(streams, "_driver", lambda: has_driver and capture)
+    monkeypatch.setattr(xp.cuda.machine, "LATE_S", 1e9)
+    work = streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event())
+    work.watch("allreduce")
+    if not is_pending:
+        xp.cuda.Device().synchronize()
+    outcome = contextlib.nullcontext()
+    if is_pending and not has_driver:  # shows that the simulated GPU has the rule
+        outcome = pytest.raises(RuntimeError, match="cudaErrorStreamCaptureInvalidated")
+    with outcome, capture.capturing(), ThreadPoolExecutor() as watcher:
+        assert not watcher.submit(work.is_late).result()
+
+
+def test_a_background_call_spoils_no_capture_of_a_graph(xp, monkeypatch):
+    monkeypatch.setattr(streams, "_driver", lambda: capture)
+    x = xp.asarray(np.ones(1))
+    background = Background()
+    with capture.capturing():
+        background.start(lambda x: xp.cuda.get_current_stream().synchronize(), x)
+        background.wait()
 
 
 @needs_kernels

@@ -141,7 +141,7 @@ def calls_of_repeated_messages(comm, xp):
             for request in (comm.irecv(y, other), comm.isend(x, other)):
                 request.wait()
     own = [call for call in calls if call.thread == threading.get_ident()]
-    return {call.kind for call in own if call.name != "polling"} - {"poll"}
+    return {call.kind for call in own if call.name != "polling"} - {"poll", "memset"}
 
 
 LAWS = (

@@ -32,7 +32,7 @@ def test_arrays_are_symmetric_only_at_one_offset_within_a_block(xp, transport):
     block = gpus.segments()
     assert block.addresses == [100, OWN, 300]
     for offset in (-1, 0, (32 << 20) - 1, 32 << 20):
-        gpus.publish(MagicMock(data=MagicMock(ptr=OWN + offset)))
+        gpus.publish(OWN + offset)
         board[0, 0] = board[0, 1]
         assert gpus.common_location() is None
         board[0, 2] = board[0, 1]

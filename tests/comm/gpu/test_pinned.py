@@ -9,16 +9,24 @@ from hpcai.comm.gpu import pinned
 from hpcai.comm.watchdog import streams
 
 
-def test_the_fourth_upload_waits_for_the_first_and_a_download_for_none(gpu, transport):
+def test_an_upload_waits_only_if_too_many_are_pending(gpu, transport, monkeypatch):
     staging = pinned.Staging(transport, gpu)
-    for awaited in ([], [], [], [0], [0, 1]):
+    gpu.is_busy = True
+    monkeypatch.setattr(streams, "synchronize", lambda *_: setattr(gpu, "is_busy", False))
+    for _ in range(pinned.UPLOADS + 1):
+        assert not gpu.awaited
         staging.receive_buffer(0, 8)
         staging.upload(0, 4096, "a sum")
-        assert sorted(gpu.awaited) == awaited
-    staging.download(4096, 8, "a sum")
-    assert gpu.awaited == {0, 1, 5}
-    staging.release("a sum")
-    assert gpu.awaited == set(range(6))
+    assert 0 in gpu.awaited
+
+
+def test_downloads_follow_their_event_and_no_later_work(gpu, transport):
+    gpu.work()
+    event = gpu.stream.record()
+    gpu.work()
+    copies = pinned.Staging(transport, gpu).download([(4096, 8), (8192, 3)], event, "a sum")
+    assert [copy.size for copy in copies] == [8, 3]
+    assert gpu.awaited == {0, 2, 3}
 
 
 def test_a_pending_upload_keeps_its_memory_after_the_communicator_is_gone(gpu, transport):

@@ -10,6 +10,7 @@ host_register   host memory cannot be pinned where it lies
 copy_lost       copies from the device to registered host memory never end
 event_invalid   another process's events can be opened, but are invalid
 no_peer         no device has peer access to another one
+nccl_link       NCCL's kernels never end, and it reports an asynchronous error
 crash           the process ends by a signal when it opens another one's memory
 """
 
@@ -37,6 +38,8 @@ class Status(IntEnum):
     ALREADY_REGISTERED = 712
     NOT_REGISTERED = 713
     NOT_SUPPORTED = 801
+    CAPTURE_UNSUPPORTED = 900
+    CAPTURE_INVALIDATED = 901
 
 
 def error(status: Status) -> Exception:

@@ -1,22 +1,33 @@
-"""NCCL's all-reduce, through files. As the library it refuses two ranks on one GPU."""
+"""NCCL's collectives and messages, through files. As the library it refuses two ranks on one GPU."""
 
 from __future__ import annotations
 
 import functools
 import os
 import tempfile
+import threading
 import time
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 from ml_dtypes import bfloat16
 
-from . import calls, machine
+from . import calls, faults, machine
 from .memory import array_at
 
-__all__ = ["NcclCommunicator", "NcclError", "get_unique_id"]
+__all__ = ["NcclCommunicator", "NcclError", "get_unique_id", "groupEnd", "groupStart"]
 
-TYPES = {2: np.int32, 4: np.int64, 6: np.float16, 7: np.float32, 8: np.float64, 9: bfloat16}
+TYPES = {
+    0: np.int8,
+    2: np.int32,
+    4: np.int64,
+    6: np.float16,
+    7: np.float32,
+    8: np.float64,
+    9: bfloat16,
+}
 OPERATIONS = {0: np.add, 1: np.multiply, 2: np.fmax, 3: np.fmin, 4: np.add}
 AVERAGE = 4
 
@@ -29,6 +40,39 @@ def get_unique_id() -> bytes:
     return os.urandom(128)
 
 
+_group = threading.local()
+
+
+def groupStart() -> None:
+    _group.starts = []
+    _group.ends = []
+
+
+def groupEnd() -> None:
+    """Queue one kernel, which ends when its messages have arrived, also those that it sends."""
+    ends = _group.ends
+
+    def have_ended() -> bool:
+        ends[:] = [end for end in ends if not end()]
+        return not ends
+
+    _launch("nccl_group", 0, _group.stream, *_group.starts, have_ended)
+
+
+def _launch(name: str, nbytes: int, stream: int, *pieces: Callable[[], object]) -> None:
+    calls.note("kernel", name, nbytes)
+    queue = machine.launch_queue(stream)
+    if faults.asked("nccl_link") is not None:
+        queue.give(lambda: False)
+    for work in () if calls.dry else pieces:
+        queue.give(work)
+
+
+def _write(path: Path, content: bytes) -> None:
+    path.with_suffix(".part").write_bytes(content)
+    path.with_suffix(".part").rename(path)
+
+
 class NcclCommunicator:
     """One rank of a communicator, on the thread's current device. Returns when all ranks are there."""
 
@@ -37,6 +81,7 @@ class NcclCommunicator:
         self._size = ndev
         self._rank = rank
         self._calls = 0
+        self._messages = Counter[tuple[int, int]]()
         self._post(0, bytes([machine.device()]))
         while not (devices := self._collect(0)):
             time.sleep(machine.TICK_S)
@@ -45,14 +90,12 @@ class NcclCommunicator:
                 "NCCL_ERROR_INVALID_USAGE: invalid usage (run with NCCL_DEBUG=WARN for details)"
             )
 
-    def _path(self, call: int, source: int, to: int) -> Path:
+    def _path(self, call: int | str, source: int, to: int) -> Path:
         return Path(tempfile.gettempdir(), f"nccl-{self._name}-{call}-{source}-{to}")
 
     def _post(self, call: int, content: bytes) -> None:
         for to in range(self._size):
-            path = self._path(call, self._rank, to)
-            path.with_suffix(".part").write_bytes(content)
-            path.with_suffix(".part").rename(path)
+            _write(self._path(call, self._rank, to), content)
 
     def _collect(self, call: int) -> list[bytes]:
         """Return what the ranks have posted; nothing until all have."""
@@ -64,28 +107,75 @@ class NcclCommunicator:
             path.unlink()
         return contents
 
+    def check_async_error(self) -> None:
+        if faults.asked("nccl_link") is not None and (self._calls or self._messages):
+            raise NcclError("NCCL_ERROR_REMOTE_ERROR: there was a network error")
+
+    def _collective(
+        self, name: str, sent: tuple, received: tuple, combine: Callable, stream: int
+    ) -> None:
+        """Queue a kernel that waits for all ranks'. sent, received: arguments of `array_at`."""
+        self._calls += 1
+        call = self._calls
+        _, dtype, (count,) = sent
+
+        def finish() -> bool:
+            in_order = [np.frombuffer(content, dtype) for content in self._collect(call)]
+            if in_order:
+                with np.errstate(all="ignore"):
+                    array_at(*received)[:] = combine(in_order)
+            return bool(in_order)
+
+        nbytes = count * np.dtype(dtype).itemsize
+        _launch(name, nbytes, stream, lambda: self._post(call, array_at(*sent).tobytes()), finish)
+
+    def _fold(self, op: int, where: slice, arrays: list[np.ndarray]) -> np.ndarray:
+        if op == AVERAGE:
+            arrays = [x * x.dtype.type(1 / self._size) for x in arrays]
+        return functools.reduce(OPERATIONS[op], arrays)[where]
+
     def allReduce(
         self, sendbuf: int, recvbuf: int, count: int, datatype: int, op: int, stream: int
     ) -> None:
-        """Queue the reduction on a stream, which then waits for the other ranks' streams."""
-        self._calls += 1
-        call = self._calls
-        dtype = TYPES[datatype]
+        whole = TYPES[datatype], (count,)
+        fold = functools.partial(self._fold, op, slice(None))
+        self._collective("nccl_allreduce", (sendbuf, *whole), (recvbuf, *whole), fold, stream)
 
-        def contribute() -> None:
-            values = array_at(sendbuf, dtype, (count,))
-            self._post(
-                call, (values * dtype(1 / self._size) if op == AVERAGE else values).tobytes()
-            )
+    def reduceScatter(
+        self, sendbuf: int, recvbuf: int, count: int, datatype: int, op: int, stream: int
+    ) -> None:
+        sent = sendbuf, TYPES[datatype], (self._size * count,)
+        received = recvbuf, TYPES[datatype], (count,)
+        fold = functools.partial(
+            self._fold, op, slice(self._rank * count, (self._rank + 1) * count)
+        )
+        self._collective("nccl_reduce_scatter", sent, received, fold, stream)
 
-        def reduce() -> bool:
-            in_order = [np.frombuffer(content, dtype) for content in self._collect(call)]
-            if not in_order:
+    def allGather(self, sendbuf: int, recvbuf: int, count: int, datatype: int, stream: int) -> None:
+        sent = sendbuf, TYPES[datatype], (count,)
+        received = recvbuf, TYPES[datatype], (self._size * count,)
+        self._collective("nccl_allgather", sent, received, np.concatenate, stream)
+
+    def _next_message(self, source: int, to: int, stream: int) -> Path:
+        _group.stream = stream
+        self._messages[source, to] += 1
+        return self._path(f"m{self._messages[source, to]}", source, to)
+
+    def send(self, sendbuf: int, count: int, datatype: int, peer: int, stream: int) -> None:
+        path = self._next_message(self._rank, peer, stream)
+        _group.starts.append(
+            lambda: _write(path, array_at(sendbuf, TYPES[datatype], (count,)).tobytes())
+        )
+        _group.ends.append(lambda: not path.exists())
+
+    def recv(self, recvbuf: int, count: int, datatype: int, peer: int, stream: int) -> None:
+        path = self._next_message(peer, self._rank, stream)
+
+        def has_arrived() -> bool:
+            if not path.exists():
                 return False
-            array_at(recvbuf, dtype, (count,))[:] = functools.reduce(OPERATIONS[op], in_order)
+            array_at(recvbuf, TYPES[datatype], (count,))[:] = np.fromfile(path, TYPES[datatype])
+            path.unlink()
             return True
 
-        calls.note("kernel", "nccl_allreduce", count * np.dtype(dtype).itemsize)
-        queue = machine.launch_queue(stream)
-        queue.give(contribute)
-        queue.give(reduce)
+        _group.ends.append(has_arrived)

@@ -10,7 +10,7 @@ from typing import Any
 
 from cupy_backends.cuda.api import runtime as real
 
-from . import calls, faults, machine, memory, transfers
+from . import calls, capture, faults, machine, memory, transfers
 from .events import Event, SharedEvent
 from .faults import Status, error
 from .machine import Goal, Queue
@@ -130,6 +130,7 @@ def memGetInfo() -> tuple[int, int]:
 
 
 def malloc(size: int) -> int:
+    capture.refuse_unsafe_call()
     calls.note("allocation", "device", size)
     return memory.allocate(size) if size else 0
 
@@ -263,6 +264,7 @@ def streamIsCapturing(stream: int) -> int:
 
 def streamSynchronize(stream: int) -> None:
     queue = machine.queue_of(stream)
+    capture.refuse_unsafe_call()
     calls.note("wait", "stream")
     memory.follow_awareness()
     machine.wait(queue.give(None) if stream in machine.DEFAULT_STREAMS else queue.end())
@@ -292,6 +294,7 @@ def _status(find_goal: Callable[[], Goal | None]) -> int:
     """
     memory.follow_awareness()
     try:
+        capture.refuse_unsafe_call()
         goal = find_goal()
         is_reached = goal is None or _poll(goal)
         if machine.errors:
@@ -365,6 +368,7 @@ def eventQuery(event: int) -> int:
 
 
 def eventSynchronize(event: int) -> None:
+    capture.refuse_unsafe_call()
     calls.note("wait", "event")
     memory.follow_awareness()
     if (record := _event(event).latest()) is not None:

@@ -27,6 +27,16 @@ def name() -> str:
     return _name(load())
 
 
+def name_before_start() -> str:
+    """As `name`, in a process that is no rank and will not start MPI."""
+    import mpi4py
+
+    mpi4py.rc.initialize = False
+    from mpi4py import MPI
+
+    return _name(MPI)
+
+
 def _name(MPI: Any) -> str:
     text = MPI.Get_library_version().strip("\0").replace("Version:", " ")
     text = re.sub(r"^MPI VERSION *:", "", text)  # Cray's

@@ -67,13 +67,14 @@ def of_floats(x: Array, op: str) -> Array:
     bits = x.view(f"i{x.itemsize}")
     order = np.where(bits < 0, bits ^ np.iinfo(bits.dtype).max, bits)
     limits = np.iinfo(bits.dtype)
-    order[np.isnan(x)] = limits.max if op == "max" else limits.min
-    return order
+    # An assignment by a mask would make the host wait for a GPU.
+    return np.where(np.isnan(x), bits.dtype.type(limits.max if op == "max" else limits.min), order)
 
 
 def floats_into(out: Array, order: Array) -> Array:
     """Convert these integers back to floats in `out`, with the same bits for every NaN."""
     limits = np.iinfo(order.dtype)
-    out.view(order.dtype)[...] = np.where(order < 0, order ^ limits.max, order)
-    out[(order == limits.max) | (order == limits.min)] = np.nan
+    bits = np.where(order < 0, order ^ limits.max, order)
+    is_nan = (order == limits.max) | (order == limits.min)
+    out.view(order.dtype)[...] = np.where(is_nan, out.dtype.type(np.nan).view(order.dtype), bits)
     return out
