@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -107,11 +108,16 @@ def count_on_rank(way: str, folder: str) -> None:
 
 
 def python_calls_of(call: Callable[[], object]) -> int:
-    """Return how often hpcai's own Python functions are entered."""
+    """Return how often hpcai's own Python functions are entered, without polling in waits."""
     files = []
-    sys.setprofile(
-        lambda frame, event, _: event == "call" and files.append(frame.f_code.co_filename)
-    )
+
+    def note(frame: Any, event: str, _: object) -> None:
+        if event == "call":
+            callers = {caller.f_code.co_name for caller, _ in traceback.walk_stack(frame.f_back)}
+            if not callers & {"wait", "synchronize"}:
+                files.append(frame.f_code.co_filename)
+
+    sys.setprofile(note)
     try:
         call()
     finally:

@@ -406,6 +406,8 @@ class _Records:
         complete = range(bounds[1])
         self._code(complete, terms, out=self._own)
         for peers in reversed(rounds if self._call.kind == "allreduce" else []):
+            if self._is_for_gpu:  # so that no wait parts the round's messages
+                self._builder.wait_for(self._own)
             for distance, far, near in peers:
                 self._transfer(-distance, near, self._part(self._own, far))
             if not self._is_for_gpu:

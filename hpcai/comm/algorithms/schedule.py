@@ -541,6 +541,10 @@ class Builder:
         self.wait_for_all()
         self._steps.append(Check())
 
+    def wait_for(self, span: Span) -> None:
+        """End the messages in flight that touch a span."""
+        self._before_writing(span)
+
     def wait_for_all(self) -> None:
         """End all messages in flight."""
         for message in list(self._in_flight):

@@ -87,4 +87,4 @@ def test_a_step_in_fp8_on_16_gpus(way):
     kernels, copies, _, waits = map(int, step[:4])
     assert kernels + copies <= 290
     assert waits <= (1 if way == "NCCL" else 13)
-    assert way == "host memory" or int(mean[4]) <= 500
+    assert int(mean[4]) <= 500
