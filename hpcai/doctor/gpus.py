@@ -255,12 +255,12 @@ def _await_end(process: subprocess.Popen[str], limit_s: int) -> tuple[str, str, 
     return stdout, f"a trial ended with exit code {process.returncode}: {message}", stderr
 
 
-def main(path: str) -> int:
+def main(path: str, way: str = "") -> int:
     """Run the trial on this rank. Rank 0 prints each result as a line of JSON."""
-    if path == "stored":
-        return _print_stored()
+    if path not in TRIALS:
+        return _answer_script(path, way)
     signal.alarm(TRIAL_S)  # ends the process even if a library hangs
-    os.environ.update(TRIALS[path])
+    os.environ.update(TRIALS[path], HPCAI_ALGORITHM="auto")
     comm = job.init()
     if path == "mpi" and comm.size > 2:
         host_names = comm.allgather_object(socket.gethostname())
@@ -281,15 +281,28 @@ def main(path: str) -> int:
     return 0
 
 
-def _print_stored() -> int:
-    """Without starting MPI, print the stored result of its trial. Return NOT_TRIED without one."""
+def _answer_script(moment: str, way: str) -> int:
+    """Without starting MPI, print the stored result of its trial. Return NOT_TRIED without one.
+
+    moment: "stored" before a trial; "tried" or "interrupted" after it.
+    way: the launcher's settings. They may change the ranks' variables, and so hide their result.
+    """
     if importlib.util.find_spec("cupy") is None:
         return 0  # hpcai will get no GPU arrays
-    support = mpi_aware.known(library.name_before_start())
+    name = library.name_before_start()
+    attempt = f"an attempt with {way!r} on {name}"
+    with contextlib.suppress(OSError):
+        if moment == "interrupted":
+            mpi_aware.keep(name, None)
+            return 0
+        if moment == "tried" and mpi_aware.known(name) is None:
+            print("hpcai doctor, started as this job, tells whether MPI takes GPU memory")
+            mpi_aware.keep(attempt, mpi_aware.Support())
+    support = mpi_aware.known(name)
     if support is None:
-        return NOT_TRIED
-    way = "CUDA-aware MPI" if support.messages else "host memory, since MPI failed its trial"
-    print(f"between nodes GPU arrays go through {way}")
+        return NOT_TRIED if mpi_aware.known(attempt) is None else 0
+    failed = "host memory, since MPI failed its trial; hpcai doctor repeats it, and tells why"
+    print(f"between nodes GPU arrays go through {'CUDA-aware MPI' if support.messages else failed}")
     return 0
 
 
@@ -381,4 +394,4 @@ def _try_library_collectives(comm: Communicator, xp: Any) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
+    sys.exit(main(*sys.argv[1:]))

@@ -234,16 +234,16 @@ print(MPI.Get_library_version().strip("\0"))' 2>&1) || refuse 1 "${python[*]} ha
 }
 
 try_gpu_mpi() { # unless a result is stored; in a launch of its own, since MPI may crash in it
-    local result
-    result=$(shielded "${python[@]}" -m hpcai.doctor.gpus stored)
+    local result way="$elastic $HPCAI_LAUNCHER_OPTIONS ${HPCAI_ENCRYPT:-}" end=tried
+    result=$(shielded "${python[@]}" -m hpcai.doctor.gpus stored "$way")
     if (($? == 3)); then
         say "trying once whether MPI can send from GPU memory; HPCAI_GPU_MPI=0 or 1 skips this"
         (
             ulimit -c 0
             timeout -k 5 120 "${launch[@]}" "${rank_python[@]}" -m hpcai.doctor.gpus mpi
         ) </dev/null >/dev/null 2>&1
-        result=$(shielded "${python[@]}" -m hpcai.doctor.gpus stored) ||
-            result="the trial has stored no result; hpcai doctor tells why"
+        if [[ -n $signals ]]; then end=interrupted; fi
+        result=$(shielded "${python[@]}" -m hpcai.doctor.gpus "$end" "$way")
     fi
     if [[ -n $result ]]; then say "$result"; fi
 }

@@ -281,3 +281,15 @@ def test_a_batch_script_finds_what_two_of_the_jobs_ranks_have_tried(monkeypatch)
     code, _, stderr = run(3, program=("-c", on_two_hosts), HPCAI_CACHE=os.environ["HPCAI_CACHE"])
     assert code == 0, stderr
     assert "through CUDA-aware MPI" in subprocess.check_output(stored, text=True)
+
+
+def test_an_interrupted_trial_is_repeated_and_one_without_a_result_is_not(monkeypatch, tmp_path):
+    monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
+    monkeypatch.setattr(gpus.importlib.util, "find_spec", str)
+    monkeypatch.setattr(gpus.library, "name_before_start", lambda: "an MPI")
+    mpi_aware.keep("an MPI", mpi_aware.Support())
+    assert gpus.main("stored", "ulfm") == 0
+    gpus.main("interrupted", "ulfm")
+    assert gpus.main("stored", "ulfm") == gpus.NOT_TRIED
+    gpus.main("tried", "ulfm")
+    assert (gpus.main("stored", "ulfm"), gpus.main("stored", "")) == (0, gpus.NOT_TRIED)

@@ -75,7 +75,7 @@ def console_script():
 
 def pretend(monkeypatch, folder, **programs):
     """Write shell scripts with these names and put them first on PATH."""
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     for name, text in programs.items():
         (folder / name).write_text(text)
         (folder / name).chmod(stat.S_IRWXU)

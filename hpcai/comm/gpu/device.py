@@ -22,7 +22,7 @@ from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Rail, Schedule
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.base import tuning_cache, votes
-from hpcai.comm.base.protocols import SplittableComm
+from hpcai.comm.base.protocols import SplittableComm, is_encrypted
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.executors import cost_model
@@ -149,6 +149,8 @@ class Device:
     @property
     def nccl(self) -> Nccl | str:
         """NCCL's communicator of these ranks, or why there is none. The first use is collective."""
+        if is_encrypted(self.comm.transport):
+            return "it would not encrypt its messages"
         if self._nccl is None:
             try:
                 self._nccl = Nccl(self.comm.transport, self.xp)
@@ -249,14 +251,18 @@ class Device:
         is_published: whether `begin` got this array with these values; equal on all ranks.
         """
         may_round = algorithm == "nccl" or self.winners == winners.ALL_NCCL  # the user's choice
+        may_round &= kind == "allreduce"  # ZeRO and tensor parallelism keep their sums in f32
         if algorithm == "auto" and kind in checks.NCCL_KINDS:
             winner = self._winner(flat.nbytes)
             if kind == "allreduce" or winner == "nccl":  # the others are halves of an all-reduce
                 algorithm = winner
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         if algorithm == "nccl":
-            self._require_nccl().run(kind, flat, op, may_round)
-        elif algorithm == "mpi":
+            nccl = self._require_nccl()
+            with self._last_work.watching(kind):  # NCCL blocks while it connects
+                nccl.run(kind, flat, op, may_round)
+            return
+        if algorithm == "mpi":
             self._by_hosts(kind, flat, op, root, algorithm)
         elif not is_on_node:
             self._by_schedule(kind, flat, op, root, algorithm)
@@ -298,6 +304,10 @@ class Device:
                 "HPCAI_ALGORITHM=nccl"
             )
         program = self._program(executor, call, "", np.dtype(np.float32), "sum")
+        if executor is not self._executor:
+            with self._last_work.watching(checks.COMPRESSED):  # NCCL blocks while it connects
+                executor.run(program, arrays, checks.COMPRESSED, key)
+            return
         executor.run(program, arrays, checks.COMPRESSED, key)
         self._last_work.watch(checks.COMPRESSED)
 

@@ -71,10 +71,9 @@ def announce_staging(transport: Transport) -> None:
     remedy = "to try CUDA-aware MPI and NCCL, start `hpcai doctor --tune` as you start this job"
     if known(transport.describe()) is not None:
         remedy = "load an MPI that passes the trial of `hpcai doctor`"
-    log.notice_once(
-        f"between nodes GPU arrays go through host memory, more slowly; {remedy}. "
-        "With HPCAI_ALGORITHM=nccl, NCCL carries gradients and parameters"
-    )
+    if os.environ.get("HPCAI_ALGORITHM") != "nccl":
+        remedy += ". With HPCAI_ALGORITHM=nccl, NCCL carries gradients and parameters"
+    log.notice_once(f"between nodes GPU arrays go through host memory, more slowly; {remedy}")
 
 
 def _is_plain_mpi(transport: Transport) -> bool:
@@ -106,9 +105,10 @@ def known(library: str, between_nodes: bool = True) -> Support | None:
     return tuning_cache.read(FILE, _parse).get(_key(library, between_nodes))
 
 
-def keep(library: str, support: Support, between_nodes: bool = True) -> Path:
-    """Cache the result, and return the file's path. Raises: OSError."""
-    return tuning_cache.write(FILE, {_key(library, between_nodes): support._asdict()})
+def keep(library: str, support: Support | None, between_nodes: bool = True) -> Path:
+    """Cache the result, or forget it, and return the file's path. Raises: OSError."""
+    entry = {} if support is None else support._asdict()
+    return tuning_cache.write(FILE, {_key(library, between_nodes): entry})
 
 
 def _parse(entry: Mapping[str, Any]) -> Support:

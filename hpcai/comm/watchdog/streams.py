@@ -291,7 +291,8 @@ class WatchedWork:
         self.activity = activity
         self.since = time.monotonic()
         self._is_queued = False
-        self._started += 1
+        # The counter has one byte. A GPU that is 256 calls behind must not seem to have finished.
+        self._started += 2 if (self._started + 1) % 256 == self._counter.value else 1
         try:
             yield
             stream = stream or self._cuda.get_current_stream()

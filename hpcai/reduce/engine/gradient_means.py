@@ -103,8 +103,8 @@ def flat_layout(specs: Sequence[GradientSpec]) -> arena.Layout:
 class GradientGroup:
     """Arrays that are averaged together, after one vote on mistakes, weights and NaN.
 
-    Short arrays are packed into buffers, and long ones stay where they lie. Short arrays without a
-    codec travel with the votes. Arrays with a codec form buckets.
+    Short arrays are packed into buffers, and long ones stay where they lie. Short host arrays
+    without a codec travel with the votes. Arrays with a codec form buckets.
 
     Attributes:
         layout: of the flat gradient, to which residuals refer. The buckets come first.
@@ -153,22 +153,24 @@ class GradientGroup:
     def _plan_exact(self, indices: list[int]) -> None:
         """Decide how the arrays without a codec travel. Collective."""
         short = defaultdict[np.dtype, list[int]](list)
-        medium = defaultdict[np.dtype, list[int]](list)
+        on_gpu = defaultdict[np.dtype, list[int]](list)
         self._joined: list[int] = []
         self._long: list[int] = []
         joins = bool(indices) and self._xp is np and _takes_schedules(self._comm)
         for index in indices:
             spec = self.specs[index]
+            if spec.on_gpu:  # the votes stay on the host, which would else wait to read them
+                is_packed = self._sizes[index] <= MAX_PACKED_ON_GPU
+                (on_gpu[spec.dtype] if is_packed else self._long).append(index)
+                continue
             # The votes need the precision of a long array too, for its weight.
             with_votes = short[accumulation_dtype(spec.dtype)]
             if self._sizes[index] <= MAX_PACKED_ELEMENTS:
                 with_votes.append(index)
-            elif spec.on_gpu and self._sizes[index] <= MAX_PACKED_ON_GPU:
-                medium[spec.dtype].append(index)
             else:
                 (self._joined if joins and spec.dtype == F32 else self._long).append(index)
         self._with_votes = [self._pack(short[dtype], dtype, VOTE_COUNT) for dtype in sorted(short)]
-        self._medium = [self._pack(members, dtype) for dtype, members in medium.items()]
+        self._on_gpu = [self._pack(members, dtype) for dtype, members in on_gpu.items()]
         runs = tuple(((0, self._sizes[index]),) for index in self._joined)
         self._joined_call = CompressedCall(EXACT, runs)
 
@@ -240,7 +242,7 @@ class GradientGroup:
         factor, is_finite = self._vote(arrays, weight, problem, gradients and gradients.parameter)
         assert gradients is not None
 
-        for array in (*self._medium, *map(arrays.__getitem__, self._long)):
+        for array in (*self._on_gpu, *map(arrays.__getitem__, self._long)):
             dtype = array.dtype if weight is None else accumulation_dtype(array.dtype)
             with _scaled([array], dtype, factor) as (run,):
                 self._comm.allreduce(run, "mean")
