@@ -6,6 +6,8 @@ grows like that of sorting the manifest's entries.
 
 from __future__ import annotations
 
+import base64
+import zlib
 from collections import Counter
 from collections.abc import Sequence
 from itertools import groupby
@@ -221,6 +223,16 @@ def _check_scales(field: str, fields: dict[str, Any]) -> None:
     fits = broadcasts or prod(dims) in (1, prod(shape))
     if not fits or prod(dims) != len(fields.get("scales", ())):
         raise SchemaError("does not fit the scales and the shape", f"{field}.scale_shape")
+    for key, nbytes in (("cell_means", 4 * prod(shape)), ("mask", prod(shape))):
+        if key in fields and _unpacked_size(fields[key], nbytes + 1) != nbytes:
+            raise SchemaError("does not have a value for each cell", f"{field}.{key}")
+
+
+def _unpacked_size(text: str, limit: int) -> int | None:
+    try:
+        return len(zlib.decompressobj().decompress(base64.b64decode(text), limit))
+    except (ValueError, OverflowError, zlib.error):
+        return None
 
 
 def _parameter_shapes(parameters: list[Any]) -> dict[str, list[int]]:

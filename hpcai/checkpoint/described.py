@@ -24,6 +24,7 @@ class ModelInputs(NamedTuple):
         own_model: the user's function built the model, so hpcai cannot build it from the manifest.
         eos_token_ids: the tokens that end a text.
         config: the config.json of a model that came from transformers.
+        target_shape: that of a field.
     """
 
     shape: tuple[int, ...] = ()
@@ -37,12 +38,13 @@ class ModelInputs(NamedTuple):
     own_model: bool = False
     eos_token_ids: tuple[int, ...] = ()
     config: dict[str, Any] | None = None
+    target_shape: tuple[int, ...] = ()
 
     @classmethod
     def parse(cls, fields: Mapping[str, Any]) -> ModelInputs:
         """Return the view of a manifest's `inputs`."""
         known = {name: fields[name] for name in cls._fields if fields.get(name) is not None}
-        for name in ("shape", "eos_token_ids"):
+        for name in ("shape", "target_shape", "eos_token_ids"):
             known[name] = tuple(known.get(name, ()))
         if not isinstance(known.get("config"), dict):
             known["config"] = None
@@ -155,7 +157,10 @@ class StoredModel:
     def build(self, split: Split = UNSPLIT) -> Model:
         """Return a built-in model, without adapters. Raises: UsageError."""
         return self.spec.build(
-            self.inputs.model_shape, self.inputs.classes, split, self.inputs.targets
+            self.inputs.model_shape,
+            self.inputs.classes,
+            split,
+            self.inputs.target_shape or self.inputs.targets,
         )
 
     def with_context(self, context: int) -> StoredModel:

@@ -19,9 +19,10 @@ from hpcai.data.preprocessing import (
     Scale,
     array_scale,
     column_groups,
+    encoded,
     fit_scale,
-    flat_targets,
     label_scale,
+    packed,
     require_finite,
 )
 
@@ -49,6 +50,9 @@ UNIT_FACTOR = 30
 
 INSPECTED_ROWS = 1024
 """The most samples that decide whether to standardize, or on which a field's scales are fitted."""
+
+CHANCE_FACTOR = 4
+"""Means that vary by less than this many times their squared standard error count as equal."""
 
 INSPECTED_CELLS = 1 << 21
 MIN_INSPECTED_FIELDS = 16
@@ -123,22 +127,24 @@ def far_features(x: Array) -> Array:
 def fit_scales(x: Array) -> dict[str, Any]:
     """Return the fields of an encoding that standardize samples, (n, ...). NaN is left out.
 
-    Each number has its own mean, unless a sample has more than MAX_ENCODED_COLUMNS. The cells of
-    a channel share their deviation, since some hardly vary, as at a boundary.
+    The cells of a channel share their deviation, since some hardly vary, as at a boundary. They
+    share their mean too, unless their means differ by more than chance.
     """
     shape = x.shape[1:]
     inspected = x[:: stride(len(x), shape)]
     axes = _shared_axes(inspected)
-    if not axes:
-        scale = _fit_along(x)
-    elif prod(shape) > MAX_ENCODED_COLUMNS:
-        scale = _fit_along(inspected, axes)
-    else:
-        mean = _fit_along(x).restore(0)
-        scale = _fit_along(inspected - mean, axes)
-        scale = scale._replace(mean=np.ldexp(mean, -scale.exponent))
+    scale = _fit_along(inspected, axes) if axes else _fit_along(x)
+    fields = {}
+    if axes:
+        means = _fit_along(x).restore(0)
+        anomalies = _fit_along(inspected - means, axes)
+        if (scale.unit > anomalies.unit * np.sqrt(1 + CHANCE_FACTOR / len(inspected))).any():
+            unit = np.where(anomalies.unit > scale.unit / 1e6, anomalies.unit, scale.unit)
+            scale = scale._replace(deviation=np.ldexp(unit, -scale.exponent))
+            offsets = scale.apply(np.where(np.isnan(x).all(0), np.nan, means))
+            fields["cell_means"] = packed(offsets.astype("<f4"))
     flat = scale.flat(scale.mean.shape)
-    return {
+    return fields | {
         "scales": [flat.described(i) for i in range(scale.mean.size)],
         "scale_shape": [*scale.mean.shape],
     }
@@ -152,12 +158,16 @@ def _fit_along(x: Array, axes: tuple[int, ...] = ()) -> Scale:
     return Scale(*(np.concatenate(field).reshape(shape) for field in zip(*parts, strict=True)))
 
 
-def input_scales(x: Array, impute: str | None, is_complete: bool = True) -> dict[str, Any]:
+def input_scales(
+    x: Array, impute: str | None, is_complete: bool = True, is_forced: bool = False
+) -> dict[str, Any]:
     """Return the fields of an encoding that standardize inputs; none if they need no scales.
 
     is_complete: whether x are all training samples.
+    is_forced: whether numbers near 1 get scales too. A convolution cannot learn the cells' means,
+        so its inputs and targets must both lose them.
     """
-    if not impute and not far_features(x).any():
+    if not (impute or is_forced or far_features(x).any()):
         return {}
     fields = fit_scales(x)
     if not is_complete or grid_axes(x.shape[1:]):
@@ -172,17 +182,21 @@ def without_zero_deviation(scales: list[Any], default: float = 1.0) -> list[dict
     ]
 
 
-def array_label(y: Array, impute: str | None = None) -> dict[str, Any]:
-    """Return the encoding of regression targets, (n, ...), that are predicted in their shape."""
+def array_label(y: Array, impute: str | None = None, is_forced: bool = False) -> dict[str, Any]:
+    """Return the encoding of regression targets, (n, ...), that are predicted in their shape.
+
+    is_forced: as for `input_scales`.
+    """
     label = unscaled_label(y.shape[1:])
     fields = fit_scales(y)
-    scale = array_scale(fields)
+    scale = array_scale(label | fields)
     units = scale.unit[scale.unit > 0]
     sizes = np.concatenate([units, np.abs(scale.restore(0)).ravel()])
     are_near_one = sizes.max() < TARGET_FACTOR and units.min(initial=1) > 1 / TARGET_FACTOR
     if impute:
         label["masked"] = int(np.isnan(y).all(0).sum())
-    elif are_near_one or ((y == 0) | (y == 1)).all():
+        label["mask"] = packed(np.asarray(np.isnan(y).all(0)))
+    elif (are_near_one and not is_forced) or ((y == 0) | (y == 1)).all():
         return label
     fields["scales"] = without_zero_deviation(fields["scales"], float(units.min(initial=1)))
     return label | fields
@@ -190,7 +204,7 @@ def array_label(y: Array, impute: str | None = None) -> dict[str, Any]:
 
 def far_target_warning(z: Array) -> tuple[str, ...]:
     """Return a warning if targets, in the scales of a checkpoint, seem to have another unit."""
-    distance = np.median(np.abs(z), 0).max()
+    distance = np.median(np.abs(np.nan_to_num(z)), 0).max()
     warning = (
         f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; give "
         "y in their unit"
@@ -244,4 +258,4 @@ class Scaler:
         """Return regression targets as (n, outputs) f64. Raises: DataError."""
         label = self.encoding["label"]
         require_finite(where, y, "masked" in label, can_impute=label["kind"] == "array")
-        return self._target_scale.apply(flat_targets(y, label))
+        return encoded(y, label, self._target_scale)

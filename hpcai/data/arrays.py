@@ -32,7 +32,7 @@ from hpcai.data.preprocessing import (
     require_finite,
 )
 from hpcai.data.source import unmasked
-from hpcai.data.spec import DataSpec, match_columns
+from hpcai.data.spec import DataSpec, label_like, match_columns
 from hpcai.data.table.indices import fill_warning, index_reason, is_identifier
 from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
@@ -389,12 +389,16 @@ def far_warning(x: Array) -> tuple[str, ...]:
     )
 
 
-def standardize_if_needed(dataset: Dataset, impute: str | None = None) -> Dataset:
+def standardize_if_needed(
+    dataset: Dataset, impute: str | None = None, convolves: bool = False
+) -> Dataset:
     """Standardize a data set of arrays if a model would learn badly from it, or to `impute`."""
     encoding = dataset.encoding or {}
     if "largest" not in encoding or "pixels" in encoding or "scales" in encoding:
         return dataset
-    fields = array_scales.input_scales(dataset.x_train.reshape(-1, *dataset.shape), impute)
+    x = dataset.x_train.reshape(-1, *dataset.shape)
+    is_forced = convolves and np.ndim(dataset.target_unit) > 1
+    fields = array_scales.input_scales(x, impute, is_forced=is_forced)
     return with_scales(dataset, fields) if fields else dataset
 
 
@@ -429,7 +433,8 @@ def _array_targets(train: Array, test: Array, options: DataOptions) -> Targets:
             f"expected one class for each row, got the shape {train.shape[1:]}; if rows are "
             "one-hot, give y_train.argmax(1), and for numbers --task regression"
         )
-    return encoded_targets(train, test, array_scales.array_label(train, options.impute))
+    label = array_scales.array_label(train, options.impute, options.convolves and train.ndim > 2)
+    return encoded_targets(train, test, label_like(DataSpec.parse(options.like or {}), label))
 
 
 def _encode_labels(name: str, train: Array, test: Array, options: DataOptions) -> Targets:

@@ -126,6 +126,8 @@ class Dataset(NamedTuple):
         }
         if not self.classes and self.outputs > 1:
             inputs["targets"] = self.outputs
+        if np.ndim(self.target_unit) > 1:
+            inputs["target_shape"] = [*self.target_unit.shape]
         return inputs
 
     @property
@@ -254,7 +256,7 @@ def constant_score(dataset: Dataset) -> float | None:
         return float((dataset.x_test == _most_common(dataset.x_train)).mean())
     if dataset.classes:
         return float((dataset.y_test == _most_common(dataset.y_train)).mean())
-    return float(((dataset.y_test - dataset.y_train.mean(0)) ** 2).mean())
+    return float(np.nanmean((dataset.y_test - np.nan_to_num(dataset.y_train).mean(0)) ** 2))
 
 
 def _most_common(values: Array) -> int:

@@ -240,7 +240,7 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
         label = kept | {"kind": "number"}
     if label["kind"] != "classes":
         label = label_like(model, label)
-    if label == data.label:
+    if label == data.label and label["kind"] != "array":  # arrays are read in the model's scale
         return dataset
 
     def rescaled(y: Array) -> Array:
@@ -251,7 +251,8 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
             values = decode_labels(y, classes=0, label=data.label)
         return encoded(values, label)
 
-    dataset = _with_label(dataset, label, rescaled)
+    if label != data.label:
+        dataset = _with_label(dataset, label, rescaled)
     if dataset.samples is not None:
         return dataset
     return dataset._replace(warnings=dataset.warnings + far_target_warning(dataset.y_test))

@@ -54,6 +54,8 @@ class DataOptions(NamedTuple):
         template: turns a conversation into text; None: a plain template.
         as_released: read conversations (see `conversations.load`) and the comments of tables as
             old checkpoints expect.
+        sample_dim, lead: as the options of training.
+        convolves: whether fields on one grid will get the model fcn.
     """
 
     label: str | Sequence[str] | None = None
@@ -77,3 +79,6 @@ class DataOptions(NamedTuple):
     like: dict[str, Any] | None = None
     template: ChatTemplate | None = None
     as_released: bool = False
+    sample_dim: str | None = None
+    lead: int = 0
+    convolves: bool = False

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import base64
 import re
+import zlib
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from math import prod
@@ -159,7 +161,22 @@ def scale_of(columns: Sequence[Mapping[str, Any]]) -> Scale:
 def array_scale(fields: Mapping[str, Any]) -> Scale:
     """Return the "scales" of an encoding or a label, in their "scale_shape"."""
     shape = fields.get("scale_shape", -1)
-    return Scale(*(field.reshape(shape) for field in scale_of(fields["scales"])))
+    scale = Scale(*(field.reshape(shape) for field in scale_of(fields["scales"])))
+    if "cell_means" in fields:
+        offsets = unpacked(fields["cell_means"], "<f4", fields["shape"])
+        scale = Scale(*np.broadcast_arrays(scale.mean + offsets * scale.deviation, *scale[1:]))
+    return scale
+
+
+def packed(cells: Array) -> str:
+    """Return a value for each cell of a field as a text, which a manifest holds at any size."""
+    return base64.b64encode(zlib.compress(cells.tobytes(), 1)).decode()
+
+
+def unpacked(text: str, dtype: Any, shape: Sequence[int]) -> Array:
+    """Return the array that `packed` got."""
+    content = zlib.decompressobj().decompress(base64.b64decode(text), 4 * prod(shape))
+    return np.frombuffer(content, dtype).reshape(shape)
 
 
 def label_shape(label: Mapping[str, Any]) -> tuple[int, ...]:
@@ -381,7 +398,10 @@ def decode_labels(scores: Array, classes: int, label: dict[str, Any] | None) -> 
         if not label or (label["kind"] == "array" and prod(scores.shape[1:]) != prod(shape)):
             return scores
         outputs = scores.reshape(len(scores), prod(scores.shape[1:]))[:, : prod(shape)]
-        return label_scale(label).restore(outputs).reshape(len(scores), *shape)
+        values = label_scale(label).restore(outputs).reshape(len(scores), *shape)
+        if "mask" in label:
+            values[:, unpacked(label["mask"], bool, shape)] = np.nan
+        return values
     best = scores.argmax(1)
     if "values" not in label:
         return best
@@ -399,13 +419,18 @@ def class_values(label: Mapping[str, Any]) -> list[Any]:
     return list(label["values"])
 
 
-def encoded(values: Array, label: Mapping[str, Any]) -> Array:
+def encoded(values: Array, label: Mapping[str, Any], scale: Scale | None = None) -> Array:
     """Encode labels (n, ...) as training did: the inverse of `decode_labels`.
 
+    scale: `label_scale(label)`, if the caller has it.
     Raises: DataError for a label that is none of the classes.
     """
     if label["kind"] != "classes":
-        return label_scale(label).apply(flat_targets(values, label))
+        flat = flat_targets(values, label)
+        z = (scale or label_scale(label)).apply(flat)
+        if "mask" in label:  # runs of version 0.3 have none, and learn 0 there
+            z[np.isnan(flat) | unpacked(label["mask"], bool, flat.shape[1:])] = np.nan
+        return z
     if values.size != len(values):
         raise DataError(f"expected one class for each row, got the shape {values.shape[1:]}")
     values = values.reshape(-1)
@@ -434,7 +459,11 @@ def flat_targets(values: Array, label: Mapping[str, Any]) -> Array:
     if actual not in (expected, [prod(shape)]):
         raise DataError(f"expected targets of the shape {shape}, got {values.shape[1:]}")
     flat = _exact_floats(values).reshape(len(values), prod(shape))
-    if "masked" in label and (np.isnan(flat).sum(1) != label["masked"]).any():
+    if (
+        "masked" in label
+        and "mask" not in label
+        and (np.isnan(flat).sum(1) != label["masked"]).any()
+    ):
         raise DataError(
             "expected targets that are missing in all samples or in none, got one that only some "
             "lack; leave these samples out, since a model would learn what fills the gap"

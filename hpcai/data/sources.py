@@ -69,6 +69,8 @@ def _one_file(spec: str, folder: Path | None) -> list[Path]:
     candidates = [path] if path.is_absolute() or folder is None else [path, folder / path]
     if existing := first_existing(candidates):
         return [existing]
+    if spec.startswith("csv:") and is_pattern(str(path)):
+        return [path]
     raise DataError(f"{spec}: there is no file {' or '.join(map(str, candidates))}")
 
 
@@ -78,7 +80,7 @@ def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
 
     files, warnings = _tables_at(paths[0], options.like)
     dataset = read_tables(f"csv:{paths[0]}", files, options)
-    if paths[0].is_dir() and dataset.encoding:
+    if not paths[0].is_file() and dataset.encoding:
         from hpcai.data.loading.listing import listing_like
 
         dataset.encoding["listing"] = listing_like(options.like)
@@ -98,7 +100,7 @@ def table_files(
 
 def _tables_at(path: Path, like: dict[str, Any] | None) -> tuple[dict[str, list[Path]], list[str]]:
     """Return the tables of a file or folder by split, and warnings; see `table_files`."""
-    if not path.is_dir():
+    if path.exists() and not path.is_dir():
         return {"all": [path]}, []
     # here, since one file needs none of the loader's modules
     from hpcai.data.loading.listing import files_by_split, listing_like
@@ -220,6 +222,8 @@ SOURCES = {
             "missing_values",
             "decimal",
             "task",
+            "sample_dim",
+            "lead",
             "data_memory",
             "skip_broken",
         ),
@@ -428,7 +432,8 @@ def with_kind(spec: str, kind: str = "") -> str:
     if ("/" in spec or not kind_by_suffix(spec)) and os.path.isdir(path):
         return f"{_kind_of_folder(path)}:{spec}"
     if is_pattern(spec) and not os.path.exists(path):
-        return f"data-files:{spec}"
+        is_table = _is_unstreamed_table(spec) or spec.endswith((".txt", ".out"))
+        return f"csv:{spec}" if is_table else f"data-files:{spec}"
     kind = kind_by_suffix(spec) or (kind if os.path.isfile(path) else "")
     return kind and f"{kind}:{spec}"
 
@@ -445,6 +450,11 @@ def kind_by_suffix(name: str) -> str:
             if suffix.lower() in source.suffixes:
                 return kind
     return ""
+
+
+def _is_unstreamed_table(name: str) -> bool:
+    is_streamed = any(suffix in _STREAMED_TABLES for suffix in Path(name).suffixes[-2:])
+    return kind_by_suffix(name) == "csv" and not is_streamed
 
 
 def _kind_of_folder(folder: str) -> str:
@@ -464,8 +474,7 @@ def _kind_of_folder(folder: str) -> str:
             is_readme = name.partition(".")[0] in ("readme", "license", "licence")
             if name.startswith(".") or name.endswith(_NOTES) or is_readme:
                 continue
-            is_streamed = any(suffix in _STREAMED_TABLES for suffix in Path(name).suffixes[-2:])
-            if kind_by_suffix(name) == "csv" and not is_streamed:
+            if _is_unstreamed_table(name):
                 has_tables = True
             elif has_tokenizer and name.endswith((".npy", ".bin")):
                 return "token-files"

@@ -32,6 +32,9 @@ from hpcai.errors import DataError, UsageError
 LABELS = ("label", "y", "target", "cls", "labels")
 """The names of a column that is the label unless the user names another."""
 
+NEXT = "_next"
+"""Ends the name of a column that --lead takes from a later sample."""
+
 FORM_KEYS = ("shape", "classes", "context", "features")
 """The fields of Dataset.inputs that decide a model's sizes."""
 
@@ -118,7 +121,9 @@ class DataSpec(NamedTuple):
     def input_scales(self) -> dict[str, Any]:
         """The fields of an encoding that standardize arrays for this model; none without scales."""
         kept = {
-            key: self.encoding[key] for key in ("scale_shape", "impute") if key in self.encoding
+            key: self.encoding[key]
+            for key in ("scale_shape", "cell_means", "impute")
+            if key in self.encoding
         }
         return {"scales": self.scales, **kept} if self.scales else {}
 
@@ -146,6 +151,18 @@ class DataSpec(NamedTuple):
     def target(self) -> str:
         """The name of the label's column; empty if it has none."""
         return str(self.label.get("name", ""))
+
+    @property
+    def target_variables(self) -> dict[str, dict[str, Any]]:
+        """The "dims" and "attributes" of each regression target, by its name in the files."""
+        axes = self.encoding.get("axes", {})
+        names = self.label.get("values") or [self.target or "prediction"]
+        dims = len(label_shape(self.label)) - ("values" in self.label)
+        unnamed = {"dims": [f"dim_{i + 1}" for i in range(dims)], "attributes": {}}
+        return {
+            name: axes.get("variables", {}).get(name, unnamed)
+            for name in (axes["targets"] if axes.get("lead") else names)
+        }
 
     @property
     def class_names(self) -> list[Any]:
@@ -536,7 +553,11 @@ def label_like(model: DataSpec, label: dict[str, Any]) -> dict[str, Any]:
         return label
     saved = model.output_label
     if label["kind"] == saved["kind"] == "array" and shape == label_shape(saved):
-        return label | {key: saved[key] for key in ("scales", "scale_shape")}
+        keys = ["scales", "scale_shape", "cell_means"]
+        if "masked" in saved:
+            keys += ["masked", "mask"]
+        own = {key: value for key, value in label.items() if key not in keys}
+        return own | {key: saved[key] for key in keys if key in saved}
     scale = label_scale(saved)
     if len(scale.mean) != prod(shape) or prod(shape) > MAX_ENCODED_COLUMNS:
         return label

@@ -21,6 +21,7 @@ from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.formats.format import ReadOptions
+from hpcai.data.loading.formats.named_arrays import JoinedBlock
 from hpcai.data.loading.index import SourceIndex, build, build_splits
 from hpcai.data.loading.loader import memory_limit
 from hpcai.data.loading.splits import ALL
@@ -48,9 +49,23 @@ class FileRows(NamedTuple):
     is_subset: bool
     memory: int
 
+    def sample_axis(self) -> tuple[Any, ...]:
+        """See PartedData."""
+        index = self.samples
+        if not isinstance(index.shards[0].layout, JoinedBlock):
+            return ("sample",)
+        dim, _, attributes = index.shards[0].layout.sample_axis
+        times = np.concatenate([shard.layout.sample_axis[1] for shard in index.shards])
+        return dim, times[index.original_numbers(np.arange(index.samples))], attributes
+
 
 def find_rows(
-    place: str, restored: Restored, subset: str, keep: Sequence[str], ranks: WorkGroup
+    place: str,
+    restored: Restored,
+    subset: str,
+    keep: Sequence[str],
+    ranks: WorkGroup,
+    labeled: bool = True,
 ) -> FileRows:
     """Return "all" samples of a source, or those that training took for "test" or "train".
 
@@ -65,6 +80,11 @@ def find_rows(
     options = ReadOptions(
         memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
     )
+    if axes := copy.deepcopy(restored.encoding.get("axes")):
+        if subset == "all":
+            axes |= {"predicts": True, "targets": axes["targets"] if labeled else []}
+        axes["ignored"] = [name for name in axes["ignored"] if not _is_kept(name, keep)]
+        options = options._replace(axes=axes)
     context = restored.inputs.context
     if context:
         token_dtype = encoders.token_dtype(restored.inputs.classes)
@@ -87,17 +107,17 @@ def find_rows(
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
 
 
+def _is_kept(name: str, keep: Sequence[str]) -> bool:
+    return any(fnmatchcase(name.casefold(), part.strip().casefold()) for part in keep)
+
+
 def _with_kept_files(index: SourceIndex, keep: Sequence[str], ranks: WorkGroup) -> SourceIndex:
     """Return the same samples with the kept .npy files that training ignored. Collective.
 
     These files change the blocks, so the rows of training are found without them.
     """
     options = index.format.options
-    unread = [
-        name
-        for name in options.unread_npy
-        if not any(fnmatchcase(name.casefold(), part.strip().casefold()) for part in keep)
-    ]
+    unread = [name for name in options.unread_npy if not _is_kept(name, keep)]
     wider = build(index.places, options._replace(unread_npy=unread), index.format.storage, ranks)
     if index.original_starts is None:
         return wider

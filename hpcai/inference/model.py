@@ -27,6 +27,7 @@ from hpcai.data import old_checkpoints
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference import memory_check, splitting
 from hpcai.nn import losses, models, quantized, rounding
+from hpcai.nn.fields import with_masked_targets
 from hpcai.nn.layers import Layer, Multiply, Params, buffer
 from hpcai.nn.models import Model
 from hpcai.ops.packed import STRIP, pack_pruned
@@ -163,6 +164,7 @@ def restore(
         full_model = model(encoding)
     else:
         full_model = model or _build_model(source.path, described, mesh)
+    full_model = with_masked_targets(full_model, encoding.get("label") or {})
     if described.quantized:
         return _restore_quantized(source, full_model, encoding, mesh)
 

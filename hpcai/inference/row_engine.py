@@ -69,8 +69,13 @@ def _finiteness(y: Array) -> Array:
     """
     if y.dtype.kind != "f":
         return y
-    is_finite = np.isfinite(y.reshape(len(y), -1)).all(1)
-    return np.where(is_finite, 0.0, np.nan)
+    return np.where(has_answer(y), 0.0, np.nan)
+
+
+def has_answer(y: Array) -> Any:
+    """Return whether each row is finite. NaN among numbers is a masked cell of a field."""
+    cells = tuple(range(1, y.ndim))
+    return ~(np.isinf(y).any(cells) | np.isnan(y).all(cells))
 
 
 class RowEngine:

@@ -60,6 +60,7 @@ class PartedData(NamedTuple):
         kept: the columns of a table that go into the output, as Arrow arrays without rows.
         style: how a CSV file is written.
         would_read: whether a file at this resolved path would be read as samples.
+        sample_axis: returns the rows' dim and, if it has any, its values and attributes.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
@@ -69,6 +70,7 @@ class PartedData(NamedTuple):
     kept: Mapping[str, Any] = {}
     style: CsvStyle = CsvStyle()
     would_read: Callable[[Path], bool] | None = None
+    sample_axis: Callable[[], tuple[Any, ...]] = lambda: ("sample",)
 
 
 class RowSelection(NamedTuple):
@@ -138,7 +140,9 @@ def _open_files(
     place = sources.place_of(spec, selection.folder)
     if is_text:
         ranks.on_root(lambda: _require_same_tokenizer(place, restored))
-    rows = file_rows.find_rows(place, restored, selection.subset, selection.keep, ranks)
+    rows = file_rows.find_rows(
+        place, restored, selection.subset, selection.keep, ranks, selection.labeled
+    )
 
     by_position = partial(_encode_unnamed, restored, selection)
     size = _part_size(restored)
@@ -165,6 +169,7 @@ def _open_files(
         bytes_per_token=bytes_per_token,
         kept=files.kept,
         would_read=partial(_is_listed, place, rows.samples.format.suffixes),
+        sample_axis=rows.sample_axis,
     )
 
 

@@ -50,6 +50,7 @@ class Parameter(NamedTuple):
             `scale`, or "given" in `values`.
         full_shape: the shape of the full array, if ranks split it.
         part: this rank's slices of the full array, which are then reshaped to `shape`.
+        side: of a square kernel that starts equal to its flips and its transpose.
     """
 
     shape: tuple[int, ...]
@@ -58,6 +59,7 @@ class Parameter(NamedTuple):
     full_shape: tuple[int, ...] | None = None
     part: tuple[slice, ...] = ()
     values: Array | None = None
+    side: int = 1
 
 
 class Layer(NamedTuple):

@@ -33,6 +33,7 @@ class Loss(NamedTuple):
             external.py).
         is_packed: whether samples are packed windows (see packed.py).
         teacher: the flat parameters of the teacher, if there is one.
+        takes_nan: whether it leaves out targets of NaN by itself (see fields.py).
     """
 
     name: str
@@ -44,6 +45,7 @@ class Loss(NamedTuple):
     trial: Callable[[Any, Array, Array], None] | None = None
     is_packed: bool = False
     teacher: Array | None = None
+    takes_nan: bool = False
 
     @property
     def is_weighted(self) -> bool:

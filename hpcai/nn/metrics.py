@@ -41,14 +41,14 @@ class RegressionMoments(NamedTuple):
     """Moments of n samples for each of k outputs, arrays of (k,) f64.
 
     Attributes:
-        n: the number of samples.
+        n: the number of samples; an array if some lack some targets.
         mean: of the targets.
         spread: the sum of the targets' squared deviations from their mean.
         absolute: the sum of absolute errors.
         squared: the sum of squared errors.
     """
 
-    n: int
+    n: Any
     mean: Array
     spread: Array
     absolute: Array
@@ -60,8 +60,8 @@ class RegressionMoments(NamedTuple):
         delta = other.mean - self.mean
         return RegressionMoments(
             n=n,
-            mean=self.mean + delta * (other.n / n),
-            spread=self.spread + other.spread + delta**2 * (self.n * other.n / n),
+            mean=self.mean + delta * (other.n / np.maximum(n, 1)),
+            spread=self.spread + other.spread + delta**2 * (self.n * other.n / np.maximum(n, 1)),
             absolute=self.absolute + other.absolute,
             squared=self.squared + other.squared,
         )
@@ -132,12 +132,14 @@ class MetricAccumulator:
 
 def _batch_moments(y: Array, target: Array) -> RegressionMoments:
     """Return the moments of one batch, from predictions and targets of shape (samples, outputs)."""
-    mean = target.mean(0)
-    errors = y - target
+    is_present = ~np.isnan(target)
+    n = len(y) if is_present.all() else is_present.sum(0)
+    mean = np.nansum(target, 0) / np.maximum(n, 1)
+    errors = np.where(is_present, y - target, 0)
     return RegressionMoments(
-        n=len(y),
+        n=n,
         mean=mean,
-        spread=((target - mean) ** 2).sum(0),
+        spread=np.nansum((target - mean) ** 2, 0),
         absolute=np.abs(errors).sum(0),
         squared=(errors**2).sum(0),
     )
@@ -170,12 +172,14 @@ def regression_metrics(
         r2 = np.where(total.spread > 0, 1 - total.squared / total.spread, r2_if_constant)
 
     def record(mae: float, rmse: float, r2: float) -> dict[str, float | None]:
-        return {"test_mae": mae, "test_rmse": rmse, "test_r2": r2 if total.n > 1 else None}
+        return {"test_mae": mae, "test_rmse": rmse, "test_r2": r2 if np.max(total.n) > 1 else None}
 
-    if is_field:
+    if is_field or np.ndim(total.n):
+        shares = np.broadcast_to(total.n, mae.shape) / max(1, np.mean(total.n) * len(mae))
         explained = 1 - total.squared.sum() / total.spread.sum() if total.spread.any() else 0
-        pooled_rmse = np.hypot.reduce(rmse) / math.sqrt(len(rmse))
-        return record(float(mae.mean()), float(pooled_rmse), float(explained)), []
+        pooled_rmse = np.hypot.reduce((rmse * np.sqrt(shares))[shares > 0])
+        pooled_mae = (mae * shares)[shares > 0].sum()
+        return record(float(pooled_mae), float(pooled_rmse), float(explained)), []
     per_output = np.stack([mae, rmse, r2], 1)
     return record(*per_output.mean(0).tolist()), [record(*row) for row in per_output.tolist()]
 

@@ -12,10 +12,11 @@ quantization read the model's layers.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import prod
 from typing import Any, NamedTuple, cast
 
 from hpcai.core.choices import Allowed, Choice, because
-from hpcai.nn import gpt, llama, models, residual_net, sparse
+from hpcai.nn import fields, gpt, llama, models, residual_net, sparse
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split
@@ -55,6 +56,12 @@ def _resnet(
     inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any
 ) -> Model:
     return models.with_seed(residual_net.resnet(inputs, outputs, loss, **values), seed)
+
+
+def _fcn(
+    inputs: Inputs, outputs: Inputs, loss: Loss, split: Split, seed: int, channels: Any
+) -> Model:
+    return fields.fcn(inputs, outputs, loss, channels)
 
 
 def _gpt(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
@@ -103,6 +110,9 @@ MODELS = {
         {"channels": (32, 64), "blocks": 1, "dropout": 0.0, "image_channels": None},
         requires={"channels": Allowed(bool, "with at least one number")},
         source="He et al., arXiv:1603.05027",
+    ),
+    "fcn": Choice(
+        "convolutions that keep the grid, from field to field", _fcn, {"channels": (32, 64)}
     ),
     "gpt": Choice(
         "a byte-level language model, for text",
@@ -187,17 +197,19 @@ class ModelSpec(NamedTuple):
         return Transformer.from_settings(cast(Family, self.name), self.settings, tokens)
 
     def build(
-        self, inputs: Inputs, classes: int, split: Split = UNSPLIT, targets: int = 1
+        self, inputs: Inputs, classes: int, split: Split = UNSPLIT, targets: int | Inputs = 1
     ) -> Model:
         """Return the model for samples of shape `inputs`.
 
-        classes: their number; 0 for a regression of `targets` numbers.
+        classes: their number; 0 for a regression of `targets` numbers, or of that shape.
 
         Raises: UsageError.
         """
         loss = models.default_loss(classes)
+        shape = (classes or targets,) if isinstance(targets, int) else targets
+        outputs = shape if self.name == "fcn" else prod(shape)
         model: Model = MODELS[self.name].make(
-            inputs, classes or targets, loss, split, self.seed, **self.settings
+            inputs, outputs, loss, split, self.seed, **self.settings
         )
         return model
 

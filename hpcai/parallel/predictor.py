@@ -105,8 +105,9 @@ class Predictor(NamedTuple):
         Only the last pipeline stage yields anything.
         """
         outputs = list[Array]()
-        for begin in range(0, len(x), BATCH_SIZE):
-            batch = to_library(x[begin : begin + BATCH_SIZE], self.pipeline.xp)
+        size = max(1, min(BATCH_SIZE, MAX_ELEMENTS // max(1, x[:1].size)))
+        for begin in range(0, len(x), size):
+            batch = to_library(x[begin : begin + size], self.pipeline.xp)
             self.forward([(batch, None)], lambda y, _: outputs.append(to_host(y)))
             if outputs:
                 yield np.array(gather_columns(self.tp, outputs.pop()))

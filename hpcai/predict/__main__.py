@@ -42,8 +42,8 @@ class PredictOptions:
     data_dir: str | None = option(None, "the folder of data files")
     output: str | None = option(
         None,
-        "FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx or .npz for predictions; without it "
-        "only metrics are printed",
+        "FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx, .npz or .nc for predictions; without "
+        "it only metrics are printed",
         local_path,
     )
     keep_columns: str = option(
@@ -67,7 +67,9 @@ class PredictOptions:
     mesh: str = option("", "divide the model between ranks, as in tp=2 or pp=2")
     summary: str | None = option(None, "FILE.json for the metrics", local_path)
     plot: str | None = option(
-        None, "FILE.png for a picture of the confusion matrix (needs matplotlib)", local_path
+        None,
+        "FILE.png for a picture of the confusion matrix, or of a field (needs matplotlib)",
+        local_path,
     )
 
 
@@ -93,6 +95,7 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
         keep_columns=options.keep_columns,
         decimal=options.decimal,
         encoding=options.encoding,
+        plot=options.plot,
     )
     comm.on_root(lambda: _report(options, predicted, perf_counter() - began))
 
@@ -142,8 +145,6 @@ def _report(options: PredictOptions, predicted: Predictions, seconds: float) -> 
     if options.summary:
         Path(options.summary).parent.mkdir(parents=True, exist_ok=True)
         Path(options.summary).write_text(json.dumps(predicted.summary, indent=2) + "\n")
-    if options.plot:
-        confusion.plot(predicted.summary, Path(options.plot))
     sys.stdout.flush()
 
 

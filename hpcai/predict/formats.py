@@ -111,10 +111,15 @@ def _format_lines(
             type_code = column.values.dtype.str[1:]  # "f4" of "<f4"
             number_spec = "%r" if column.is_narrow else _NUMBER_SPECS.get(type_code, "%s")
             cells = column.values.tolist()
-            if decimal == ".":
+            if decimal == "." and not np.isnan(column.values).any():
                 spec = number_spec
-            else:
-                cells = [(number_spec % number).replace(".", decimal) for number in cells]
+            else:  # NaN is a masked cell
+                cells = [
+                    quote(None)
+                    if math.isnan(number)
+                    else (number_spec % number).replace(".", decimal)
+                    for number in cells
+                ]
         cells_by_column.append(cells)
         specs.append(spec)
     template = line_template(specs) + "\n"
@@ -231,11 +236,12 @@ def _join_npz(
                 stream(member)  # type: ignore[arg-type]
 
 
-def _npz_streams(columns: Sequence[OutputColumn]) -> list[bytes]:
+def array_streams(columns: Sequence[OutputColumn]) -> list[bytes]:
+    """Return the bytes of each column's array. Raises: UsageError."""
     if any(column.is_passthrough for column in columns):
         raise UsageError(
             "--keep-columns needs a table as --output, such as FILE.csv or FILE.parquet, got "
-            "FILE.npz"
+            "FILE.npz or FILE.nc"
         )
     return [np.ascontiguousarray(column.array).tobytes() for column in columns]
 
@@ -257,7 +263,7 @@ FORMATS: dict[str, Callable[[CsvStyle], OutputFormat]] = {
     ".parquet": partial(_arrow_format, ".parquet"),
     ".feather": partial(_arrow_format, ".feather"),
     ".xlsx": partial(_arrow_format, ".xlsx"),
-    ".npz": lambda style: OutputFormat(_npz_streams, _join_npz),
+    ".npz": lambda style: OutputFormat(array_streams, _join_npz),
 }
 """By file extension: the function that returns the format."""
 
@@ -266,7 +272,7 @@ def format_of(path: Path, style: CsvStyle | None = None) -> OutputFormat:
     """Return the format of a file by its extension. Raises: UsageError for an unknown extension."""
     if path.suffix not in FORMATS:
         raise UsageError(
-            f"--output: expected a file that ends in {', '.join(FORMATS)}, got {str(path)!r}"
+            f"--output: expected a file that ends in {', '.join(FORMATS)}, .nc, got {str(path)!r}"
         )
     return FORMATS[path.suffix](style or CsvStyle())
 

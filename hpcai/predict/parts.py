@@ -23,7 +23,7 @@ from hpcai.core.integers import ceil_div
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.rows import CsvStyle
 from hpcai.parallel.predictor import Tally
-from hpcai.predict.formats import OutputColumn, format_of, stream_from_files
+from hpcai.predict.formats import OutputColumn, OutputFormat, format_of, stream_from_files
 from hpcai.predict.tally import PredictedPart, pool_counts, tally_from_json, tally_to_json
 
 TEAM_REPLICAS = 16
@@ -96,12 +96,13 @@ class FolderStore:
         style: CsvStyle | None = None,
         replica: int = 0,
         replicas: int = 1,
+        file_format: OutputFormat | None = None,
     ):
         if output.exists() and not output.is_file():
             kind = "a folder" if output.is_dir() else "not a regular file"
             raise UsageError(f"--output {output} is {kind}; give another name")
         self.output = output.resolve()  # write through a symbolic link
-        self.format = format_of(output, style)
+        self.format = file_format or format_of(output, style)
         self.old_identity = _file_identity(self.output)
         identity_hash = checksum(json.dumps(identity).encode())[:16]
         self.folder = self.output.with_name(f".{output.name}.{identity_hash}")

@@ -16,6 +16,7 @@ from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data.dataset import empty_dataset, merged_unseen
 from hpcai.data.rank_rows import require_same
+from hpcai.data.spec import DataSpec
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.rows import RowSelection, Subset, data_files, open_on_all
@@ -23,9 +24,11 @@ from hpcai.nn.external import called_with, is_module, of_object
 from hpcai.nn.models import Model
 from hpcai.ops import blas, products
 from hpcai.parallel import mesh as meshes
+from hpcai.predict import confusion, netcdf
 from hpcai.predict.parts import FolderStore
 from hpcai.predict.tally import MemoryStore, summarize
 from hpcai.predict.work import PredictionJob
+from hpcai.train.reporting import field_plot
 
 
 class Predictions(NamedTuple):
@@ -63,6 +66,7 @@ def predictions(
     keep_columns: str | Sequence[str] = (),
     decimal: str | None = None,
     encoding: str | None = None,
+    plot: str | Path | None = None,
 ) -> Predictions:
     """Predict all rows of some data. Collective; all ranks give the same arguments.
 
@@ -71,9 +75,9 @@ def predictions(
         data: a name as for `hpcai.fit`, such as a table's path or "mnist"; a DataFrame; or arrays:
             x, or a pair (x, y).
         comm: the ranks that share the work, as for `fit`.
-        output: FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx or .npz. The file appears complete
-            or not at all. An interrupted run continues when it is started again, on any number of
-            ranks, and the file has the same bytes.
+        output: FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx, .npz or .nc. The file appears
+            complete or not at all. An interrupted run continues when it is started again, on any
+            number of ranks, and the file has the same bytes.
         top: how many classes to list with their probabilities.
         rows: "all", or "test" for the rows that training on this data held out for testing.
         labels: whether to read labels, if the data have them, and compute metrics.
@@ -86,6 +90,8 @@ def predictions(
             the data.
         decimal: the decimal mark of a table, if it cannot be guessed.
         encoding: the character encoding of a table, likewise.
+        plot: FILE.png for the confusion matrix, or for the first row's field, its prediction and
+            their difference.
     Returns: Predictions.
     Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError, on all ranks alike.
     Cost: a rank holds the model, or its part of it, and a few thousand rows at a time.
@@ -110,9 +116,22 @@ def predictions(
         keep = [str(name) for name in keep_columns]
     selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "")
     work = PredictionJob(restored, open_on_all(comm, data, restored, selection), top)
+    draws_field = field_plot.is_field(DataSpec.parse(restored.encoding))
+    if plot and draws_field:
+        comm.on_all(lambda: _plot_field(work, Path(plot)))
     if output is None:
-        return _predict_in_memory(work)
+        predicted = _predict_in_memory(work)
+    else:
+        predicted = _predict_into_file(work, _checked_store(work, output, data, data_dir), output)
+    if plot and not draws_field:
+        comm.on_root(lambda: confusion.plot(predicted.summary, Path(plot)))
+    return predicted
 
+
+def _checked_store(
+    work: PredictionJob, output: str | Path, data: Any, data_dir: str | None
+) -> FolderStore:
+    """As `_open_store`, unless the output would replace or join the data."""
     store = _open_store(work, output)
     if isinstance(data, str):
         data_paths = [path.resolve() for path in data_files(data, data_dir)]
@@ -122,7 +141,16 @@ def predictions(
         raise UsageError(
             f"--output {output} would be among the files of the data; write it to another folder"
         )
-    return _predict_into_file(work, store, output)
+    return store
+
+
+def _plot_field(work: PredictionJob, path: Path) -> None:
+    restored = work.restored
+    if restored.mesh.dp.rank == 0:
+        x, target = next(work.data.parts())().take(np.arange(1))
+        if target is None:
+            raise UsageError("--plot compares a prediction with its label, but the data have none")
+        field_plot.plot(restored.predictor, DataSpec.parse(restored.encoding), x, target, path)
 
 
 def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
@@ -132,8 +160,13 @@ def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
     identity = [work.restored.digest, work.data.identity, work.top, mesh.sizes[1:]]
     identity += [column.array.shape for column in work.empty_columns if column.array.ndim > 1]
     path = Path(os.path.expanduser(output))
+    file_format = None
+    if path.suffix == ".nc":
+        file_format = netcdf.output_format(DataSpec.parse(work.restored.encoding), work.data)
     store = work.comm.on_all(
-        lambda: FolderStore(path, identity, work.data.style, mesh.dp.rank, mesh.dp.size)
+        lambda: FolderStore(
+            path, identity, work.data.style, mesh.dp.rank, mesh.dp.size, file_format
+        )
     )
     store.format.streams(work.empty_columns)  # refuses columns that the format cannot hold
     return store
@@ -166,6 +199,8 @@ def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
     )
     if inputs.targets > 1:
         data = data._replace(target_unit=(1.0,) * inputs.targets)
+    if inputs.target_shape:
+        data = data._replace(target_unit=np.ones(inputs.target_shape))
     built = called_with("model", model, data, "data set")
     if is_module(built):
         from hpcai.torch import modules  # the user has imported PyTorch already

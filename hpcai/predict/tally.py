@@ -28,8 +28,7 @@ def tally_to_json(tally: Tally) -> dict[str, Any]:
         fields["counts"] = tally.counts.tolist()
     fields["quantities"] = None
     if moments is not None:
-        n, *arrays = moments
-        fields["quantities"] = [n, *(array.tolist() for array in arrays)]
+        fields["quantities"] = [np.asarray(part).tolist() for part in moments]
     return fields
 
 
@@ -40,8 +39,7 @@ def tally_from_json(fields: dict[str, Any]) -> Tally:
         counts = np.array(fields["counts"], np.int64)
     moments = None
     if fields["quantities"] is not None:
-        n, *lists = fields["quantities"]
-        moments = RegressionMoments(n, *map(np.array, lists))
+        moments = RegressionMoments(*map(np.array, fields["quantities"]))
     return Tally(
         fields["targets"], fields["loss"], fields["correct"], fields["weight"], counts, moments
     )

@@ -198,6 +198,7 @@ def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
     logits = scores.scores(restored, x)
     predicted = scores.predictions(restored, logits)
     if not restored.encoding["classes"]:
+        predicted[~np.isfinite(logits).reshape(len(x), -1).all(1)] = np.nan  # see `has_answer`
         return {"quantity": predicted.astype(np.float64)}
     if predicted.dtype == bool:  # a label is spelled as in the model's list of classes
         predicted = np.array(scores.class_names(restored))[logits.argmax(1)]

@@ -21,6 +21,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
+from hpcai.inference.row_engine import has_answer
 from hpcai.serve import parsing
 from hpcai.serve.errors import HttpError
 
@@ -319,7 +320,7 @@ def response_chunks(
     Raises: HttpError.
     """
     requested = request.outputs or dict.fromkeys(outputs, request.binary)
-    if any(x.dtype.kind == "f" and not np.isfinite(x).all() for x in outputs.values()):
+    if any(x.dtype.kind == "f" and not has_answer(x).all() for x in outputs.values()):
         # A label would be arbitrary.
         raise HttpError(
             400,
@@ -361,6 +362,8 @@ def _json_chunks(
             for offset in range(0, len(flat), JSON_CHUNK):
                 separator = ", " if offset else ""
                 json_list = json.dumps(flat[offset : offset + JSON_CHUNK].tolist())
+                if x.dtype.kind == "f":  # masked cells
+                    json_list = json_list.replace("NaN", "null")
                 yield (separator + json_list[1:-1]).encode()  # without the list's brackets
             yield b"]}"
         prefix = ", "

@@ -66,9 +66,19 @@ def model(
     def build(data: Any) -> Model:
         loss_function = loss or _default_loss(data)
         field = np.shape(getattr(data, "target_unit", 1))
-        return _external(module, loss_function, reduction, weight, not data.context, field)
+        is_masked = "mask" in ((getattr(data, "encoding", None) or {}).get("label") or {})
+        if is_masked:
+            loss_function = functools.partial(_without_nan, loss_function)
+        built = _external(module, loss_function, reduction, weight, not data.context, field)
+        return built._replace(loss=built.loss._replace(takes_nan=is_masked))
 
     return build
+
+
+def _without_nan(loss: Loss, y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+    """Return the loss with its prediction in place of each target of NaN; see nn/fields.py."""
+    filler = y.detach().reshape(target.shape) if y.numel() == target.numel() else 0.0
+    return loss(y, torch.where(target.isnan(), filler, target))
 
 
 def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:

@@ -16,6 +16,7 @@ from hpcai.comm import Communicator, votes
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
+from hpcai.data.spec import DataSpec
 from hpcai.errors import RankMismatch
 from hpcai.nn.metrics import (
     MAX_LISTED,
@@ -34,7 +35,7 @@ from hpcai.train.history import Evaluation
 from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import trace
+from hpcai.train.reporting import field_plot, trace
 from hpcai.train.sampling import sample_text
 from hpcai.train.setup import data
 from hpcai.train.training import Training
@@ -196,6 +197,8 @@ def finish(training: Training) -> RunResult:
     )
     with training.replica.agreed():
         text = _sample_text(training)
+        if training.plan.outputs.plot:
+            _plot_field(training)
         metrics = _detailed_metrics(training) | _early_stopping_summary(training)
     last_checkpoint = training.saver.store.path(naming.name_of(training.progress.step))
 
@@ -217,6 +220,16 @@ def finish(training: Training) -> RunResult:
         record=training.reporter.record,
         comm=training.comm,
     )
+
+
+def _plot_field(training: Training) -> None:
+    """Draw the first test sample if it is a field. Collective, since ZeRO gathers the weights."""
+    spec = DataSpec.of(training.dataset)
+    replica = training.replica
+    if field_plot.is_field(spec):
+        x, target = training.dataset.source(train=False).gather(np.arange(1), replica.params.dtype)
+        path = None if replica.mesh.dp.rank else training.folder / field_plot.FILE
+        field_plot.plot(_predictor(replica), spec, x, target, path)
 
 
 def _sample_text(training: Training) -> str:

@@ -86,6 +86,11 @@ def stacked(batch: Columns, names: Sequence[str]) -> Array:
         for cell in cells:
             if not isinstance(cell, (int, float, Decimal, np.number, np.bool_)):
                 raise DataError(f"column {name!r}: expected numbers, got {short_repr(cell)}")
+    field = max((cells.shape for cells in columns), key=len)
+    # A number for each sample becomes a channel.
+    columns = [
+        np.broadcast_to(cells, field[::-1]).T if cells.ndim == 1 else cells for cells in columns
+    ]
     if len({cells.shape for cells in columns}) > 1:
         dims = name_list([str(cells.shape[1:]) for cells in columns])
         raise DataError(f"expected one shape in {name_list(names)}, got {dims}")

@@ -94,7 +94,8 @@ class FileOptions(NamedTuple):
         name: of the data set.
         dtype: of the model's inputs.
         reading: the options on columns and labels, and the checkpoint's model to follow.
-        for_own_model: whether a user's model gets the samples. Only bytes are then scaled.
+        for_own_model: whether a user's model gets the samples. Only bytes are then scaled, and
+            arrays of targets that no loader of the user has prepared.
         numbers_only: whether texts and dates are inputs only if the options or the checkpoint ask
             for them.
     """
@@ -168,7 +169,8 @@ class TrainingRows:
 
     def __init__(self, source: FileSource):
         self.source = source
-        self.first_ids = np.arange(min(PROBED, len(source)))
+        affordable = FITTED_BYTES * len(source) // source.feed.index.size
+        self.first_ids = np.arange(min(PROBED, len(source), 1 + affordable))
         self.first = source.values(self.first_ids)
 
     @functools.cached_property
@@ -218,7 +220,10 @@ def _random_samples(index: SourceIndex, count: int) -> Array:
     rng = random.generator(0, FITTING_STREAM)
     blocks = rng.permutation(len(index.rows))[:MAX_FITTED_BLOCKS]
     affordable_blocks = int(np.searchsorted(np.cumsum(index.sizes[blocks]), FITTED_BYTES))
-    blocks = np.sort(blocks[: max(affordable_blocks, MIN_FITTED_BLOCKS)])
+    needed_blocks = 1 + np.searchsorted(
+        np.cumsum(index.rows[blocks]), array_scales.MIN_INSPECTED_FIELDS
+    )
+    blocks = np.sort(blocks[: max(affordable_blocks, int(needed_blocks), MIN_FITTED_BLOCKS)])
     samples = int(index.rows[blocks].sum())
     chosen = np.sort(rng.choice(samples, min(count, samples), replace=False))
     return numbering(index.starts, blocks)(chosen)
@@ -303,12 +308,19 @@ def _regression_label(rows: TrainingRows, names: list[str], options: FileOptions
     is_array = np.size(rows.first[names[0]][0]) > 1
     impute = options.reading.impute if is_array else None
     values = rows.stacked(names, impute, can_impute=is_array)
-    is_scaled = not options.for_own_model or bool(options.model.label or impute)
+    is_prepared = options.for_own_model and (options.numbers_only or not is_array)
+    is_scaled = not is_prepared or bool(options.model.label or impute)
     warnings = fill_warning(name, values)
+    if not is_scaled and array_scales.far_features(values).any():
+        warnings += (
+            f"{name} is far from 1 in size, and is not scaled for your own model; scale it",
+        )
     if is_array:
         label = array_scales.unscaled_label(values.shape[1:])
         if is_scaled:
-            label = array_scales.array_label(values, impute)
+            label = array_scales.array_label(
+                values, impute, options.reading.convolves and values.ndim > 2
+            )
         label |= {"name": name, "values": names} if names[1:] else {"name": name}
     else:
         columns = []
@@ -545,6 +557,12 @@ def fit_inputs(
         return _table_inputs(rows, chosen, others, options)
     if not names:
         raise _no_inputs(options)
+    field = rows.first[unused[0]].shape[1:]
+    convolves = options.reading.convolves and has_arrays and len(field) > 1
+    if convolves and not model.shape:
+        numbers = [name for name in others if rows.first[name].ndim == 1]
+        names += [name for name in numbers if rows.first[name].dtype.kind == "f"]
+    options = options._replace(reading=options.reading._replace(convolves=convolves))
     follows_model = has_models_columns or not model.inputs or has_arrays
     inputs = _array_inputs(rows, names, has_arrays, options, follows_model)
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
@@ -635,7 +653,9 @@ def _array_inputs(
     is_prepared = options.for_own_model or (x.ndim > 2 and rows.source.plain.steps)
     if not follows_model and (impute or not is_prepared):
         x = rows.stacked(names, impute)
-        fields = array_scales.input_scales(x, impute, rows.is_complete)
+        fields = array_scales.input_scales(
+            x, impute, rows.is_complete, has_arrays and options.reading.convolves
+        )
         inputs.encoding.update(fields)
         notes = (array_scales.STANDARDIZED,) if fields else ()
         return inputs._replace(notes=notes, warnings=fill_warning(name_list(names), x))

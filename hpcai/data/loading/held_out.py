@@ -70,12 +70,15 @@ def divide(indexes: Mapping[str, SourceIndex], validation: Validation | None) ->
 
 def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceIndex, SourceIndex]:
     """Return (remaining, held out): held out for validation, or for testing if that is None."""
-    if index.samples <= MAX_SHUFFLED:
+    is_forecast = (index.format.options.axes or {}).get("lead")
+    if index.samples <= MAX_SHUFFLED or is_forecast:
         if index.samples < 2:
             raise DataError(
                 f"{index.name}: expected a sample for training and one to hold out, got only 1"
             )
         held_out_ids = _held_out_ids(index.samples, validation)
+        if is_forecast:  # the last in time
+            held_out_ids = np.arange(index.samples - len(held_out_ids), index.samples)
         return index.subset(held_out_ids, invert=True), index.subset(held_out_ids)
     num_blocks = len(index.rows)
     if num_blocks < MIN_BLOCKS:

@@ -367,18 +367,7 @@ def build_splits(
     ranks.on_all(lambda: media.require_for(columns))
     first_index = next(iter(indexes.values()))
     duplicate_warnings = _duplicate_warnings(list(indexes.values()), ranks)
-
-    def all_warnings() -> list[str]:
-        warnings = [*listing.warnings(splits), *duplicate_warnings]
-        shards = (shard for index in indexes.values() for shard in index.shards)
-        if unused := {name for shard in shards for name in shard.unused}:
-            warnings.append(
-                f"{listing.name}: left out coordinates and arrays without numbers for each sample: "
-                f"{name_list(sorted(unused))}"
-            )
-        return warnings
-
-    first_index.left_out = ranks.on_root(all_warnings)
+    first_index.left_out = ranks.on_root(lambda: [*listing.warnings(splits), *duplicate_warnings])
     return indexes
 
 
@@ -406,6 +395,7 @@ def _build_split(listing: Listing, reader: FileFormat, ranks: WorkGroup) -> Sour
         for reason in shard.skipped
     ]
     shards = [shard for shard in shards if any(shard.rows)]
+    shards = ranks.on_all(lambda: shards and reader.joined(shards, listing.remarks))
     checksums = _checksums(reader, shards, ranks)
     return ranks.share(lambda: _merge_shards(listing, reader, shards, broken, checksums))
 

@@ -83,6 +83,7 @@ class Listing:
         missing: by name, those of `files` that do not exist, each with the reason to expect it.
         counts: by name, a file's number of samples, and the metadata file that states it.
         doubts: warnings about files that are read although they may be stale.
+        remarks: the format's warnings, one for each subject.
         partitions: the columns whose values are in folder names.
     """
 
@@ -101,6 +102,7 @@ class Listing:
         self._gaps: list[DataFile] = []
         self.places = places
         self.doubts: list[str] = []
+        self.remarks: dict[str, str] = {}
         self._root, found = _find(places, storage)
         self._places = {entry.path: place for place, entries in found for entry in entries}
         entries = [entry for _, group in found for entry in group]
@@ -410,6 +412,7 @@ class Listing:
             gaps = [*dict.fromkeys(self._gaps)]
             yield f"did not find {describe(gaps, 'that the others imply')}"
         yield from self.doubts[:NAMED_FILES]
+        yield from map(printable, self.remarks.values())
         by_split = ([file for file in self._select(split) if file.size] for split in splits)
         if self._options.is_ordered and any(self._by_number(files) != files for files in by_split):
             order = "2 before 10" if self._options.listing == BY_NUMBER else "10 before 2"

@@ -21,7 +21,7 @@ from hpcai.data.loading.encoders import (
 )
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.fitting import FileOptions, FittedInputs, FittedLabel, TrainingRows
-from hpcai.data.loading.formats.named_arrays import NamedArrays
+from hpcai.data.loading.formats.named_arrays import JoinedBlock, NamedArrays
 from hpcai.data.loading.formats.npy import TOKENS, Npy
 from hpcai.data.preprocessing import label_unit
 from hpcai.data.spec import DataSpec
@@ -75,6 +75,9 @@ def dataset_of(
         if isinstance(index.format, Npy) and index.format.options.ignore:
             record["unread_npy"] = [*index.format.options.ignore]
         encoding = dataset.encoding or {"label": None}
+        if isinstance(index.shards[0].layout, JoinedBlock):
+            encoding["axes"] = index.format.options.axes
+            storage = f"along {index.shards[0].layout.sample_axis[0]} (--sample-dim), {storage}"
         dataset = dataset._replace(
             encoding=encoding | {held_out.FILES: record, "listing": index.format.options.listing}
         )

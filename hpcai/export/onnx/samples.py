@@ -15,6 +15,7 @@ from hpcai.data.preprocessing import (
     label_scale,
     label_shape,
     scale_of,
+    unpacked,
 )
 from hpcai.data.spec import DataSpec
 from hpcai.export.onnx.graph import Graph
@@ -130,6 +131,8 @@ def write(graph: Graph, encoding: Encoding, scores: str) -> None:
 
     label = DataSpec.parse(encoding).output_label
     mean, std, exponent = label_scale(label)
+    if "mask" in label:
+        mean = np.where(unpacked(label["mask"], bool, mean.shape), np.nan, mean)
     shape = label_shape(label) if len(mean) > 1 else ()
     x = graph.add("Cast", scores, to=_F64)
     x = graph.add("Mul", x, graph.constant(std))

@@ -16,7 +16,7 @@ from hpcai.compress.codec import Codec
 from hpcai.core.arena import Layout
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.nn import models, packed
+from hpcai.nn import fields, models, packed
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.split_linears import with_split_linears
@@ -125,6 +125,7 @@ def build_model(settings: ModelSettings, dataset: Dataset, split: Split = UNSPLI
     Raises: UsageError.
     """
     model = _build_model(settings, dataset, split)
+    model = fields.with_masked_targets(model, (dataset.encoding or {}).get("label") or {})
     if settings.builtin is None or not settings.builtin.is_language:
         model = with_split_linears(model, split)
         split = UNSPLIT  # all other layers have whole rows
@@ -135,8 +136,9 @@ def build_model(settings: ModelSettings, dataset: Dataset, split: Split = UNSPLI
 def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Model:
     """Return the built-in model or the user's own, before class weights and packing."""
     if settings.builtin is not None:
-        shape = ModelInputs.parse(dataset.inputs).model_shape
-        return settings.builtin.build(shape, dataset.classes, split, dataset.outputs)
+        inputs = ModelInputs.parse(dataset.inputs)
+        targets = inputs.target_shape or dataset.outputs
+        return settings.builtin.build(inputs.model_shape, dataset.classes, split, targets)
     if settings.is_private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
     assert settings.own is not None

@@ -27,7 +27,7 @@ from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays, restoring
 
-WRITTEN = (*RUN_FILES, "loss.png", *COMPANION_FILES, ledger.FILE)
+WRITTEN = (*RUN_FILES, "loss.png", "field.png", *COMPANION_FILES, ledger.FILE)
 """The names of the files and folders that a run writes into its folder."""
 
 

@@ -48,7 +48,7 @@ from hpcai.parallel.mesh import Sizes
 from hpcai.reduce import FOR_SHARDS, MAX_CONTRIBUTIONS, by_name, codec_table, robust
 from hpcai.strategies import named as strategies
 from hpcai.train.options import privacy
-from hpcai.train.options.options import FINE_TUNING, SMALL_TABLE, Options
+from hpcai.train.options.options import FIELDS, FINE_TUNING, SMALL_TABLE, Options
 from hpcai.train.options.own_name import is_own, is_own_codec
 from hpcai.train.options.readers import known_signals
 
@@ -130,7 +130,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     *(({name: ON}, {"data": _or_own(data_of(names_with_option(name)))}) for name in TABLE_OPTIONS),
     *(
         ({name: ON}, {"data": data_of(names_with_option(name))})
-        for name in ("data_memory", "skip_broken")
+        for name in ("data_memory", "skip_broken", "sample_dim", "lead")
     ),
     ({"data": data_of(names_with_option("data_memory"))}, _FOR_LOADERS),
     ({"weight_column": ON}, {"class_weights": OFF, "teacher": OFF, "model": other_than(*SPARSE)}),
@@ -321,7 +321,7 @@ def check(options: Options) -> None:
     """Raise UsageError for options that do not work together, on whatever mesh."""
     _check_reducers(options)
     _check_signals(options)
-    automatic = FINE_TUNING if fine_tunes(options) else SMALL_TABLE
+    automatic = FINE_TUNING if fine_tunes(options) else SMALL_TABLE | FIELDS
     for name in options.auto_options or ():
         if name not in automatic:
             raise UsageError(f"--auto-options: expected some of {', '.join(automatic)}, got {name}")

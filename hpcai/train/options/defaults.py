@@ -7,10 +7,11 @@ from collections.abc import Collection
 from typing import Any
 
 from hpcai.data import sources
+from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.strategies import named as strategies
 from hpcai.train.options import compatibility, own_name
-from hpcai.train.options.options import FINE_TUNING, OWN_LR, SMALL_TABLE, Options
+from hpcai.train.options.options import FIELDS, FINE_TUNING, OWN_LR, SMALL_TABLE, Options
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,7 +55,7 @@ def filled(options: Options, given: Collection[str]) -> Options:
     is_elastic = options.elastic != "never"
     mirrors_shards = is_elastic and strategies.shards(options.strategy, options.zero)
     computed = {
-        "auto_options": _auto_options(options, model, given),
+        "auto_options": _auto_options(options, model, given) + _for_fields(options, given),
         "epochs": 20 if options.steps is None else None,
         "lr": default_lr(options.optimizer),
         "redundancy": int(mirrors_shards),
@@ -92,6 +93,29 @@ def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple
     if options.optimizer != "adam" or options.loss_reduction != "mean":
         excluded.add("weight_decay")
     return tuple(name for name in SMALL_TABLE if name not in excluded)
+
+
+def _for_fields(options: Options, given: Collection[str]) -> tuple[str, ...]:
+    """Return the options that get other defaults if inputs and targets are fields on one grid."""
+    may_be_fields = sources.form_of(options.data) == "arrays" or own_name.is_own(options.data)
+    needs_mlp = {
+        "model",
+        *MODELS["mlp"].options,
+        "private",
+        "teacher",
+        "quantize",
+        "prune",
+        "lora_rank",
+    }
+    is_open = not needs_mlp & {*given} and "tp" not in options.mesh and "pp" not in options.mesh
+    if options.model != "fcn" and not (may_be_fields and is_open):
+        return ()
+    excluded = set(given)
+    if options.optimizer not in ("adam", "adamw"):
+        excluded.add("lr")
+    if options.strategy != "sync" or options.private or options.compress == "reproducible":
+        excluded.add("micro_batches")
+    return tuple(name for name in FIELDS if name not in excluded)
 
 
 def default_lr(optimizer: str) -> float:

@@ -97,6 +97,15 @@ RENAMED = {
 OWN_LR = 1e-3
 """The default learning rate of a user's own optimizer."""
 
+FIELDS: dict[str, Any] = {
+    "model": "fcn",
+    "channels": (16,),
+    "batch": 8,
+    "micro_batches": 1,
+    "lr": 0.01,
+}
+"""The defaults from field to field; planning/field_defaults.py fits the batch to grid and ranks."""
+
 SMALL_TABLE: dict[str, Any] = {
     "hidden": (128,),
     "weight_decay": 4.5,
@@ -185,7 +194,8 @@ class Options:
     impute: Literal["mean"] | None = _data(
         None,
         "tables: fill in missing values: a number becomes its column's mean, and rows without a "
-        "label are dropped (default: these are errors)",
+        "label are dropped; masked cells of a field's target are left out (default: these are "
+        "errors)",
     )
     missing_values: tuple[str, ...] | None = _data(
         None,
@@ -218,10 +228,23 @@ class Options:
     weight_column: str | None = _data(
         None, "tables: the column with each row's weight in the training loss", metavar="NAME"
     )
+    sample_dim: str | None = _data(
+        None,
+        "HDF5, NetCDF, Zarr: the dim along which the samples lie, or 'file' for one sample in "
+        "each file (default: the first dim, unless it is one of space)",
+        metavar="NAME",
+    )
+    lead: int | None = _data(
+        None,
+        "HDF5, NetCDF, Zarr: predict the label, or else all fields, so many steps later, and test "
+        "on the last samples in time",
+        integer(1, 1 << 30),
+    )
     auto_options: tuple[str, ...] | None = _data(
         None,
         "the options that get other defaults, or '' for none (default: those that are not given, "
-        f"of {', '.join(SMALL_TABLE)} for a table of at most {SMALL_TABLE_ROWS:,} rows, and of "
+        f"of {', '.join(SMALL_TABLE)} for a table of at most {SMALL_TABLE_ROWS:,} rows, of "
+        f"{', '.join(FIELDS)} for fields, and of "
         f"{', '.join(FINE_TUNING)} for fine-tuning a language model)",
         names,
         metavar="OPTION,...",
@@ -281,7 +304,7 @@ class Options:
         "the model; gpt and llama need text, logistic and fm need "
         f"{' or '.join(kinds(names_with_form('sparse', 'table')))}; your own function may take "
         "the data set as its argument (default: gpt for text, logistic for "
-        f"{' or '.join(kinds(names_with_form('sparse')))}, else mlp)",
+        f"{' or '.join(kinds(names_with_form('sparse')))}, fcn for fields on one grid, else mlp)",
         choice_or_own(*MODELS),
         metavar="NAME",
     )
@@ -732,7 +755,10 @@ class Options:
         number(min=0),
         metavar="GRAMS",
     )
-    plot: bool = _output(False, "plot the loss to loss.png in the run's folder (needs matplotlib)")
+    plot: bool = _output(
+        False,
+        "plot the loss to loss.png, and a field to field.png, in --run-dir (needs matplotlib)",
+    )
     trace_file: str | None = _output(
         None,
         "write the last step's timeline to this file, in Chrome's trace format; --plot adds a "

@@ -128,6 +128,9 @@ def _reading(options: Options) -> DataOptions:
         time=options.time_column,
         weight=options.weight_column,
         validation_if_small=validation_if_small,
+        sample_dim=options.sample_dim,
+        lead=options.lead or 0,
+        convolves=options.model == "fcn" or "model" in (options.auto_options or ()),
     )
 
 

@@ -29,7 +29,14 @@ from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
 from hpcai.train.plan import TrainingPlan
-from hpcai.train.planning import checks, fine_tuning, from_options, kept_zeros, small_table
+from hpcai.train.planning import (
+    checks,
+    field_defaults,
+    fine_tuning,
+    from_options,
+    kept_zeros,
+    small_table,
+)
 from hpcai.train.private import budget
 from hpcai.train.reporting import curve, outputs, provenance
 from hpcai.train.setup import auto_compress, data, data_files, memory_check
@@ -166,7 +173,7 @@ def _with_data(
 def _load(
     options: Options, origins: Origins, comm: Communicator, ranks: int
 ) -> tuple[Dataset, dict[str, Any]]:
-    """Return the checked data set, and the defaults that it gets if it is a small table.
+    """Return the checked data set, and the defaults that it gets for fields or a small table.
 
     Collective.
     """
@@ -177,15 +184,21 @@ def _load(
         # The call is made for its checks and notes. All ranks have the data set, so return only
         # its name, which on_root broadcasts.
         WorkGroup(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)
-        return dataset, {"auto_options": ()}
+        chosen = comm.on_root(lambda: field_defaults.choose(options, origins, dataset, ranks))
+        return dataset, chosen or {"auto_options": ()}
     dataset = data.broadcast_dataset(
         comm,
         lambda: prepare(options, origins, ranks),
         lambda: load_local(options, origins, fits_scales=False),
         function=data.function_of(settings),
     )
-    chosen = WorkGroup(comm).on_root(lambda: small_table.choose(options, origins, dataset))
+    chosen = WorkGroup(comm).on_root(lambda: _defaults(options, origins, dataset, ranks))
     return dataset, chosen
+
+
+def _defaults(options: Options, origins: Origins, dataset: Dataset, ranks: int) -> dict[str, Any]:
+    for_fields = field_defaults.choose(options, origins, dataset, ranks)
+    return for_fields or small_table.choose(options, origins, dataset)
 
 
 def prepare(
@@ -199,7 +212,7 @@ def prepare(
     if options.plot:
         curve.require_matplotlib()
     dataset = opened or load_local(options, origins)
-    options = _override(options, small_table.choose(options, origins, dataset))
+    options = _override(options, _defaults(options, origins, dataset, ranks))
     checks.require_data(options, dataset, ranks)
     train_source = dataset.samples[0] if dataset.samples else None
     if options.strategy == "hogwild" and isinstance(train_source, SparseRows):

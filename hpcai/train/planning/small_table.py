@@ -67,7 +67,7 @@ def choose(options: Options, origins: Origins, dataset: Dataset) -> dict[str, An
         return inherited_values
     skipped = () if dataset.validates else ("validation", "patience")
     names = inherited_values.get("auto_options", options.auto_options) or ()
-    values = {name: SMALL_TABLE[name] for name in names if name not in skipped}
+    values = {name: SMALL_TABLE[name] for name in names if name in SMALL_TABLE.keys() - skipped}
     if "weight_decay" in values:
         per_sample = values["weight_decay"] / dataset.train_samples
         values["weight_decay"] = float(f"{per_sample:.2g}")  # two digits, since it is printed
@@ -79,5 +79,7 @@ def note(options: Options, dataset: Dataset) -> str:
     chosen = chosen_flags(options)
     if not chosen:
         return ""
+    if options.model == "fcn":
+        return f"from field to field the defaults are {chosen}"
     rows = counted(dataset.train_samples, "training row")
     return f"for a table of only {rows} the defaults are {chosen}"

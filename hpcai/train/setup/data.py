@@ -169,7 +169,11 @@ def _load(settings: DataSettings, reading: DataOptions, fits_scales: bool) -> Da
     if settings.for_own_model and not reading.impute and "sampled" not in (reading.like or {}):
         return dataset
     dataset = scaled_samples.fit_encoding(arrays.with_flat_labels(dataset), reading)
-    return dataset if reading.like else arrays.standardize_if_needed(dataset, reading.impute)
+    return (
+        dataset
+        if reading.like
+        else arrays.standardize_if_needed(dataset, reading.impute, reading.convolves)
+    )
 
 
 def load_tokens(

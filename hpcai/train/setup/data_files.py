@@ -6,6 +6,7 @@ These are --data data-files:PATH and token-files:PATH, and loaders that are give
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import sys
 from collections.abc import Callable, Sequence
@@ -14,9 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
+from hpcai.core.options import flag
+from hpcai.core.text import name_list
 from hpcai.data import old_checkpoints, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents
+from hpcai.data.options import DataOptions
+from hpcai.data.spec import NEXT
 from hpcai.data.text import BYTES, FILE, Tokens, require_one_vocabulary
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.checkpoints.origins import Origins
@@ -105,7 +110,9 @@ def dataset(
         warnings.clear()
         if loaders:
             return _sources_of_loaders(loaders, settings, comm, rule, warnings)
-        return _open(settings, comm, vocabulary, rule, warnings)
+        return _open(
+            settings, comm, vocabulary, rule, warnings, _axes(settings.reading, like, bool(resumed))
+        )
 
     like = old_checkpoints.encoding_of(resumed or parent)
     stored = resumed.get("data") or {}
@@ -117,15 +124,53 @@ def dataset(
     train_source = parts[0]
     if resumed_window and train_source.window:
         train_source.window = resumed_window
+    reading = settings.reading._replace(like=like)
+    axes = train_source.feed.index.format.options.axes or {}
+    if (reading.lead or reading.sample_dim) and not axes.get("variables"):
+        raise UsageError("--lead and --sample-dim are for HDF5, NetCDF and Zarr; leave them out")
+    if reading.lead:
+        for name in {*axes["targets"]} - {*axes["variables"]}:
+            raise UsageError(
+                f"--label-column: expected some of {name_list([*axes['variables']])}, got {name}"
+            )
+        reading = reading._replace(
+            label=",".join(name + NEXT for name in axes["targets"]), task="regression"
+        )
     options = fitting.FileOptions(
         name=own_name.short_name(settings.source),
         dtype=settings.loader.dtype,
-        reading=settings.reading._replace(like=like),
+        reading=reading,
         for_own_model=settings.for_own_model,
         numbers_only=bool(loaders),
     )
     result = training.dataset_of(parts, options, tokenizer)
     return result._replace(warnings=(*warnings, *result.warnings))
+
+
+def _axes(
+    reading: DataOptions, like: dict[str, Any] | None, resumes: bool
+) -> dict[str, Any] | None:
+    """Return how named arrays are read: in the layout of the earlier model, if there is one.
+
+    Raises: UsageError if a resumed run gets other samples.
+    """
+    earlier = copy.deepcopy((like or {}).get("axes", {}))
+    chosen = {"sample_dim": reading.sample_dim, "lead": reading.lead}
+    for name, value in chosen.items():
+        if resumes and (value or None) != (earlier.get(name) or None):
+            raise UsageError(
+                f"{flag(name)}: expected {earlier.get(name) or 'none'}, as in the resumed run, got "
+                f"{value or 'none'}; for a new run from its model give --weights"
+            )
+    if like and not earlier and not any(chosen.values()):
+        return None  # the model knows its cells by their positions
+    label = reading.label
+    return chosen | {
+        "targets": label.split(",") if isinstance(label, str) else label and [*label],
+        "ignored": [*reading.ignore],
+        "variables": earlier.get("variables", {}),
+        "coordinates": earlier.get("coordinates", {}),
+    }
 
 
 def _with_stored_files(
@@ -169,7 +214,12 @@ def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> 
 
 
 def _open(
-    settings: DataSettings, comm: Communicator, vocabulary: int, rule: str, warnings: list[str]
+    settings: DataSettings,
+    comm: Communicator,
+    vocabulary: int,
+    rule: str,
+    warnings: list[str],
+    axes: dict[str, Any] | None,
 ) -> list[FileSource]:
     """Open the splits of --data KIND:PATH, within one memory limit. Collective.
 
@@ -201,6 +251,7 @@ def _open(
         ignore=ignored,
         as_table=True,
         listing=rule,
+        axes=axes,
     )
     if vocabulary:
         reading = reading._replace(

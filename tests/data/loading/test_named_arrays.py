@@ -124,7 +124,7 @@ def test_fills_packing_and_coordinates_are_those_of_xarray(tmp_path, kind):
             dataset.to_netcdf(path, format=NETCDF[kind], encoding=encoding, unlimited_dims=["time"])
         else:
             dataset.to_zarr(path, zarr_format=int(kind[0]), encoding=encoding)
-    with pytest.warns(UserWarning, match="left out .*: hour, land, time.* y$"):
+    with pytest.warns(UserWarning, match="left out .*: land$"):
         (batch,) = files.alone(path, shuffle=False)
     assert batch.keys() == encoding.keys()
     for values in batch.values():
@@ -162,9 +162,9 @@ def test_the_ranks_together_read_each_chunk_once(tmp_path, monkeypatch, cache):
     chunks = []
     read = h5py.Dataset.__getitem__
 
-    def counting(array, rows):
-        chunks.extend({(array.name, row // 3) for row in range(40)[rows]})
-        return read(array, rows)
+    def counting(array, where):
+        chunks.extend({(array.name, row // 3) for row in range(40)[where[0]]})
+        return read(array, where)
 
     def epoch(comm):
         loader = hpcai.data.loader(tmp_path, 8, comm, columns=["x"], cache=cache)

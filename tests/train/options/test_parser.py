@@ -88,7 +88,7 @@ def test_hidden(text, numbers):
         ),
         (
             ["--model", "transformer"],
-            "--model: expected one of softmax, mlp, cnn, resnet, gpt, llama, logistic, fm, or "
+            "--model: expected one of softmax, mlp, cnn, resnet, fcn, gpt, llama, logistic, fm, or "
             "package.module:function, got 'tr",
         ),
         (

@@ -38,7 +38,7 @@ LAST_BITS = (
 DATA = (
     "data tokenizer hash_bits label_column ignore_columns categorical_columns impute task "
     "image_channels teacher data_memory skip_broken columns missing_values decimal encoding "
-    "no_header group_column time_column weight_column auto_options"
+    "no_header group_column time_column weight_column auto_options sample_dim lead"
 )
 
 
@@ -139,6 +139,8 @@ REFUSED = {
     "encoding": "--encoding utf-8",
     "data_memory": "--data-memory 1GB",
     "skip_broken": "--skip-broken",
+    "sample_dim": "--sample-dim time",
+    "lead": "--lead 1",
     "lora_rank": "--lora-rank 8",
     "lora_alpha": "--lora-alpha 8",
     "lora_targets": "--lora-targets qkv",
@@ -174,7 +176,10 @@ IDLE = [
         "--activation gelu --model softmax",
         "--activation does nothing with --model softmax; it is for --model mlp",
     ),
-    ("--channels 4", "--channels does nothing with --model mlp; it is for --model cnn or resnet"),
+    (
+        "--channels 4",
+        "--channels does nothing with --model mlp; it is for --model cnn, resnet or fcn",
+    ),
     (
         "--dropout 0.5",
         "--dropout does nothing with --model mlp; it is for --model resnet, gpt or llama",

@@ -459,6 +459,7 @@ NO_PATHS = {
     "group_column",
     "time_column",
     "weight_column",
+    "sample_dim",
     "data",
     "label_column",
     "model",

@@ -49,6 +49,7 @@ class ReadOptions(NamedTuple):
         listing: one of LISTINGS.
         is_ordered: whether the user sees the samples in the order of the files.
         unread_npy: columns to ignore if they are .npy files. They need not exist.
+        axes: the run's layout of named arrays (axes.py); None reads arrays as they are stored.
     """
 
     block_limit: int
@@ -64,10 +65,12 @@ class ReadOptions(NamedTuple):
     listing: str = BY_NUMBER
     is_ordered: bool = False
     unread_npy: Sequence[str] = ()
+    axes: dict[str, Any] | None = None
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""
-        return (self.columns is None or column in self.columns) and column not in self.ignore
+        ignored = self.axes["ignored"] if self.axes else self.ignore
+        return (self.columns is None or column in self.columns) and column not in ignored
 
 
 class FileShard(NamedTuple):
@@ -129,6 +132,10 @@ class FileFormat:
     def scan(self, shard: FileShard) -> FileShard:
         """Return the shard with its columns and blocks. Not called if `splits_by_folder`."""
         raise NotImplementedError
+
+    def joined(self, shards: list[FileShard], warnings: dict[str, str]) -> list[FileShard]:
+        """Return the shards to read for all scanned ones of a split. warnings: by their subject."""
+        return shards
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """Return a block's values by column, as `columns.to_stored` takes them."""

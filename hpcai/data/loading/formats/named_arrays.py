@@ -1,5 +1,6 @@
 """HDF5, NetCDF and Zarr: each array is a column, with the samples along its first axis.
 
+Training and predictions go by the names of the axes instead, if files have any (axes.py).
 h5py reads HDF5 and NetCDF-4, netCDF4 reads NetCDF-3, and zarr reads Zarr.
 """
 
@@ -8,18 +9,26 @@ from __future__ import annotations
 import base64
 import collections
 import contextlib
+import importlib
+import itertools
 import math
 import re
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.data.loading.columns import FileColumn, MissingValues
-from hpcai.data.loading.formats.format import FileFormat, FileShard, even_blocks
+from hpcai.core.text import name_list
+from hpcai.data.loading.columns import FileColumn, MissingValues, common_column
+from hpcai.data.loading.formats import axes as named
+from hpcai.data.loading.formats.axes import NamedArray
+from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, even_blocks
+from hpcai.data.loading.order import run_bounds
+from hpcai.data.loading.partitions import folder_values
 from hpcai.data.loading.splits import NAMED, SPLITS
 from hpcai.data.loading.storage import ZARR, DataFile
+from hpcai.data.spec import NEXT
 from hpcai.errors import DataError, UsageError
 
 _SPLIT_MARK = re.compile(r"^(train|test|val|validation)[/_]|_(train|test|val|validation)$")
@@ -35,6 +44,11 @@ _NETCDF_FILLS = {
     "u8": 18446744073709551614,
 }
 """NetCDF's default fill values. Most integers have one, so it does not make them floats."""
+
+_LACKS_FILTER = "\0filter"
+
+MAX_REREADS = 4
+"""Chunks that make an epoch unpack a file more often get a warning."""
 
 _lock = threading.Lock()
 """Guards `_latest` and all calls of the libraries, since netCDF4 is not thread-safe."""
@@ -66,15 +80,31 @@ class FileVariable(NamedTuple):
         names = {item.dimensions[0] for item in (self, other) if item.dimensions} - {None}
         return len(names) < 2 and self.array.shape[0] == other.array.shape[0]
 
-    def column(self, name: str) -> FileColumn:
-        """Return the column of its decoded values."""
+    def column(self, name: str, axis: int | None) -> FileColumn:
+        """Return the column of its decoded values, with the samples along this axis."""
+        shape = [length for i, length in enumerate(self.array.shape) if i != axis]
         if self.array.dtype.kind not in "buifc":
             return FileColumn(name, "text")
-        return FileColumn(name, "numbers", self.read(0, 0).dtype, self.array.shape[1:])
+        return FileColumn(
+            name, "numbers", self.read((slice(0),) * self.array.ndim).dtype, tuple(shape)
+        )
 
-    def read(self, start: int, stop: int) -> Any:
-        """Return some rows, decoded by the CF conventions. Raises: MissingValues."""
-        stored = self.array[start:stop]
+    @property
+    def dims(self) -> list[str]:
+        """The names of its axes, such as dim_1 for one that has none."""
+        return [
+            dim or f"dim_{i}" for i, dim in enumerate(self.dimensions or [""] * self.array.ndim)
+        ]
+
+    @property
+    def description(self) -> dict[str, str]:
+        """The attributes that predictions keep."""
+        keys = "units", "calendar", "long_name", "standard_name"
+        return {key: _text(self.attributes[key]) for key in keys if key in self.attributes}
+
+    def read(self, where: Any) -> Any:
+        """Return a part, decoded by the CF conventions. Raises: MissingValues."""
+        stored = np.atleast_1d(self.array[where])
         if stored.dtype.kind not in "buifc":
             return [cell.decode() if isinstance(cell, bytes) else cell for cell in stored.tolist()]
         attributes = self.attributes
@@ -101,7 +131,7 @@ class FileVariable(NamedTuple):
             )
         for fill in fills:
             for number in np.ravel(fill):
-                if number == number:  # NaN needs no replacing
+                if isinstance(number, np.number) and number == number:  # not a text, or NaN
                     values[stored == number.astype(code)] = np.nan
         if packing:
             values *= attributes.get("scale_factor", 1)
@@ -109,8 +139,26 @@ class FileVariable(NamedTuple):
         return values
 
 
+Pieces = list[tuple[NamedArray, range]]
+
+
+class JoinedBlock(NamedTuple):
+    """Samples that may lie in several files.
+
+    Attributes:
+        pieces: by column, the arrays and their rows.
+        sample_axis: the name of the samples' dim, its values here, and its attributes.
+    """
+
+    pieces: dict[str, Pieces]
+    sample_axis: tuple[str, Any, Any]
+
+
 class NamedArrays(FileFormat):
-    """A shard is one split of a file. Its layout has the array's name for each column."""
+    """A shard is one split of a file. Its layout has a `NamedArray` for each column.
+
+    With named axes, `joined` makes a shard of each block, whose layout is a `JoinedBlock`.
+    """
 
     name = "HDF5/NetCDF/Zarr"
     suffixes = (".h5", ".hdf5", ".nc", ".nc4", ZARR)
@@ -174,18 +222,10 @@ class NamedArrays(FileFormat):
             main = _main_variable(
                 {name: candidates[name] for name in filter(wants, candidates)} or candidates
             )
-            columns = {
-                name: variable.column(name)
-                for name, variable in candidates.items()
-                if variable.is_along(main)
-            }
-            # Unwanted columns count too, so that predictions find the blocks of training.
-            widest = candidates[max(columns, key=lambda name: columns[name].width)]
-            rows = even_blocks(
-                main.array.shape[0],
-                sum(column.width for column in columns.values()),
-                multiple=widest.chunks[0] if widest.chunks else 1,
-            )
+            arrays = self._arrays(file, paths, variables, coordinates, main)
+        columns = {name: array.column for name, array in arrays.items()}
+        # Unwanted columns count too, so that predictions find the blocks of training.
+        rows = _blocks(arrays.values(), len(next(iter(arrays.values())).times))
         width = sum(columns[name].width for name in filter(wants, columns))
         unused = [path for name, path in paths.items() if name not in columns]
         unused += splits.get("", ())
@@ -193,9 +233,122 @@ class NamedArrays(FileFormat):
             if not wants(name):  # the options may name it
                 columns.setdefault(name, FileColumn(name, "null"))
         sizes = [count * width for count in rows]
-        return FileShard(
-            shard.files, (*columns.values(),), rows, sizes, paths, unused=[*filter(wants, unused)]
-        )
+        unused = [path for path in unused if wants(path) and path not in coordinates]
+        return FileShard(shard.files, (*columns.values(),), rows, sizes, arrays, unused=unused)
+
+    def _arrays(
+        self,
+        file: DataFile,
+        paths: dict[str, str],
+        variables: dict[str, FileVariable],
+        coordinate_paths: set[str],
+        main: FileVariable,
+    ) -> dict[str, NamedArray]:
+        """Return by column the arrays that have the samples of `main`. Raises: UsageError."""
+        axes = self.options.axes
+        dim = ""
+        times: Any = range(main.array.shape[0])
+        coordinates = {}
+        if axes and (axes["lead"] or axes["sample_dim"] or any((main.dimensions or [])[1:])):
+            coordinates = _read_coordinates(variables, coordinate_paths)
+            dim = axes["sample_dim"] or named.sample_dim(main.dims, coordinates, axes["lead"])
+            if dim not in (*main.dims, *variables, named.SNAPSHOTS):
+                raise UsageError(
+                    f"{file.path}: expected one of {name_list([*main.dims, named.SNAPSHOTS])} as "
+                    f"--sample-dim, got {dim}"
+                )
+            times = range(main.array.shape[main.dims.index(dim)] if dim in main.dims else 1)
+            stated = np.array(coordinates.get(dim, {}).pop("values", ()))
+            if stated.dtype.kind in "iuf" and len(stated) == len(times):
+                times = named.since_epoch(stated, coordinates[dim]["attributes"])
+            else:
+                coordinates.pop(dim, None)
+        arrays = {}
+        for name, path in paths.items():
+            variable = variables[path]
+            dims = variable.dims
+            axis = dims.index(dim) if dim in dims else None
+            if dim and dim not in main.dims:
+                belongs = variable.array.dtype.kind in "buif" and path != dim
+            elif axis is None:
+                axis = 0
+                belongs = _has_rows(variable.array) and variable.is_along(main)
+                belongs &= dim in ("", main.dims[0])
+            else:
+                belongs = _has_rows(variable.array) and variable.array.shape[axis] == len(times)
+            if not belongs or path in coordinate_paths:
+                continue
+            if _LACKS_FILTER in variable.attributes and self.options.wants(name):
+                raise UsageError(
+                    f"{file.path}: {path} needs HDF5's filter {variable.attributes[_LACKS_FILTER]}"
+                    ": pip install hdf5plugin, or set HDF5_PLUGIN_PATH"
+                )
+            chunk = 1
+            if axis is not None:
+                del dims[axis]
+                chunk = variable.chunks[axis] if variable.chunks else 1
+            column = variable.column(name, axis)
+            arrays[name] = NamedArray(
+                file, path, column, dims, axis, chunk, variable.description, dim, times, coordinates
+            )
+        return arrays
+
+    def joined(self, shards: list[FileShard], warnings: dict[str, str]) -> list[FileShard]:
+        """See FileFormat. Blocks of named axes do not depend on how files divide the samples."""
+        path = shards[0].files[0].path
+        if unused := sorted({name for shard in shards for name in shard.unused}):
+            warnings[str(unused)] = (
+                f"{path}: left out arrays without numbers for each sample: {name_list(unused)}"
+            )
+        by_column = {
+            name: [shard.layout[name] for shard in shards if name in shard.layout]
+            for name in sorted({name for shard in shards for name in shard.layout})
+            if self.options.wants(name)
+        }
+        firsts = [arrays[0] for arrays in by_column.values()]
+        width = max(1, sum(array.column.width for array in firsts))
+        at_once = min(shards[0].rows[0], math.ceil(self.part_bytes(()) / width))
+        unpacked = sum(array.column.width * min(array.chunk, len(array.times)) for array in firsts)
+        if unpacked > max(MAX_REREADS * at_once * width, BLOCK_BYTES):
+            warnings["chunks"] = (
+                f"{path}: its chunks span so many samples that each is unpacked about "
+                f"{unpacked // (at_once * width)} times; write chunks of a few whole samples, as "
+                "nccopy -c time/1 does"
+            )
+        axes = self.options.axes
+        if not axes or not any(array.sample_dim for array in firsts):
+            return shards
+
+        columns = {column.name: column for shard in shards for column in shard.columns}
+        columns = dict(sorted(columns.items()))
+        for name, arrays in by_column.items():
+            arrays[:] = [named.turned(array, axes, warnings) for array in arrays]
+            columns[name] = arrays[0].column
+            for array in arrays:
+                common = common_column(columns[name], array.column)
+                if common is None:
+                    raise DataError(
+                        f"column {name!r}: expected {columns[name]} along {arrays[0].dims}, as in "
+                        f"{arrays[0].file.path}, got {array.column} in {array.file.path}; leave "
+                        "the column out"
+                    )
+                columns[name] = common
+        if axes["targets"] is None:
+            axes["targets"] = [name for name in by_column if columns[name].shape] or [*by_column]
+        samples, times = named.joined(by_column, axes, warnings)
+        for name in [name for name in samples if name not in by_column]:
+            present = name.removesuffix(NEXT)
+            by_column[name] = by_column[present]
+            columns[name] = columns[present]._replace(name=name)
+            width += columns[name].width
+        return list(_joined_shards(by_column, samples, times, (*columns.values(),), width))
+
+    def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
+        """See FileFormat."""
+        if row is not None and isinstance(shard.layout, JoinedBlock):
+            ((array, rows), *_) = _slice_of(next(iter(shard.layout.pieces.values())), row, row + 1)
+            return f"{array.file.path}, sample {rows[0]:,}"
+        return super().describe(shard, block, row)
 
     def part_bytes(self, columns: Sequence[FileColumn]) -> int:
         """See FileFormat. Parts are as large as memory allows, since each unpacks whole chunks."""
@@ -210,12 +363,99 @@ class NamedArrays(FileFormat):
         step = math.ceil(self.part_bytes(columns) / sum(column.width for column in columns))
         for first in range(start, stop, step):
             last = min(first + step, stop)
-            with _lock:
-                part = {
-                    name: self._variables(shard.files[0])[shard.layout[name]].read(first, last)
-                    for name, *_ in columns
-                }
+            part = {}
+            for name, *_ in columns:
+                if isinstance(shard.layout, JoinedBlock):
+                    pieces = _slice_of(shard.layout.pieces[name], first, last)
+                else:
+                    pieces = [(shard.layout[name], range(first, last))]
+                values = [self._read(*piece) for piece in pieces]
+                if isinstance(values[0], list):
+                    part[name] = [text for texts in values for text in texts]
+                else:
+                    part[name] = np.concatenate(values) if values[1:] else values[0]
             yield part
+
+    def _read(self, array: NamedArray, rows: range) -> Any:
+        """Return some samples of an array, in the run's layout."""
+        with _lock:
+            variable = self._variables(array.file)[array.path]
+            if array.axis is None:
+                values = variable.read(...).reshape(1, *variable.array.shape)
+            else:
+                values = variable.read((*[slice(None)] * array.axis, slice(rows.start, rows.stop)))
+        if not array.turn:
+            return values
+        values = np.moveaxis(values, array.axis or 0, 0)
+        for axis, cells in array.turn:
+            values = values[:, *[slice(None)] * axis, cells]
+        return np.ascontiguousarray(values.transpose(0, *(1 + axis for axis, _ in array.turn)))
+
+
+def _blocks(arrays: Collection[NamedArray], samples: int) -> list[int]:
+    """Return the rows of each block, which are whole chunks of the widest array."""
+    widest = max(arrays, key=lambda array: array.column.width)
+    return even_blocks(samples, sum(array.column.width for array in arrays), widest.chunk)
+
+
+def _joined_shards(
+    by_column: dict[str, list[NamedArray]],
+    samples: dict[str, Any],
+    times: Any,
+    columns: tuple[FileColumn, ...],
+    width: int,
+) -> Iterator[FileShard]:
+    """Yield a shard for each block. samples, times: as `axes.joined` returns them."""
+    first, *_ = firsts = [arrays[0] for arrays in by_column.values()]
+    attributes = first.coordinates.get(first.sample_dim, {}).get("attributes")
+    cuts = np.cumsum([0, *_blocks([array for array in firsts if array.dims] or firsts, len(times))])
+    places = {}
+    for name, arrays in by_column.items():
+        starts = np.cumsum([0, *(len(array.times) for array in arrays)])
+        numbers = np.searchsorted(starts, samples[name], "right") - 1
+        places[name] = np.stack([numbers, samples[name] - starts[numbers]], 1)
+        partitions = np.array([hash(str(folder_values(array.file))) for array in arrays])
+        cuts = np.union1d(cuts, run_bounds(partitions[numbers]))  # a shard lies in one
+    for start, stop in itertools.pairwise(cuts.tolist()):
+        pieces = collections.defaultdict(list)
+        for name, arrays in by_column.items():
+            block = places[name][start:stop]
+            jumps = (np.diff(block, axis=0) != (0, 1)).any(1)
+            for run in np.split(block, 1 + np.flatnonzero(jumps)):
+                number, row = run[0].tolist()
+                array = arrays[number]._replace(times=(), coordinates={})
+                pieces[name].append((array, range(row, row + len(run))))
+        files = dict.fromkeys(array.file for runs in pieces.values() for array, _ in runs)
+        layout = JoinedBlock(pieces, (first.sample_dim, times[start:stop], attributes))
+        yield FileShard((*files,), columns, [stop - start], [(stop - start) * width], layout)
+
+
+def _slice_of(pieces: Pieces, start: int, stop: int) -> Pieces:
+    """Return the pieces of some consecutive samples of a block."""
+    chosen = []
+    for array, rows in pieces:
+        if inside := rows[max(0, start) : max(0, stop)]:
+            chosen.append((array, inside))
+        start -= len(rows)
+        stop -= len(rows)
+    return chosen
+
+
+def _read_coordinates(variables: dict[str, FileVariable], paths: set[str]) -> dict[str, Any]:
+    """Return the coordinates of dims, and the scalar ones, as the run's "axes" have them."""
+    coordinates = {}
+    for path in sorted(paths, key=lambda path: (len(path), path)):  # time before reference_time
+        variable = variables[path]
+        name = path.rpartition("/")[2]
+        with contextlib.suppress(MissingValues):
+            if variable.dims in ([], [name]):
+                values = np.array(variable.read(...))
+                if values.size and values.dtype.kind in "iufU" and (values == values).all():
+                    coordinates[name] = {
+                        "values": values.tolist(),
+                        "attributes": variable.description,
+                    }
+    return coordinates
 
 
 def _by_split(paths: Iterable[str]) -> dict[str, dict[str, str]]:
@@ -243,9 +483,16 @@ def _coordinates(variables: dict[str, FileVariable]) -> set[str]:
     names: set[str] = set()
     for variable in variables.values():
         names.update(variable.dimensions or ())
-        for key in ("coordinates", "bounds"):
-            names.update(str(np.asarray(variable.attributes.get(key, ""), str)).split())
+        for key in ("coordinates", "bounds", "climatology", "grid_mapping"):
+            names.update(_text(variable.attributes.get(key, "")).split())
     return {path for path in variables if path.rpartition("/")[2] in names}
+
+
+def _text(attribute: Any) -> str:
+    texts = (text for text in np.ravel(attribute).tolist() if isinstance(text, str | bytes))
+    return " ".join(
+        text if isinstance(text, str) else text.decode(errors="replace") for text in texts
+    )
 
 
 def _has_rows(array: Any) -> bool:
@@ -272,11 +519,20 @@ def _open_hdf5(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
     paths: list[str] = []
     root.visit_links(paths.append)
     for path in paths:
-        array = root[path]
+        array = root.get(path)
+        if array is None:  # a link whose target is absent; as a scalar it is named and left out
+            yield path, FileVariable(np.empty((), object), {}, None, None)
         if isinstance(array, h5py.Dataset):
             attributes = dict(array.attrs)
             if "not a netCDF variable" in str(attributes.get("NAME")):
                 continue  # a dimension without values
+            filters = array.id.get_create_plist()
+            for number in (filters.get_filter(i)[0] for i in range(filters.get_nfilters())):
+                if not h5py.h5z.filter_avail(number):
+                    with contextlib.suppress(ImportError):  # only reading this array needs it
+                        importlib.import_module("hdf5plugin")
+                    if not h5py.h5z.filter_avail(number):
+                        attributes[_LACKS_FILTER] = number
             scales = [[array]] if array.is_scale else array.dims
             dimensions = [axis[0].name.rpartition("/")[2] if axis else None for axis in scales]
             yield path, FileVariable(array, attributes, dimensions, array.fillvalue, array.chunks)

@@ -1,0 +1,197 @@
+"""Axes by name: finds the samples' dim, turns arrays to one layout, and joins files along time.
+
+A run records the layout of its first file as the "axes" of its encoding:
+
+    sample_dim, lead, targets    from the options; `targets` come from `lead` steps later
+    ignored                      the variables that the run leaves out
+    step                         the time between two samples
+    variables                    by name: the "dims" of a sample, and its "attributes"
+    coordinates                  by dim: "values" and "attributes"
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.text import counted
+from hpcai.core.xp import Array
+from hpcai.data.loading.columns import FileColumn
+from hpcai.data.loading.storage import DataFile
+from hpcai.data.spec import NEXT
+from hpcai.errors import DataError
+
+SNAPSHOTS = "file"
+"""The samples' dim if each file is one sample, and states no time."""
+
+EPOCH = "seconds since 1970-01-01"
+
+_TIME = re.compile(r"(t|(\w+_)?time\w*) |.* since ", re.IGNORECASE)
+_SPACE = re.compile(
+    r"[nrp]?([xyz]|lat(itude)?|lon(gitude)?|lev(el)?|depth|height) |.* degree", re.IGNORECASE
+)
+"""Both match a dim's name, followed by a space and its units."""
+
+_SPELLINGS = {"kelvin": "K", "degk": "K", "celsius": "degC", "degreesc": "degC", "m/s": "ms-1"}
+
+Coordinates = Mapping[str, dict[str, Any]]
+
+
+class NamedArray(NamedTuple):
+    """The samples of one variable in one file.
+
+    Attributes:
+        path: of the array in the file.
+        dims: of a sample, as stored.
+        axis: the one along which the samples lie; None if the array is one sample.
+        chunk: the samples of a chunk.
+        times: the coordinate of each sample, or else its number in the file.
+        coordinates: of the file, without the samples' values.
+        turn: for each dim of the run, the stored axis of a sample and its cells in the run's order.
+    """
+
+    file: DataFile
+    path: str
+    column: FileColumn
+    dims: list[str]
+    axis: int | None
+    chunk: int
+    attributes: dict[str, str]
+    sample_dim: str
+    times: Any
+    coordinates: Coordinates
+    turn: Sequence[tuple[int, Any]] = ()
+
+
+def _is(kind: re.Pattern[str], dim: str, coordinates: Coordinates) -> Any:
+    return kind.match(f"{dim} {coordinates.get(dim, {}).get('attributes', {}).get('units')}")
+
+
+def sample_dim(dims: list[str], coordinates: Coordinates, lead: int) -> str:
+    """Return the dim along which an array has its samples: the first, unless that is of space."""
+    times = [dim for dim in (*dims, *coordinates) if _is(_TIME, dim, coordinates)]
+    if len(dims) == 1 or not (_is(_SPACE, dims[0], coordinates) or (lead and times)):
+        return dims[0]
+    return [*times, *(dim for dim in dims if not _is(_SPACE, dim, coordinates)), SNAPSHOTS][0]
+
+
+def since_epoch(times: Array, attributes: dict[str, str]) -> Array:
+    """Return times in EPOCH, and note that in their attributes, if they are dates."""
+    with contextlib.suppress(ImportError, KeyError, ValueError):
+        import cftime
+
+        calendar = attributes.get("calendar", "standard")
+        dates = cftime.num2date(times, attributes["units"], calendar)
+        times = cftime.date2num(dates, EPOCH, calendar)
+        attributes["units"] = EPOCH
+    return times
+
+
+def _unit(attributes: Mapping[str, str]) -> str:
+    unit = re.sub(r"[\s*^_]", "", attributes.get("units", ""))
+    return _SPELLINGS.get(unit.lower(), unit)
+
+
+def turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -> NamedArray:
+    """Return the array in the run's layout, to which it adds what is new. Raises: DataError."""
+    where = f"{array.file.path}: {array.path}"
+    orders = (known["dims"] for known in axes["variables"].values())
+    dims = next((dims for dims in orders if sorted(dims) == sorted(array.dims)), array.dims)
+    known = axes["variables"].setdefault(
+        array.column.name, {"dims": dims, "attributes": array.attributes}
+    )
+    if len({_unit(known["attributes"]), _unit(array.attributes)} - {""}) > 1:
+        raise DataError(
+            f"{where}: expected the units {known['attributes']['units']}, as in training's first "
+            f"file, got {array.attributes['units']}; convert it"
+        )
+    order = np.arange(len(dims))
+    if dims == known["dims"]:
+        order[np.argsort(dims)] = np.argsort(array.dims)
+    else:
+        warnings["dims"] = f"{where}: took the dims {array.dims} for {known['dims']}, in this order"
+    turn = []
+    for axis in order.tolist():
+        dim = array.dims[axis]
+        cells: Any = slice(None)
+        if own := array.coordinates.get(dim):
+            expected = axes["coordinates"].setdefault(dim, own)["values"]
+            if own["values"] != expected:
+                cells = _matching_cells(own["values"], expected, is_periodic="lon" in dim)
+            if cells is None:
+                warnings[dim] = f"{where}: {dim} has other values than in training's first file"
+                rises = {values[0] < values[-1] for values in (own["values"], expected)}
+                cells = slice(None, None, -1 if len(rises) > 1 else 1)
+        turn.append((axis, cells))
+    shape = tuple(array.column.shape[axis] for axis in order)
+    return array._replace(column=array.column._replace(shape=shape), turn=turn)
+
+
+def _matching_cells(values: Any, expected: Any, is_periodic: bool) -> Array | None:
+    """Return where each expected value lies in a coordinate; None unless both have the same."""
+    if len(values) != len(expected):
+        return None
+    both = np.array([values, expected])
+    are_numbers = both.dtype.kind != "U"
+    if are_numbers and is_periodic and np.ptp(expected) < 360:
+        both %= 360
+    cells = both[0].argsort()[both[1].argsort().argsort()]
+    if are_numbers:  # within 1% of a cell, since some files round them
+        are_equal = np.abs(both[0, cells] - both[1]) <= 0.01 * np.ptp(expected) / len(cells)
+    else:
+        are_equal = both[0, cells] == both[1]
+    return cells if are_equal.all() else None
+
+
+def joined(
+    by_column: Mapping[str, Sequence[NamedArray]], axes: dict[str, Any], warnings: dict[str, str]
+) -> tuple[dict[str, Array], Array]:
+    """Return by column each sample's number among its arrays' samples, and the targets' times.
+
+    Raises: DataError.
+    """
+    (first, *_) = firsts = next(iter(by_column.values()))
+    clocks = [array.coordinates.get(array.sample_dim) for array in firsts]
+    has_times = all(clocks) and _is(_TIME, first.sample_dim, first.coordinates)
+    samples = {}
+    times: Any = None
+    for name, arrays in by_column.items():
+        own = np.concatenate([array.times for array in arrays])
+        samples[name] = np.arange(len(own))
+        if has_times and len(np.unique(own)) == len(own) and (np.diff(own) < 0).any():
+            warnings["order"] = "took the samples in the order of their times, not of the files"
+            samples[name] = own.argsort()
+        times = own[samples[name]] if times is None else times
+        in_same_files = [array.file for array in arrays] == [array.file for array in firsts]
+        if not (np.array_equal(own[samples[name]], times) and (all(clocks) or in_same_files)):
+            raise DataError(
+                f"expected {name} ({counted(len(own), 'sample')}) at the same values of "
+                f"{first.sample_dim} as {first.path} ({len(times):,}); merge the files, or leave "
+                "one of the two out with --ignore-columns"
+            )
+    if first.sample_dim == SNAPSHOTS:
+        times = np.arange(len(times))
+    lead = axes["lead"]
+    if not lead:
+        return samples, times
+
+    steps = np.diff(times)
+    step = axes.setdefault("step", float(np.median(steps)) if len(steps) else 0.0)
+    breaks = np.append(0, np.cumsum(np.abs(steps - step) >= step / 4))  # months differ by less
+    starts = np.flatnonzero(breaks[lead:] == breaks[:-lead])
+    if not axes["targets"] or (axes.get("predicts") and not len(starts)):
+        return samples, times + lead * step
+    if breaks[-1] or axes.get("predicts"):
+        warnings["lead"] = (
+            f"left out {counted(len(times) - len(starts), 'sample')} without a target "
+            f"{counted(lead, 'step')} later; hpcai predict takes them with --no-labels"
+        )
+    later = {
+        name + NEXT: samples[name][starts + lead] for name in axes["targets"] if name in samples
+    }
+    present = {name: numbers[starts] for name, numbers in samples.items()}
+    return present | later, times[starts + lead]

@@ -1,0 +1,68 @@
+"""Predictions as NetCDF, which xarray writes with the dims, coordinates and units of training."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Sequence
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+
+from hpcai.data.spec import DataSpec
+from hpcai.errors import UsageError
+from hpcai.inference.rows import PartedData
+from hpcai.predict.formats import OutputColumn, OutputFormat, Stream, array_streams
+
+
+def output_format(spec: DataSpec, data: PartedData) -> OutputFormat:
+    """Return the format for this model and these data. Raises: UsageError."""
+    if not (find_spec("xarray") and find_spec("netCDF4")):
+        raise UsageError("--output FILE.nc needs xarray and netCDF4: pip install xarray netCDF4")
+    return OutputFormat(array_streams, partial(_join, spec, data))
+
+
+def _join(
+    spec: DataSpec,
+    data: PartedData,
+    file: BinaryIO,
+    columns: Sequence[OutputColumn],
+    rows: int,
+    streams: Sequence[Stream],
+) -> None:
+    """Write the file from memory maps of the columns, which need not fit into memory."""
+    import xarray
+
+    sample_dim, *times = data.sample_axis()
+    dataset = xarray.Dataset(coords={sample_dim: (sample_dim, *times)} if times else {})
+    targets = iter({}.items() if spec.classes else spec.target_variables.items())
+    with tempfile.TemporaryDirectory(dir=Path(file.name).parent) as folder:
+        for number, (column, stream) in enumerate(zip(columns, streams, strict=True)):
+            with Path(folder, str(number)).open("w+b") as raw:
+                stream(raw)
+                raw.flush()
+                shape = rows, *column.values.shape[1:]
+                values = (
+                    np.memmap(raw, column.array.dtype, "r", shape=shape) if rows else column.array
+                )
+            name, variable = column.name, dict[str, Any]()
+            if name.startswith("prediction"):
+                name, variable = next(targets, (name, variable))
+            dims = variable.get("dims", [])
+            if len({sample_dim, *dims}) != len(shape):  # as with a user's own number of outputs
+                dims = [f"dim_{axis}" for axis in range(1, len(shape))]
+            dataset[name.replace("/", "_")] = (
+                (sample_dim, *dims),
+                values,
+                variable.get("attributes"),
+            )
+        for dim, coordinate in spec.encoding.get("axes", {}).get("coordinates", {}).items():
+            if dim != sample_dim and dataset.sizes.get(dim) == len(coordinate["values"]):
+                dataset.coords[dim] = dim, coordinate["values"], coordinate["attributes"]
+        path = Path(folder, "whole.nc")
+        dataset.to_netcdf(path, engine="netcdf4")
+        with path.open("rb") as whole:
+            shutil.copyfileobj(whole, file)

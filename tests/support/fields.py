@@ -1,0 +1,37 @@
+"""Small data sets of fields, which xarray writes."""
+
+import numpy as np
+import pytest
+
+xr = pytest.importorskip("xarray")
+
+DIMS = "time", "lat", "lon"
+
+
+def weather(days=30):
+    """Return air and wind, and the soil's temperature that follows from them; north comes first."""
+    rng = np.random.default_rng(0)
+    lat = np.linspace(70, 0, 8)
+    anomaly, wind = rng.normal(size=(2, days, 8, 10))
+    air = 300 - 0.5 * lat[:, None] + anomaly
+    soil = air + np.roll(wind, 1, 2) / 2
+    return xr.Dataset(
+        {
+            "air": (DIMS, air, {"units": "K"}),
+            "wind": (DIMS, wind, {"units": "m s-1"}),
+            "soil": (DIMS, soil, {"units": "K"}),
+        },
+        {
+            "time": np.datetime64("2001-12-20", "ns") + np.arange(days) * np.timedelta64(1, "D"),
+            "lat": ("lat", lat, {"units": "degrees_north"}),
+            "lon": ("lon", 36.0 * np.arange(10), {"units": "degrees_east"}),
+        },
+    )
+
+
+def write(folder, parts):
+    """Write data sets into a new folder, and return its name."""
+    folder.mkdir()
+    for number, part in enumerate(parts):
+        part.to_netcdf(folder / f"{number}.nc")
+    return str(folder)
