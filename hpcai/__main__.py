@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from hpcai.core import commands
 from hpcai.core.commands import COMMANDS
-from hpcai.core.importing import is_first_rank
+from hpcai.core.importing import launcher_rank
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.core.version import __version__
 from hpcai.errors import UsageError
@@ -42,7 +42,7 @@ def main(arguments: Sequence[str], prefix: str = "python -m hpcai") -> int:
     asks_help = not arguments or arguments[0] in HELP
     words = [word for word in arguments if word not in HELP] if asks_help else list(arguments)
     if not words:
-        if is_first_rank():
+        if launcher_rank() in (None, "0"):
             print(_overview(prefix))
         return 0
     name, *rest = words

@@ -243,13 +243,11 @@ class _MovedLoader:
         return compile(source, name, "exec")
 
 
-class _RenamedLoader(SourceFileLoader):
-    """Loads a module that is still at its path, and lets it answer to its old names too."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        module.__dict__["__getattr__"] = partial(old_attribute, module.__name__)
-        super().exec_module(module)
-        _add_old_members(module)
+def _with_old_names(execute: Callable[[ModuleType], None], module: ModuleType) -> None:
+    """Execute a module that is still at its path, and let it answer to its old names too."""
+    module.__dict__["__getattr__"] = partial(old_attribute, module.__name__)
+    execute(module)
+    _add_old_members(module)
 
 
 class Finder:
@@ -265,8 +263,9 @@ class Finder:
         if name not in _RENAMED and name not in _PARENTS:
             return None
         spec = PathFinder.find_spec(name, path)
-        if spec and spec.origin and type(spec.loader) is SourceFileLoader:
-            spec.loader = _RenamedLoader(name, spec.origin)
+        if spec and isinstance(spec.loader, SourceFileLoader):
+            loader = spec.loader
+            loader.exec_module = partial(_with_old_names, loader.exec_module)
             return spec
         return None
 

@@ -44,6 +44,8 @@ MAKES = {
 """A function that returns one of these types belongs in the reference, unless INNER lists it."""
 
 INNER = {
+    "nn.fields.fcn",
+    "nn.fields.with_masked_targets",
     "comm.algorithms.compressed.build",
     "comm.algorithms.table.build_joined",
     "reduce.reducers.wire.by_wire",

@@ -16,8 +16,6 @@ pytestmark = pytest.mark.slow
 
 PACKAGE = Path(hpcai.__file__).parent
 
-RECOVERY_IS_FOR = {"train/loop.py", "train/elastic/join.py"}
-"""The files that may import train/elastic."""
 
 LAZY_UPWARD_IMPORTS = [
     "hpcai.train.builders.user_objects>hpcai.torch.modules",
@@ -54,18 +52,19 @@ LIBRARIES = {
     "h5py": {"data/loading/formats/named_arrays.py"},
     "netCDF4": {"data/loading/formats/named_arrays.py"},
     "zarr": {"data/loading/formats/named_arrays.py"},
-    "PIL": {"data/resampling.py", "data/loading/media.py"},
+    "xarray": {"predict/netcdf.py"},
+    "PIL": {"data/media/resampling.py", "data/loading/media.py"},
     "pandas": {"data/table/formats.py"},
     "python_calamine": {"data/table/formats.py"},
     "xlsxwriter": {"predict/tables.py"},
     "fsspec": {"checkpoint/remote.py", "data/loading/storage.py"},
     "s3fs": set(),
-    "tokenizers": {"data/text.py"},
+    "tokenizers": {"data/language/text.py"},
     "llguidance": {"inference/grammar.py"},
-    "jinja2": {"data/chat_sandbox.py"},
+    "jinja2": {"data/language/chat_sandbox.py"},
     "cryptography": {"registry/signing/keys.py", "comm/launch/identity.py"},
     "huggingface_hub": {"checkpoint/pretrained/hub.py"},
-    "dp_accounting": {"train/private/accounting.py"},
+    "dp_accounting": {"train/optional/private/accounting.py"},
     "fastapi": {"serve/web.py"},
     "starlette": {"serve/web.py"},
     "uvicorn": {"serve/listener.py"},
@@ -80,6 +79,7 @@ LIBRARIES = {
         "bench/plot.py",
         "predict/confusion.py",
         "train/reporting/curve.py",
+        "train/reporting/field_plot.py",
         "train/reporting/trace.py",
     },
     "torch": {str(path.relative_to(PACKAGE)) for path in (PACKAGE / "torch").rglob("*.py")},
@@ -146,6 +146,7 @@ def test_no_file_of_comm_uses_private_members_of_another_object(modules):
     assert set(structure.foreign_private_members(planted)) == {"_b", "_d", "_f", "_h"}
     of_named_tuples = {"_asdict", "_fields", "_make", "_replace"}
     of_libraries = {"_exit", "_getframe", "_current_frames", "_DummyThread", "_sizeof"}
+    of_libraries |= {"_ctypes", "_handle"}
     for name, tree in modules.items():
         if ".comm." in name:
             used = set(structure.foreign_private_members(tree))
@@ -157,7 +158,9 @@ def test_no_file_of_comm_uses_private_members_of_another_object(modules):
 )
 def test_other_packages_use_only_the_front(modules, package, insiders):
     front = ast.walk(modules[f"hpcai.{package}.__init__"])
-    offered = {node.asname for node in front if isinstance(node, ast.alias) and node.asname}
+    offered = {
+        node.asname.lstrip("_") for node in front if isinstance(node, ast.alias) and node.asname
+    }
     assert all(hasattr(getattr(hpcai, package), name) for name in offered)
     for path in FILES:
         if path.relative_to(PACKAGE).parts[0] not in insiders:
@@ -169,7 +172,6 @@ def test_other_packages_use_only_the_front(modules, package, insiders):
 
 def test_only_lazy_packages_and_old_paths_import_by_a_string(modules):
     assert structure.string_importers(modules) == [
-        "hpcai.__init__",
         "hpcai.ops.__init__",
         "hpcai.released",
     ]
@@ -186,13 +188,29 @@ def test_an_outside_library_enters_in_its_own_files():
             assert here in LIBRARIES[library], f"{here} imports {library}"
 
 
-def test_only_the_loop_knows_of_recovery():
-    for path in FILES:
-        here = str(path.relative_to(PACKAGE))
-        if here not in RECOVERY_IS_FOR and not here.startswith("train/elastic/"):
-            assert not any(module.startswith("hpcai.train.elastic") for module in imports(path)), (
-                here
-            )
+def test_a_plain_run_loads_nothing_optional(tmp_path):
+    check = """
+import sys
+from hpcai.train.__main__ import main
+assert main(["--steps", "2"]) == 0
+print(*(name[6:] or "." for name in sys.modules if name.partition(".")[0] == "hpcai"))
+"""
+    printed = subprocess.check_output([sys.executable, "-c", check], cwd=tmp_path, text=True)
+    loaded = printed.splitlines()[-1].split()
+    optional = (
+        "train.optional.",
+        "strategies.wrappers.",
+        "data.table",
+        "data.loading",
+        "data.language.c",
+    )
+    assert [name for name in loaded if name.startswith(optional)] == ["train.optional.callbacks"]
+    assert len(loaded) <= 300
+
+
+def test_no_file_imports_a_test_file():
+    for path in Path(__file__).parent.rglob("*.py"):
+        assert not [name for name in imports(path) if ".test_" in name], path
 
 
 def test_no_import_cycle_not_even_for_types(modules):

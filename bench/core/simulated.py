@@ -35,7 +35,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.doctor.tuning import format_size
 from hpcai.reduce.reducers.wire import flat_call
 from hpcai.train.options.parser import parse
-from hpcai.train.planning.from_options import plan_of
+from hpcai.train.settings import TrainingSettings
 
 TREE = FatTree()
 TAPERED = TREE._replace(uplinks=16)
@@ -193,7 +193,7 @@ def gpt2_trace(nodes: int, compress: str) -> StepTrace:
         context=options.context,
     )
     speed = RankSpeed(cores=2, computing_s=COMPUTING_S)
-    plan = plan_of(options, dataset, nodes)
+    plan = TrainingSettings.of(options, nodes, dataset.train_samples)
     rehearsal = StepRehearsal(plan, dataset, WorldShape(nodes, 1, nodes), Constants(), speed)
     return rehearsal.trace(threads.alone())
 

@@ -34,7 +34,7 @@ from bench.harness.cli import new_parser, some_of
 from bench.harness.machine import machine
 from bench.harness.output import print_on_root, print_row
 from hpcai.comm.communicator import Communicator
-from hpcai.data.stored_tokenizer import load_tokenizer
+from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.inference.decoder import ModelRunner, TokenBatch
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore

@@ -32,7 +32,8 @@ from hpcai.data.dataset import take
 from hpcai.ops import blas
 from hpcai.shrink.smaller import smaller
 from hpcai.train.options import parser
-from hpcai.train.planning import from_options, resolve
+from hpcai.train.planning import resolve
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data as inputs
 from hpcai.train.step import train_step
 
@@ -101,8 +102,8 @@ def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
     plain = parser.parse(["--model", model, "--data", data, "--lr", "0.001", "--batch", "64"])
     dataset = inputs.broadcast_dataset(
         comm,
-        lambda: resolve.prepare(plain, from_options.origins(plain), 1),
-        lambda: resolve.load_local(plain),
+        lambda: resolve.prepare(TrainingSettings.of(plain)),
+        lambda: resolve.load_local(TrainingSettings.of(plain)),
     )
     rows = np.empty((0 if dataset.context else plain.batch, dataset.x_train.shape[-1]), np.float32)
     x, target = take(dataset, np.arange(plain.batch), rows)

@@ -19,6 +19,8 @@ from pathlib import Path
 from time import perf_counter, process_time, thread_time
 from typing import NamedTuple
 
+from hpcai.train.settings import TrainingSettings
+
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
@@ -37,7 +39,6 @@ from hpcai.run.saving import Saver
 from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.options.parser import parse
-from hpcai.train.options.record import OptionsRecord
 from hpcai.train.step import train_step
 
 
@@ -94,7 +95,7 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> M
         started = perf_counter()
         if checkpoints:
             begin = perf_counter()
-            saver.save(ReplicaState(OptionsRecord(options), replica, Progress(step)), step)
+            saver.save(ReplicaState(TrainingSettings.of(options), replica, Progress(step)), step)
             copies.append(perf_counter() - begin)
         for _ in range(arguments.steps):
             assert options.lr is not None

@@ -34,9 +34,9 @@ from hpcai.data.dataset import Dataset, take
 from hpcai.export import peft as adapter_files
 from hpcai.train.checkpoints import identity, initial_weights
 from hpcai.train.options.options import Options
-from hpcai.train.options.record import OptionsRecord
 from hpcai.train.planning import files, resolve
 from hpcai.train.replica import Replica, new_replica
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.step import train_step
 
 PEOPLE = (
@@ -120,7 +120,9 @@ def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> 
     import peft
 
     factors = arena.views(replica.params, replica.model.layout)
-    described = StoredModel.parse(identity.of(OptionsRecord(options), replica), replica.inputs)
+    described = StoredModel.parse(
+        identity.of(TrainingSettings.of(options), replica), replica.inputs
+    )
     adapter_files.write_factors(factors, described, finding.newest(name), name, folder)
     model = peft.PeftModel.from_pretrained(model, folder, is_trainable=True)
     for module in model.modules():  # the matrices that hpcai joins have one A
@@ -145,13 +147,14 @@ def compare(
 
     constant_lr = ["--lr-schedule", "constant", "--lr-warmup-steps", "0"]
     flags = ["--weights", name, *constant_lr, "--dropout", "0", *arguments]
-    plan, dataset = resolve.draft(comm.on_root(lambda: files.read_options(flags)), comm, comm.size)
-    options = plan.record.options
+    options, dataset = resolve.draft(
+        TrainingSettings.of(comm.on_root(lambda: files.read_options(flags)), comm.size), comm
+    )
     assert options.steps is not None
     assert options.lr is not None
     assert options.steps * options.batch <= dataset.train_samples, "expected whole batches"
-    replica = new_replica(plan, dataset, comm)
-    lr = plan.lr.peak
+    replica = new_replica(options, dataset, comm)
+    lr = options.lr
     initial_weights.initialize(options.weights, replica, comm)
     ours = list[Step]()
     theirs = list[float]()

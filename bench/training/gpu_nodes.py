@@ -96,7 +96,13 @@ def count_on_rank(way: str, folder: str) -> None:
 
     def train(codec: str) -> None:
         ends: list[int] = []
-        options = GPT | {"compress": codec, "batch": 16, "steps": 5, "run_dir": f"{folder}/{codec}"}
+        calls: list[Any]
+        options: dict[str, Any] = GPT | {
+            "compress": codec,
+            "batch": 16,
+            "steps": 5,
+            "run_dir": f"{folder}/{codec}",
+        }
         options |= {"device": "cuda", "after_step": lambda _: ends.append(len(calls))}
         with recording(only_count=True) as calls, silenced():
             hpcai.fit("gpt", f"text:{folder}/text.txt", **options)

@@ -34,7 +34,8 @@ from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import SilentCorruption
 from hpcai.parallel.pipeline import Pipeline
-from hpcai.train import guard, loop
+from hpcai.train import loop
+from hpcai.train.optional import guard
 
 RANKS = 4
 EVERY = 5

@@ -27,9 +27,8 @@ from bench.harness.training import build_replica
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
+from hpcai.train.optional.private.step import Mechanism, private_step
 from hpcai.train.options import own_name, parser
-from hpcai.train.planning import from_options
-from hpcai.train.private.step import Mechanism, private_step
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
 
@@ -105,7 +104,7 @@ def sides(comm: Communicator, values: dict[str, Any]) -> dict[str, Callable[[], 
         step = next(steps)
         train_step(
             plain,
-            *load_batch(dataset, from_options.batching(options), plain, step, rows),
+            *load_batch(dataset, plain, step, rows),
             step,
             1e-4,
         )

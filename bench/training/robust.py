@@ -29,7 +29,7 @@ from hpcai.data.dataset import Dataset, take
 from hpcai.nn import models
 from hpcai.ops import blas
 from hpcai.reduce.reducers import robust
-from hpcai.train import step_functions
+from hpcai.train import loop
 
 RANKS = 10
 HONEST = 8
@@ -96,7 +96,7 @@ def network(dataset: Dataset) -> models.Model:
 def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     """Return the test accuracy of `hpcai.fit` on thread ranks."""
     reducer = robust.by_name("trimmed:1" if rule == "mean" else rule)
-    load_batch = step_functions.load_batch
+    load_batch = loop.load_batch
     reduce = robust.trimmed(0).reduce if rule == "mean" else reducer.reduce
     vectors = np.zeros((RANKS, network(dataset).layout.size), np.float32)
 
@@ -127,7 +127,7 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
         tempfile.TemporaryDirectory() as folder,
         silenced(),
         mock.patch.object(robust, "by_name", return_value=reducer._replace(reduce=attacked)),
-        mock.patch.object(step_functions, "load_batch", flipped),
+        mock.patch.object(loop, "load_batch", flipped),
     ):
         options |= {
             "robust": "median",

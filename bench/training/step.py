@@ -29,6 +29,8 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Any
 
+from hpcai.train.settings import TrainingSettings
+
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import itertools
@@ -59,7 +61,6 @@ from hpcai.strategies.strategy import find_state
 from hpcai.train.builders.parts import build_model
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
-from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
 
 LR = 0.01
@@ -158,7 +159,7 @@ def checked_sides(
             )
     if arguments.device == "cpu":
         arguments.operations = step_limit.operations(
-            build_model(from_options.model(options), dataset), x
+            build_model(TrainingSettings.of(options), dataset), x
         )
     return sides, parts
 
@@ -248,7 +249,7 @@ def torch_sides(
     if torch is None:
         return {}
     torch.set_num_threads(threads)
-    model = build_model(from_options.model(options), dataset)
+    model = build_model(TrainingSettings.of(options), dataset)
     initial = {
         key: torch.from_numpy(value.copy())
         for key, value in views(models.initialize(model, 0), model.layout).items()
@@ -297,7 +298,7 @@ def jax_side(
     jax = jax_models.load(comm)
     if jax is None:
         return {}
-    model = build_model(from_options.model(options), dataset)
+    model = build_model(TrainingSettings.of(options), dataset)
     initial = {
         key: value.copy() for key, value in views(models.initialize(model, 0), model.layout).items()
     }

@@ -29,6 +29,7 @@ from bench.harness.cli import new_parser
 from bench.harness.output import headless_pyplot, table_header, table_row
 from bench.harness.records import append_record, read_records
 from bench.harness.timing import max_over_ranks, seconds_per_call
+from hpcai.train.settings import TrainingSettings
 
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
@@ -71,7 +72,7 @@ def start_run(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
     from hpcai.train.setup import data
 
     options = parse(flags.split())
-    dataset = data.broadcast_dataset(comm, lambda: resolve.load_local(options))
+    dataset = data.broadcast_dataset(comm, lambda: resolve.load_local(TrainingSettings.of(options)))
     replica = build_replica(options, dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica
@@ -81,14 +82,13 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     """Make these steps."""
     from hpcai.strategies.decentralized.replicas import DivergedReplicas
     from hpcai.strategies.strategy import find_state
-    from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
     from hpcai.train.training import load_batch, sample_buffer
 
     rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
-        x, target, samples = load_batch(dataset, from_options.batching(options), replica, at, rows)
+        x, target, samples = load_batch(dataset, replica, at, rows)
         return train_step(replica, x, target, samples, at, options.lr)
 
     make_steps(replica, compute, numbers)

@@ -101,7 +101,9 @@ def contest(
     entries |= mpi_entries(mpi, kind, rows)
     nccl = mpi.nccl
     if kind.name == "allreduce" and not isinstance(nccl, str):
-        entries[NCCL] = Entry(rows, lambda x: (partial(nccl.allreduce, x, "sum"), x))
+        entries[NCCL] = Entry(
+            rows, lambda x: (partial(nccl.run, "allreduce", x, "sum", may_round=False), x)
+        )
     return contest_of(mpi, kind, entries, fresh)
 
 

@@ -37,9 +37,9 @@ from hpcai.ops import blas, wire
 from hpcai.train.builders import parts
 from hpcai.train.options.help import ParserBeforeTraining
 from hpcai.train.options.options import Options
-from hpcai.train.plan import TrainingPlan
-from hpcai.train.planning import from_options, resolve
+from hpcai.train.planning import resolve
 from hpcai.train.planning.files import read_options
+from hpcai.train.settings import TrainingSettings
 
 PROGRAM = "hpcai.bench"
 MAX_NODES = 16_384
@@ -204,18 +204,18 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
         constants=cost_model.with_cores(machine.constants, request.speed.cores)
     )
     rows = []
-    draft: TrainingPlan | None = None
+    draft: TrainingSettings | None = None
     for shape, options in request.jobs.items():
         if draft is None or options.weights:  # the defaults of fine-tuning depend on the ranks
-            draft, dataset = resolve.draft(options, comm, shape.ranks)
+            draft, dataset = resolve.draft(TrainingSettings.of(options, shape.ranks), comm)
             # only now, since a user's model may have loaded a library
             comm.on_all(lambda: _use_cores(request.speed))
-        plan = draft
+        settings = draft
         if not options.weights:
-            plan = draft.for_ranks(shape.ranks)._replace(batching=from_options.batching(options))
+            settings = draft.for_ranks(shape.ranks).replace(batch=options.batch)
         with_domains = shape._replace(domains=machine.domains)
-        rows.append(_row(plan, dataset, with_domains, request.speed, machine, comm))
-    model = parts.build_model(plan.model, dataset)
+        rows.append(_row(settings, dataset, with_domains, request.speed, machine, comm))
+    model = parts.build_model(settings, dataset)
     return StepForecast(
         model=model.name,
         parameters=sum(slot.stop - slot.start for slot in model.layout.slots),
@@ -244,7 +244,7 @@ def _use_cores(speed: RankSpeed) -> None:
 
 
 def _row(
-    plan: TrainingPlan,
+    settings: TrainingSettings,
     dataset: Dataset,
     shape: WorldShape,
     speed: RankSpeed,
@@ -252,17 +252,17 @@ def _row(
     comm: Communicator,
 ) -> ForecastRow:
     """Forecast one job. Collective."""
-    memory = JobMemory(plan, dataset, shape)
+    memory = JobMemory(settings, dataset, shape)
     # Check twice: estimating the activations builds the model, which must fit first.
     memory.require_room(comm)
     activation_bytes = comm.on_root(memory.activation_bytes)
     if speed.computing_s is None:
         memory.require_room(comm, activation_bytes)
 
-    rehearsal = StepRehearsal(plan, dataset, shape, machine.chosen_by, speed)
+    rehearsal = StepRehearsal(settings, dataset, shape, machine.chosen_by, speed)
     trace = rehearsal.trace(comm)
     more_cores = min(speed.cores, cost_model.MAX_SHARING_CORES) / host.cores_per_rank()
-    if more_cores > 1 and speed.coding_s is None and plan.compression.codec in wire.BITS:
+    if more_cores > 1 and speed.coding_s is None and settings.compress in wire.BITS:
         trace = with_coding(trace, trace.all_coding_s / more_cores)  # it was timed on fewer
     calls = trace.all_calls
     counts = {call: forecast_cost.count(call, machine.chosen_by) for call in set(calls)}
@@ -277,7 +277,7 @@ def _row(
     return ForecastRow(
         nodes=shape.nodes,
         ranks=shape.ranks,
-        batch=plan.batching.size,
+        batch=settings.batch,
         samples=rehearsal.samples,
         step_s=step_time.step_s,
         computing_s=trace.computing_s,

@@ -14,9 +14,9 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.train.builders import parts
 from hpcai.train.builders.device import ARRAYS
-from hpcai.train.plan import TrainingPlan
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.replica import Replica
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_check
 from hpcai.train.setup.data import SHARED_BYTES
 
@@ -27,28 +27,27 @@ PROCESS_BYTES = 90 << 20
 class JobMemory:
     """Predicts the memory of a node, by the trainer's own estimates."""
 
-    def __init__(self, plan: TrainingPlan, dataset: Dataset, shape: WorldShape):
-        self._plan = plan
+    def __init__(self, settings: TrainingSettings, dataset: Dataset, shape: WorldShape):
+        self._settings = settings
         self._dataset = dataset
         self._shape = shape
         rank = RecordingRank(shape, Constants(), CallLog())
-        self._need = memory_check.predict(plan, dataset, cast(Communicator, rank))
+        self._need = memory_check.predict(settings, dataset, cast(Communicator, rank))
 
     def activation_bytes(self) -> int:
         """Return an estimate of a rank's activations."""
-        model = parts.build_model(self._plan.model, self._dataset)
+        model = parts.build_model(self._settings, self._dataset)
         layers = dry_run.layer_summaries(model, self._dataset)
-        rank_batch = ceil_div(self._plan.batching.size, self._shape.ranks)
-        batching = self._plan.batching._replace(size=rank_batch)
-        rank_plan = self._plan.for_ranks(1)._replace(batching=batching)
-        return dry_run.estimate_activation_bytes(rank_plan, self._dataset, layers)
+        rank_batch = ceil_div(self._settings.batch, self._shape.ranks)
+        of_rank = self._settings.for_ranks(1).replace(batch=rank_batch)
+        return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers)
 
     def require_room(self, comm: Communicator, activation_bytes: int = 0) -> None:
         """Raise UsageError unless each rank of `comm` can hold a rank of the job. Collective."""
         need = self._need._replace(
             by_use=self._need.by_use | {memory_check.ACTIVATIONS: activation_bytes}
         )
-        if memory_check.shortage(self._plan, need, comm):
+        if memory_check.shortage(self._settings, need, comm):
             rank_bytes = sum(need.by_use.values())
             raise UsageError(
                 "expected free memory to rehearse a rank, got less than its "

@@ -31,9 +31,9 @@ from hpcai.train import buckets
 from hpcai.train.builders import parts
 from hpcai.train.options.compatibility import format_option
 from hpcai.train.options.options import Options
-from hpcai.train.plan import TrainingPlan
 from hpcai.train.planning import checks
 from hpcai.train.replica import Replica, new_replica
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup.auto_compress import BACKWARD_FRACTION
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
@@ -122,7 +122,7 @@ class RankSpeed(NamedTuple):
 
 def require_modeled(options: Options, ranks: int) -> None:
     """Raise UsageError for options that the trainer refuses or that the forecast cannot model."""
-    checks.require_ranks(options, ranks)
+    checks.require_ranks(TrainingSettings.of(options, ranks))
     settings = vars(options) | mesh.sizes(options.mesh, ranks)._asdict()
     for name in unmet_requirements(MODELED, settings):
         expected = allowed(MODELED[name])
@@ -142,21 +142,21 @@ class StepRehearsal:
 
     def __init__(
         self,
-        plan: TrainingPlan,
+        settings: TrainingSettings,
         dataset: Dataset,
         shape: WorldShape,
         constants: Constants,
         speed: RankSpeed,
     ):
         """constants: by which the trainer chooses its buckets and the thread."""
-        self._plan = plan._replace(compression=plan.compression._replace(warmup_steps=0))
+        self._settings = settings.replace(compress_warmup_steps=0)
         self._dataset = dataset
         self._speed = speed
         self._log = CallLog()
         rank = RecordingRank(shape, constants, self._log)
-        self.replica = new_replica(self._plan, dataset, cast(Communicator, rank))
-        self.samples = ceil_div(plan.batching.size, shape.ranks)
-        self.overlaps = _overlaps(plan, self.replica, constants, speed.cores)
+        self.replica = new_replica(self._settings, dataset, cast(Communicator, rank))
+        self.samples = ceil_div(settings.batch, shape.ranks)
+        self.overlaps = _overlaps(settings, self.replica, constants, speed.cores)
         self._clock = _StepClock(self._log, self.replica.buckets)
         self.replica.executor = self._clock if self.overlaps else Deferred()
         strategy = self.replica.strategy
@@ -174,11 +174,13 @@ class StepRehearsal:
         x, target = self._batch(comm)
         step = functools.partial(self._step, x, target)
         step(0)  # loads kernels, and finds the state that a user's model writes
-        is_coding_timed = self._speed.coding_s is None and self._plan.compression.codec != "none"
+        is_coding_timed = self._speed.coding_s is None and self._settings.compress != "none"
         is_timed = self._speed.computing_s is None or is_coding_timed
         trace = _median_step(step, comm) if is_timed else step(1)
         if self._speed.computing_s is not None:
-            trace = _with_computing(trace, self._speed.computing_s, self.replica.micro_batches)
+            trace = _with_computing(
+                trace, self._speed.computing_s, self.replica.settings.micro_batches
+            )
         if self._speed.coding_s is not None:
             trace = with_coding(trace, self._speed.coding_s)
         elif not is_timed:
@@ -195,12 +197,13 @@ class StepRehearsal:
         # Split the batch over the real ranks of `comm`, not over those of the imagined job.
         role = self.replica.role._replace(portion=(comm.rank, comm.size))
         reader = dataclasses.replace(
-            self.replica, strategy=self.replica.strategy._replace(role=lambda state: role)
+            self.replica,
+            strategy=self.replica.strategy._replace(role=lambda state: role),
+            settings=self._settings.replace(batch=self.samples * comm.size),
         )
-        batching = self._plan.batching._replace(size=self.samples * comm.size)
         buffer = sample_buffer(self._dataset, self.samples, reader)
         first_step = 0
-        x, target, _ = load_batch(self._dataset, batching, reader, first_step, buffer)
+        x, target, _ = load_batch(self._dataset, reader, first_step, buffer)
         is_timed = self._speed.computing_s is None and len(x) > 0
         sample_indices = np.arange(self.samples if is_timed else 0) % max(1, len(x))
         return x[sample_indices], target[sample_indices]
@@ -208,7 +211,7 @@ class StepRehearsal:
     def _step(self, x: Array, target: Array, step: int) -> StepTrace:
         """Run one training step, and return its times and collectives."""
         self._clock.begin()
-        train_step(self.replica, x, target, self._plan.batching.size, step, LR)
+        train_step(self.replica, x, target, self._settings.batch, step, LR)
         return self._clock.end()
 
 
@@ -279,15 +282,17 @@ class _StepClock(Deferred):
         return self._now() - self._start_s - self._coding_s
 
 
-def _overlaps(plan: TrainingPlan, replica: Replica, constants: Constants, cores: int) -> bool:
+def _overlaps(
+    settings: TrainingSettings, replica: Replica, constants: Constants, cores: int
+) -> bool:
     """Return whether `new_replica` would overlap on a rank with this many cores."""
-    if not parts.overlaps(plan.reduction.overlap, plan.strategy, replica.zero, replica.mesh):
+    if not parts.overlaps(settings, replica.mesh):
         return False
     sent_bytes = [replica.buffers.grads[bucket].nbytes for bucket in replica.buckets]
     gain_s = buckets.overlap_gain_s(
         sent_bytes, replica.mesh.world.layout, constants, spare_core=cores > 1
     )
-    return plan.reduction.overlap == "always" or gain_s > 0
+    return settings.overlap == "always" or gain_s > 0
 
 
 def _log_busy_rails(replica: Replica, layout: NodeLayout, log: CallLog) -> None:

@@ -22,12 +22,11 @@ from hpcai.nn.models import Model
 from hpcai.optim import optimizers
 from hpcai.strategies.strategy import Batch
 from hpcai.train.history import Progress
+from hpcai.train.optional.queued import QueuedSteps, can_queue
 from hpcai.train.options.parser import from_values
-from hpcai.train.plan import TrainingPlan
-from hpcai.train.planning.from_options import plan_of
 from hpcai.train.replica import Replica, new_replica
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.step import train_step
-from hpcai.train.training import queued_steps
 
 INPUTS = 784
 CLASSES = 10
@@ -104,9 +103,9 @@ def random_samples(rank: int, batch: int) -> tuple[Array, Array, Dataset]:
 class TrainerStep:
     """The step of hpcai.train, on the same batch at each call."""
 
-    def __init__(self, plan: TrainingPlan, replica: Replica, x: Array, target: Array):
+    def __init__(self, replica: Replica, x: Array, target: Array):
         self.replica = replica
-        self._queued = queued_steps(plan, replica, Progress(), None)
+        self._queued = QueuedSteps(replica, Progress(), None) if can_queue(replica) else None
         self.x = x
         self.target = target
         self.steps = 0
@@ -167,10 +166,10 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
     options = from_values(values | {"device": setting.options.device})
     x, target, dataset = random_samples(comm.rank, setting.options.batch)
     batch = (to_library(x, mpi.xp), to_library(target, mpi.xp))
-    plan = plan_of(options, dataset, comm.size)
-    replica = new_replica(plan, dataset, comm)
+    settings = TrainingSettings.of(options, comm.size, dataset.train_samples)
+    replica = new_replica(settings, dataset, comm)
     initial = np.array(to_host(replica.params))
-    trainer_step = TrainerStep(plan, replica, *batch)
+    trainer_step = TrainerStep(replica, *batch)
     mpi_step = HandWrittenStep(mpi, replica.model, replica.params.copy(), *batch)
 
     trainer_step()

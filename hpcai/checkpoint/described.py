@@ -77,8 +77,8 @@ class StoredModel:
     Attributes:
         name: the value of --model, or the name of the user's own model.
         dtype: the value of --dtype.
-        inputs: the defaults if the manifest has none; data/old_checkpoints.py then finds out the
-            rest.
+        inputs: the defaults if the manifest has none; data/encoding/old_checkpoints.py then finds
+            out the rest.
         quantized: "int8" or "int4" if the weights are quantized, else "".
         group: how many levels of int4 share a scale; 0 in other models.
         trained_quantized: the value of --quantize in training, else "".

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import boxes, consistency, rank_shards, shards, storage
+from hpcai.checkpoint import boxes, consistency, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import KINDS, ArraySpan, FlatLayout, Kind, Manifest, Shard, spans_of
@@ -301,6 +301,8 @@ class CheckpointReader:
 
     def _read_header(self, shard: Shard) -> Sequence[StoredRun]:
         """Return the runs in a shard's header, checked against its checksum and the manifest."""
+        from hpcai.checkpoint import rank_shards
+
         raw = self._read_bytes(shard.file, 0, shard.header_bytes)
         if checksum(raw) != shard.header_checksum:
             raise self._broken(f"{shard.file} differs from its checksum")

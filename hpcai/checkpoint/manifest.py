@@ -13,7 +13,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from hpcai.checkpoint import boxes, consistency, rank_shards, schema
+from hpcai.checkpoint import boxes, consistency, schema
 from hpcai.checkpoint.contents import ArraySpan, FlatLayout, Manifest, Shard
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
@@ -76,6 +76,8 @@ def decode(raw: bytes, name: str) -> Manifest:
         kind = fields["kind"]
         shards = [_decode_shard(entry) for entry in fields["shards"]]
     else:
+        from hpcai.checkpoint import rank_shards
+
         rank_shards.check(fields)
         kind = rank_shards.kind_of(fields)
         shards = [rank_shards.shard_of(entry) for entry in fields["shards"]]

@@ -1,8 +1,8 @@
 """The private (DP-SGD) steps that a model's weights have seen, and how checkpoints record them.
 
-A private run's checkpoints hold its ledger (see train/private/ledger.py). Any other checkpoint that
-descends from them has the ledger's starts in the record of its parent. A folder of another library
-has them in the file privacy.json.
+A private run's checkpoints hold its ledger (see train/optional/private/ledger.py). Any other
+checkpoint that descends from them has the ledger's starts in the record of its parent. A folder of
+another library has them in the file privacy.json.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import Any
 
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.errors import CheckpointError
 
 FILE = "privacy.json"
@@ -93,6 +92,8 @@ def spent(checkpoint: CheckpointReader) -> list[Start]:
 
     Raises: CheckpointError for a damaged ledger.
     """
+    from hpcai.checkpoint.pretrained.reader import PretrainedReader
+
     progress = checkpoint.meta.get("progress", {})
     records = [*checkpoint.record.parents, progress]
     lists = [

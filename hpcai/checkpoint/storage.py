@@ -14,7 +14,6 @@ from typing import Protocol
 
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
-from hpcai.checkpoint.remote import RemoteStore
 
 
 class Readable(Protocol):
@@ -83,7 +82,11 @@ def open_store(where: str | Path) -> Store:
     Raises: CheckpointError (see RemoteStore).
     """
     folder = local(where)
-    return RemoteStore(str(where)) if folder is None else LocalStore(folder)
+    if folder is None:
+        from hpcai.checkpoint.remote import RemoteStore
+
+        return RemoteStore(str(where))
+    return LocalStore(folder)
 
 
 def local(where: str | Path) -> Path | None:

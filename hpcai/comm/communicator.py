@@ -14,36 +14,37 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
+from hpcai.comm import calls, executors, gpu
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.base import descriptors, pickles, pipelined, sameness, votes
+from hpcai.comm.base import descriptors, pickles, same_values, votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, split_levels
 from hpcai.comm.base.protocols import Pending, Transport
-from hpcai.comm.calls import arrays, message, objects, operands, rooted_calls, scalars, uneven_calls
+from hpcai.comm.calls import arrays, message, objects, operands
 from hpcai.comm.calls.borrowed import BorrowedRequest
-from hpcai.comm.checking import checks, habits
+from hpcai.comm.checking import checks, hints
 from hpcai.comm.checking.checks import CallRecord
-from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.dispatch import BARRIER, Dispatch
-from hpcai.comm.executors.runner import Runner
-from hpcai.comm.gpu import device
 from hpcai.comm.gpu.messages import GpuMessages
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.comm.transport.shared_memory.node import NOT_HERE, Node
-from hpcai.comm.watchdog import patience, stacks, timeouts
+from hpcai.comm.watchdog import heartbeat, stacks, timeouts
 from hpcai.comm.watchdog.background import Background, Deferred, Request, of_this_thread
 from hpcai.comm.watchdog.guard import CallGuard, exclusive
 from hpcai.core import eager
 from hpcai.core.xp import Array, gpu_of, namespace
 from hpcai.errors import LaunchError, UsageError
 from hpcai.ops import foreign
+
+if TYPE_CHECKING:
+    from hpcai.comm.algorithms.compressed import CompressedCall
+    from hpcai.comm.executors.runner import Runner
 
 T = TypeVar("T")
 
@@ -67,7 +68,7 @@ def _require_file_descriptors(transport: Transport, is_world: bool) -> None:
         raise error
 
 
-@habits.advises
+@hints.advises
 @eager.methods(but=("chunk", "staged_up_to"))
 @stacks.communicator
 class Communicator:
@@ -136,7 +137,7 @@ class Communicator:
         self.program_mpi: Any = None  # see `mpi`
         self._node: Communicator | None = None
         self._levels: Levels | None = None
-        self._selection: cost_model.Selection | None = None
+        self._selection: executors.cost_model.Selection | None = None
         self._preferred = self.dispatch.algorithm
         self._fast_path = self.dispatch.fast_path
 
@@ -278,7 +279,7 @@ class Communicator:
         if problem is None:
             template = checks.template(shape, dtype)
             if xp is not np:
-                on_gpu = device.symmetric_empty(self, xp, template.shape, dtype)
+                on_gpu = gpu.device.symmetric_empty(self, xp, template.shape, dtype)
                 if on_gpu is not None:
                     return on_gpu
         self.dispatch.agree(CallRecord("symmetric_empty", template, problem=problem))
@@ -485,7 +486,7 @@ class Communicator:
             raise
         if status:
             if type(x) in (float, int):
-                return scalars.collective(self, "allreduce", x, op, 0)
+                return calls.scalars.collective(self, "allreduce", x, op, 0)
             is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
             if is_vector and checks.needs_c_order("allreduce", x):
                 # Programs catch this error.
@@ -561,7 +562,7 @@ class Communicator:
         """
         self.dispatch.check(checks.COMPRESSED, checks.bucket_problem(call, runs, residual))
         if namespace(runs[0]) is not np:
-            device.compressed_mean(self, call, runs, residual, key, by_nccl)
+            gpu.device.compressed_mean(self, call, runs, residual, key, by_nccl)
             return 0.0
         executor = self.dispatch.runner.executor
         coded_before_s = executor.coding_s
@@ -613,7 +614,7 @@ class Communicator:
         Raises: as `allreduce`.
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
-        if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
+        if out is None and getattr(x, "ndim", 1) == 0 and not calls.scalars.is_number(x):
             return cast(Array, arrays.allgather_value(self, x, algorithm))
         return self.collective("allgather", x, "", 0, algorithm, out)
 
@@ -627,6 +628,8 @@ class Communicator:
             array i + 1.
         Raises: as `allgather`.
         """
+        from hpcai.comm.base import pipelined
+
         yield from pipelined.allgather_in_turn(self, arrays)
 
     def exchange_each(
@@ -643,6 +646,8 @@ class Communicator:
         Returns: an iterator over the gathered arrays, in order.
         Raises: as `allgather`.
         """
+        from hpcai.comm.base import pipelined
+
         yield from pipelined.exchange_in_turn(self, arrays, own)
 
     def broadcast(self, x: T, root: int = 0, *, out: Any = None, algorithm: str = "auto") -> T:
@@ -692,13 +697,13 @@ class Communicator:
         """
         if self.dispatch.repeat("reduce", x, op, root, out):
             return out if self.rank == root else None
-        if type(x) is not np.ndarray and out is None and scalars.is_number(x):
+        if type(x) is not np.ndarray and out is None and calls.scalars.is_number(x):
             if problem := checks.root_problem("reduce", root, self.size):
                 self.dispatch.refuse("reduce", problem)
-            total = scalars.collective(self, "reduce", x, op, int(root))
+            total = calls.scalars.collective(self, "reduce", x, op, int(root))
             return cast(T, total) if self.rank == root else None
         result: T | None = self.dispatch.guarded(
-            "reduce", rooted_calls.to_root, self, "reduce", x, op, root, out
+            "reduce", calls.rooted_calls.to_root, self, "reduce", x, op, root, out
         )
         return result
 
@@ -718,10 +723,10 @@ class Communicator:
         """
         if self.dispatch.repeat("gather", x, "", root, out):
             return out if self.rank == root else None
-        if type(x) is not np.ndarray and out is None and scalars.is_number(x):
+        if type(x) is not np.ndarray and out is None and calls.scalars.is_number(x):
             return self.gather_object(x, root)
         return self.dispatch.guarded(
-            "gather", rooted_calls.to_root, self, "gather", x, "", root, out
+            "gather", calls.rooted_calls.to_root, self, "gather", x, "", root, out
         )
 
     def scatter(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
@@ -742,7 +747,9 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.scatter(x if comm.rank == 0 else None))
         [array([0, 1]), array([2, 3])]
         """
-        return self.dispatch.guarded("scatter", rooted_calls.scatter, self.dispatch, x, root, out)
+        return self.dispatch.guarded(
+            "scatter", calls.rooted_calls.scatter, self.dispatch, x, root, out
+        )
 
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
         """Concatenate all ranks' `x` along the first axis. `x` is only read.
@@ -768,7 +775,7 @@ class Communicator:
         """
         return self.dispatch.guarded(
             "allgatherv",
-            uneven_calls.exchange,
+            calls.uneven_calls.exchange,
             self.dispatch,
             "allgatherv",
             x,
@@ -797,7 +804,7 @@ class Communicator:
         """
         return self.dispatch.guarded(
             "alltoallv",
-            uneven_calls.exchange,
+            calls.uneven_calls.exchange,
             self.dispatch,
             "alltoallv",
             x,
@@ -968,7 +975,7 @@ class Communicator:
         if slow:
             # Wait for the work with a heartbeat; `.result` then returns its value, or raises.
             local_work = work if self.rank == 0 else lambda: cast(T, None)
-            work = patience.run(self, local_work).result
+            work = heartbeat.run(self, local_work).result
         if self.size > 1:
             self.guard.admit("on_root")  # an error of earlier calls is not sent as that of `work`
         result: Any = None
@@ -1002,7 +1009,7 @@ class Communicator:
         """
         if slow:
             # Wait for the work with a heartbeat; `.result` then returns its value, or raises.
-            work = patience.run(self, work).result
+            work = heartbeat.run(self, work).result
         return votes.on_all(self, work)
 
     def require_same(self, advice: str = "", /, **values: Any) -> None:
@@ -1024,7 +1031,7 @@ class Communicator:
         Traceback (most recent call last):
         hpcai.errors.UsageError: n: expected the same on all ranks, got 8 on rank 0 and 16 on rank 1
         """
-        sameness.require(self, values, advice)
+        same_values.require(self, values, advice)
 
     @exclusive
     def leave(self) -> None:
@@ -1034,14 +1041,14 @@ class Communicator:
         """
         self.dispatch.agree(CallRecord("leave"))
 
-    def selection(self) -> cost_model.Selection:
+    def selection(self) -> executors.cost_model.Selection:
         """Return the shape and constants by which "auto" chooses an algorithm over messages.
 
         The first call is collective.
         """
         if self._selection is None:
             known = None if self._memory or self.size == 1 else self.runner.selection
-            self._selection = known or cost_model.agree(self.transport, self.layout)
+            self._selection = known or executors.cost_model.agree(self.transport, self.layout)
         return self._selection
 
     # Deprecated members that released.txt cannot express, since they differ in more than the name.
@@ -1052,7 +1059,7 @@ class Communicator:
         return self.split_by_node()
 
     @property
-    def choice(self) -> cost_model.Selection:
+    def choice(self) -> executors.cost_model.Selection:
         """Deprecated: use `selection()`."""
         return self.selection()
 

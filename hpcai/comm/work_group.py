@@ -20,7 +20,7 @@ from hpcai.comm.base import votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.shared_memory import mapping
-from hpcai.comm.watchdog import patience, timeouts
+from hpcai.comm.watchdog import heartbeat, timeouts
 from hpcai.core import log, memory
 from hpcai.core.integers import round_up
 from hpcai.core.text import counted, format_bytes
@@ -119,9 +119,9 @@ class WorkGroup:
         `work` must not call collectives. The ranks wait as long as it makes progress, which rank 0
         shows under the name `activity`.
         """
-        if self.size == 1 and patience.is_working():
+        if self.size == 1 and heartbeat.is_working():
             return work()
-        slow = patience.SlowWork(self, work, self._timeout_s(), activity)
+        slow = heartbeat.SlowWork(self, work, self._timeout_s(), activity)
         if self.size == 1:
             slow.run_here(contextlib.nullcontext())
         elif self.comm and self.comm.transport.serves_threads():

@@ -8,7 +8,7 @@ overwrites only our hpcai/__init__.py.
 
 import sys
 
-if "_HOME" not in vars(sys.modules["hpcai"]):
+if "_IS_OURS" not in vars(sys.modules["hpcai"]):
     print(
         f"hpcai: warning: {sys.modules['hpcai'].__file__} belongs to another project, probably "
         "PyPI's hpcai, which was installed over this one, so hpcai.init and hpcai.fit are "

@@ -1,12 +1,14 @@
-"""A package's *front*: the names that its `__init__.py` imports for type checkers.
+"""A package's *front*: the names that its stub `__init__.pyi` imports, loaded at their first use.
 
-Each name's module is loaded at its first use, so that a start loads only what it needs.
+This is the convention of Scientific Python's SPEC 1. Its library lazy_loader can neither offer a
+subpackage's module nor rename, and would be one more package for every rank to find.
 """
 
 from __future__ import annotations
 
+import ast
 import importlib
-import re
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -14,11 +16,16 @@ from typing import Any
 from hpcai import released
 
 
-def loader(package: str, path: str) -> Callable[[str], Any]:
-    """Return the `__getattr__` of the package whose `__init__.py` is at this path."""
-    with open(path, encoding="utf-8") as file:
-        imports = re.findall(r"from (\S+) import (\w+) as (\w+)", file.read())
-    homes = {offered: (module, name) for module, name, offered in imports}
+def attach(package: str, path: str) -> tuple[Callable[[str], Any], list[str]]:
+    """Return `__getattr__` and `__all__` of the package whose `__init__.py` is at this path."""
+    homes = {}
+    with open(f"{path}i", encoding="utf-8") as stub:
+        for statement in ast.parse(stub.read()).body:
+            match statement:
+                case ast.ImportFrom(str(module), [ast.alias(name, str(offered))]):
+                    homes[offered] = module, name
+                case ast.Assign([ast.Name(offered)], ast.Name(imported)):
+                    homes[offered] = homes.pop(imported)
 
     def load(offered: str) -> Any:
         if offered not in homes:
@@ -26,13 +33,13 @@ def loader(package: str, path: str) -> Callable[[str], Any]:
         module, name = homes[offered]
         home = importlib.import_module(module)
         if not hasattr(home, "__path__"):
-            return getattr(home, name)
+            return vars(sys.modules[package]).setdefault(offered, getattr(home, name))
         submodule = importlib.import_module(f"{module}.{name}")
-        if released.renamed(old_path := f"{package}.{offered}"):
+        if module != package and released.renamed(old_path := f"{package}.{offered}"):
             vars(submodule)["__getattr__"] = partial(_old_name, old_path, submodule.__name__)
         return submodule
 
-    return load
+    return load, [*homes]
 
 
 def _old_name(old_path: str, path: str, name: str) -> Any:

@@ -78,6 +78,7 @@ def _handle(number: int, handler: Handler) -> None:
 @contextlib.contextmanager
 def sparing_children() -> Iterator[None]:
     """Within this context, have children survive the signals that hpcai handles at its start."""
+    watch_multiprocessing()
     table = _table(os.getpid())
     if table < 0 or threading.current_thread() is not threading.main_thread():
         yield
@@ -198,13 +199,18 @@ class _MultiprocessingWatcher:
             _extend_multiprocessing()
 
 
-def watch_children() -> None:
-    """Give all later children of fork and of multiprocessing the filter."""
+def watch_forks() -> None:
+    """Give all later children of fork the filter."""
     os.register_at_fork(
         before=_before_fork,
         after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask),
         after_in_child=_in_forked_child,
     )
+
+
+@functools.cache
+def watch_multiprocessing() -> None:
+    """Give it to the later children of spawn and forkserver too."""
     if "multiprocessing" in sys.modules:
         _extend_multiprocessing()
     else:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from importlib import machinery
 from importlib.util import spec_from_file_location
 from types import ModuleType
+from typing import Any
 
 from hpcai.core.version import PACKAGE_DIR
 
@@ -28,6 +29,19 @@ RANK_VARIABLES = (
 
 STAGED_MODULE = "_hpcai_staged"
 """A module that Python imports at startup if hpcai.stage has copied the environment to the node."""
+
+
+class _SharedSource(machinery.SourceFileLoader):
+    """Loads one of hpcai's files, whose bytecode only the first rank writes."""
+
+    def set_data(self, *arguments: Any, **keywords: Any) -> None:
+        if writes_bytecode():
+            super().set_data(*arguments, **keywords)
+
+    def exec_module(self, module: ModuleType) -> None:
+        for folder in getattr(module, "__path__", ()):
+            sys.path_importer_cache[folder] = ListedFolder(folder)
+        super().exec_module(module)
 
 
 class ListedFolder(machinery.FileFinder):
@@ -60,37 +74,25 @@ class ListedFolder(machinery.FileFinder):
             is_found = f"{name}.py" in self._names
         if not is_found:
             return super().find_spec(fullname, target)
-        loader = machinery.SourceFileLoader(fullname, source)
+        loader = _SharedSource(fullname, source)
         return spec_from_file_location(fullname, source, loader=loader)
 
 
-def _finder_for(path: str) -> ListedFolder:
-    """Return the finder of one of hpcai's folders.
+def launcher_rank(environment: Mapping[str, str] = os.environ) -> str | None:
+    """Return the rank that a launcher or a scheduler has given this process, if any.
 
-    Raises: ImportError for other paths, as sys.path_hooks expects.
+    >>> launcher_rank({"SLURM_PROCID": "0", "PMI_RANK": "3"})
+    '3'
     """
-    if not f"{path}{os.sep}".startswith(f"{PACKAGE_DIR}{os.sep}"):
-        raise ImportError("not a folder of hpcai")
-    try:
-        return ListedFolder(path)
-    except OSError as error:
-        raise ImportError(str(error)) from None
+    return next((environment[name] for name in RANK_VARIABLES if name in environment), None)
 
 
-def is_first_rank(environment: Mapping[str, str] = os.environ) -> bool:
-    """Return whether this process is rank 0 of a job, or was not started by a launcher.
-
-    >>> is_first_rank({"SLURM_PROCID": "0", "PMI_RANK": "3"})
-    False
-    """
-    ranks = [environment[name] for name in RANK_VARIABLES if name in environment]
-    return not ranks or ranks[0] == "0"
+def writes_bytecode() -> bool:
+    """Return whether this process is the first of its job, or has its node's copy of the files."""
+    return launcher_rank() in (None, "0") or STAGED_MODULE in sys.modules
 
 
 def install() -> None:
-    """Use ListedFolder for hpcai's folders, and leave the writing of bytecode to the first rank."""
-    sys.path_hooks.insert(0, _finder_for)
+    """Use ListedFolder for the folders that are imported already. Their loaders add the others."""
     for folder in (PACKAGE_DIR, os.path.dirname(__file__)):
-        sys.path_importer_cache.pop(folder, None)  # Python has already made its own finder for it
-    if not is_first_rank() and STAGED_MODULE not in sys.modules:
-        sys.dont_write_bytecode = True
+        sys.path_importer_cache[folder] = ListedFolder(folder)

@@ -26,13 +26,18 @@ REQUIRED: Any = dataclasses.MISSING
 class OptionDeclaration(NamedTuple):
     """What a field says about its option, besides its name and default. See `option`."""
 
-    help: str
+    text: str | Callable[[], str]
     reader: Reader | None
     group: str | None
     flags: Sequence[str]
     old_flags: Sequence[str]
     is_positional: bool
     settings: dict[str, Any]
+
+    @property
+    def help(self) -> str:
+        """The text in --help."""
+        return self.text() if callable(self.text) else self.text
 
     @property
     def metavar(self) -> str | None:
@@ -42,7 +47,7 @@ class OptionDeclaration(NamedTuple):
 
 def option(
     default: Any,
-    help: str,
+    help: str | Callable[[], str],
     reader: Reader | None = None,
     *,
     group: str | None = None,
@@ -54,7 +59,8 @@ def option(
 
     Args:
         default: the value if the option is not given, or REQUIRED.
-        help: the text in --help. The default is appended, unless the text says "default".
+        help: the text in --help. The default is appended, unless the text says "default". A
+            function can list choices without importing them at every start.
         reader: converts and checks the value. Without one the value stays a string.
         group: the heading in --help.
         flags: the spellings, if they are not just the field's name, as in ("-b", "--begin").

@@ -1,6 +1,6 @@
 """Progress reports of slow work such as loading, and the lines that show them.
 
-comm/watchdog/patience.py waits for a rank as long as it reports progress.
+comm/watchdog/heartbeat.py waits for a rank as long as it reports progress.
 """
 
 from __future__ import annotations

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 from hpcai import released
 from hpcai.data import transforms
-from hpcai.data.arrays import from_arrays, from_samples
 from hpcai.data.dataset import Dataset, Samples
+from hpcai.data.in_memory.arrays import from_arrays, from_samples
 
 __all__ = ["Dataset", "Loader", "Samples", "from_arrays", "from_samples", "loader", "transforms"]
 

@@ -24,7 +24,7 @@ from hpcai.core import log
 from hpcai.core.arguments import Parser, integer, local_path, number
 from hpcai.core.options import option, positional
 from hpcai.core.text import counted, format_bytes, name_list, printable
-from hpcai.data import text
+from hpcai.data.language import text
 from hpcai.data.loading.columns import label_classes
 from hpcai.data.tokenizer import bpe
 from hpcai.errors import DataError, UsageError

@@ -10,7 +10,7 @@ import xxhash
 
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, map_splits
-from hpcai.data.preprocessing import parse_integer
+from hpcai.data.encoding.preprocessing import parse_integer
 from hpcai.ops import foreign
 
 Contents = dict[str, Any]

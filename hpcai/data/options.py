@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from hpcai.data.chat import ChatTemplate
-from hpcai.data.preprocessing import Task
-from hpcai.data.text import BYTES, Tokens
+from hpcai.data.encoding.preprocessing import Task
+from hpcai.data.language.text import BYTES, Tokens
 from hpcai.data.validation import Validation
+
+if TYPE_CHECKING:
+    from hpcai.data.language.chat import ChatTemplate
 
 KINDS = ("number", "category", "date", "date:dmy", "date:mdy", "ignore")
 """The kinds that --columns gives to a table's columns."""

@@ -21,7 +21,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
-from hpcai.data import spectra
+from hpcai.data.media import spectra
 from hpcai.errors import DataError, UsageError
 from hpcai.ops.random import check_seed
 
@@ -475,7 +475,7 @@ def resize(size: int | tuple[int, int], column: str = "image") -> Transform:
 
     Raises: UsageError without the package Pillow.
     """
-    from hpcai.data import resampling
+    from hpcai.data.media import resampling
 
     target = _parse_size(size)
     keeps_ratio = not isinstance(size, (tuple, list))
@@ -518,7 +518,7 @@ def resized_crop(
     Raises: UsageError without the package Pillow.
     Source: Szegedy et al., arXiv:1409.4842.
     """
-    from hpcai.data import resampling
+    from hpcai.data.media import resampling
 
     require(
         min_area=(min_area, number(above=0, max=1)),
@@ -574,7 +574,7 @@ def rotate(degrees: float, fill: float = 0, column: str = "image") -> Transform:
 
     The interpolation is bilinear, with `fill` outside the image.
     """
-    from hpcai.data import resampling
+    from hpcai.data.media import resampling
 
     require(degrees=(degrees, number(above=0, max=180)), fill=(fill, number()))
 

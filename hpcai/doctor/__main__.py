@@ -325,13 +325,15 @@ def predict(comm: Communicator, training: Sequence[str], args: DoctorOptions) ->
 
     try:
         options = comm.on_root(lambda: files.read_options(training))
-        plan, dataset = resolve.draft(options, comm, comm.size)
+        from hpcai.train.settings import TrainingSettings
+
+        settings, dataset = resolve.draft(TrainingSettings.of(options, comm.size), comm)
         tables = []
         if args.compress:
             tables.append(auto_compress.table)
         if args.strategy:
             tables.append(strategy_speed.table)
-        text = "\n\n".join(table(plan, dataset, comm) for table in tables)
+        text = "\n\n".join(table(settings, dataset, comm) for table in tables)
     except (HpcaiError, OSError, MemoryError) as error:
         if comm.rank == 0:
             print(f"hpcai.doctor: error: {one_line(error)}", file=sys.stderr)

@@ -24,7 +24,7 @@ from hpcai.comm.watchdog import streams
 from hpcai.core.text import format_size
 from hpcai.errors import UsageError
 from hpcai.ops.gpu import collective_launches, device
-from hpcai.reduce.advice import measure_seconds
+from hpcai.reduce import measure_seconds
 
 SIZES = tuple(8**k for k in range(1, 10))
 """Bytes of the arrays that --tune reduces: 8 B to 128 MiB."""

@@ -30,8 +30,9 @@ from hpcai.core.arguments import Parser, local_path
 from hpcai.core.options import REQUIRED, option, positional
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
-from hpcai.data import old_checkpoints, text
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding import old_checkpoints
+from hpcai.data.encoding.spec import DataSpec
+from hpcai.data.language import text
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, peft, pretrained, tensors
 from hpcai.nn import quantized, untrained

@@ -18,7 +18,7 @@ from hpcai.checkpoint.pretrained import hub, llama, reader
 from hpcai.checkpoint.pretrained.config import ModelConfig, Translation
 from hpcai.checkpoint.weights import Weights
 from hpcai.core.xp import Array, bfloat16
-from hpcai.data import text
+from hpcai.data.language import text
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
 from hpcai.export import gpt2

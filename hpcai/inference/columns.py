@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.arrays import require_scale
-from hpcai.data.preprocessing import array_scale
-from hpcai.data.spec import DataSpec, match_columns
+from hpcai.data.encoding.preprocessing import array_scale
+from hpcai.data.encoding.spec import DataSpec, match_columns
+from hpcai.data.in_memory.arrays import require_scale
 from hpcai.data.table.names import source_name
 from hpcai.errors import DataError
 from hpcai.inference.row_engine import tensor_metadata

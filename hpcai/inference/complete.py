@@ -10,9 +10,9 @@ from typing import Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm import job
-from hpcai.data import chat
-from hpcai.data.stored_tokenizer import load_tokenizer
-from hpcai.data.text import Detokenizer
+from hpcai.data.language import chat
+from hpcai.data.language.stored_tokenizer import load_tokenizer
+from hpcai.data.language.text import Detokenizer
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore, with_sparse_kernels

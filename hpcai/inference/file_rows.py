@@ -15,6 +15,7 @@ from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
+from hpcai.data.encoding.spec import LABELS, DataSpec, choose_label, column_positions
 from hpcai.data.loading import encoders, fitting, held_out, listing
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.encoders import Columns
@@ -26,7 +27,6 @@ from hpcai.data.loading.index import SourceIndex, build, build_splits
 from hpcai.data.loading.loader import memory_limit
 from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
-from hpcai.data.spec import LABELS, DataSpec, choose_label, column_positions
 from hpcai.data.table import apply, cells
 from hpcai.data.table.names import has_class_names
 from hpcai.data.validation import Validation

@@ -23,7 +23,7 @@ from hpcai.comm import threads
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
 from hpcai.core.xp import DTYPES, Array
-from hpcai.data import old_checkpoints
+from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference import memory_check, splitting
 from hpcai.nn import losses, models, quantized, rounding

@@ -14,15 +14,17 @@ from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.core import log
 from hpcai.core.xp import Array
-from hpcai.data import arrays, sources, text
-from hpcai.data.array_scales import Scaler
-from hpcai.data.arrays import as_array, as_frame, as_samples, is_frame
+from hpcai.data import sources
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, map_splits, windows
-from hpcai.data.number_columns import with_all_inputs
-from hpcai.data.preprocessing import encoded, label_columns
-from hpcai.data.sparse import CsrMatrix, SparseRows
-from hpcai.data.spec import DataSpec
-from hpcai.data.stored_tokenizer import load_tokenizer
+from hpcai.data.encoding.array_scales import Scaler
+from hpcai.data.encoding.number_columns import with_all_inputs
+from hpcai.data.encoding.preprocessing import encoded, label_columns
+from hpcai.data.encoding.spec import DataSpec
+from hpcai.data.in_memory import arrays
+from hpcai.data.in_memory.arrays import as_array, as_frame, as_samples, is_frame
+from hpcai.data.in_memory.sparse import CsrMatrix, SparseRows
+from hpcai.data.language import text
+from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.parallel.predictor import MAX_ELEMENTS

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.array_scales import Scaler
-from hpcai.data.preprocessing import decode_labels, num_outputs, scale_of
+from hpcai.data.encoding.array_scales import Scaler
+from hpcai.data.encoding.preprocessing import decode_labels, num_outputs, scale_of
 from hpcai.errors import UsageError
 from hpcai.inference.model import Restored
 

@@ -11,10 +11,9 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.core import arena
-from hpcai.core.packing import packing_of
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
-from hpcai.nn import fusion, layers, losses, shapes
+from hpcai.nn import fusion, layers, losses
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.losses import Loss
 from hpcai.nn.sequence import BatchPosition, seeded
@@ -70,6 +69,8 @@ def sequential(
                 "nn.linear(name, 2, 8)"
             )
     if any(layer.build for layer in parts):
+        from hpcai.nn import shapes
+
         parts = seeded(shapes.inferred(parts, inputs), 0)
     parts = _with_unique_names(parts)
     slots = {slot: p.shape for slot, p in _owned_parameters(parts).items()}
@@ -369,6 +370,8 @@ def forward(
 
 def _packing(target: Array, spans: Array | None) -> Cache:
     """Return the cache entries that describe packed windows to the layers; see packed.py."""
+    from hpcai.core.packing import packing_of
+
     if namespace(target) is np:
         return {"packing": packing_of(target)}
     if spans is None:

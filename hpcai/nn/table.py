@@ -16,7 +16,7 @@ from math import prod
 from typing import Any, NamedTuple, cast
 
 from hpcai.core.choices import Allowed, Choice, because
-from hpcai.nn import fields, gpt, llama, models, residual_net, sparse
+from hpcai.nn import gpt, llama, models, residual_net
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split
@@ -61,6 +61,8 @@ def _resnet(
 def _fcn(
     inputs: Inputs, outputs: Inputs, loss: Loss, split: Split, seed: int, channels: Any
 ) -> Model:
+    from hpcai.nn import fields
+
     return fields.fcn(inputs, outputs, loss, channels)
 
 
@@ -75,10 +77,14 @@ def _llama(
 
 
 def _logistic(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int) -> Model:
+    from hpcai.nn import sparse
+
     return sparse.logistic(inputs[0], outputs, loss)
 
 
 def _fm(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, factors: int) -> Model:
+    from hpcai.nn import sparse
+
     return sparse.fm(inputs[0], outputs, loss, factors)
 
 

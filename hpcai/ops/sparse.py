@@ -25,7 +25,7 @@ def _require_inside(name: str, last: int, meaning: str, size: int) -> None:
 
 
 def read_samples(text: bytes) -> tuple[Array, Array, Array] | None:
-    """Parse svmlight lines as data/svmlight.py does.
+    """Parse svmlight lines as data/in_memory/svmlight.py does.
 
     Return the labels (f64), each sample's number of cells, and all cells.
 

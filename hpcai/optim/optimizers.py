@@ -31,7 +31,6 @@ from hpcai.ops.signature import (
     require_positive,
     takes,
 )
-from hpcai.optim import orthogonal
 from hpcai.optim.scale import DeviceScale, Scale
 
 State = dict[str, Array]
@@ -243,6 +242,8 @@ def muon(
             last layer.
     Cost: 10 k m n + 5 k^3 multiplications for each matrix, k the smaller of m and n.
     """
+    from hpcai.optim import orthogonal
+
     require_below_one(muon, mu=mu)
     require_not_negative(muon, weight_decay=weight_decay)
     matrices = sorted(matrices, key=lambda slot: slot.start)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import Communicator, threads
+from hpcai.comm import Communicator
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.nn import models
 from hpcai.nn.layers import Params
@@ -74,6 +74,8 @@ class Predictor(NamedTuple):
 
         It computes in this process, without MPI.
         """
+        from hpcai.comm import threads
+
         comm = threads.alone()
         stages = Stages(model, (slice(0, len(model.layers)),), ((),), ((),))
         pipeline = Pipeline(stages, comm, flat.dtype, namespace(flat))

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import UsageError
 from hpcai.inference.rows import PartedData
 from hpcai.predict.formats import OutputColumn, OutputFormat, Stream, array_streams

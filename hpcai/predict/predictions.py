@@ -15,8 +15,8 @@ from hpcai.comm import job
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data.dataset import empty_dataset, merged_unseen
-from hpcai.data.rank_rows import require_same
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.spec import DataSpec
+from hpcai.data.in_memory.rank_rows import require_same
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.rows import RowSelection, Subset, data_files, open_on_all

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.data.preprocessing import label_unit
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.preprocessing import label_unit
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.inference.model import Restored
 from hpcai.inference.scores import class_names
 from hpcai.nn.metrics import RegressionMoments, class_metrics, regression_metrics

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.arrays import flat_labels
 from hpcai.data.dataset import Chunk
-from hpcai.data.preprocessing import class_values, decode_labels, label_scale, num_outputs
+from hpcai.data.encoding.preprocessing import class_values, decode_labels, label_scale, num_outputs
+from hpcai.data.in_memory.arrays import flat_labels
 from hpcai.data.table.names import unique_names
 from hpcai.errors import HpcaiError, NonFiniteError
 from hpcai.inference.model import Restored

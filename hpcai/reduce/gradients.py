@@ -1,4 +1,4 @@
-"""`GradientReducer`: averages a nest of gradients over all ranks, in a user's training loop."""
+"""`GradientReducer`: averages a pytree of gradients over all ranks, in a user's training loop."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from hpcai.reduce.engine import saved
 from hpcai.reduce.engine.engine import EngineState, GradientEngine, checked_codec
 from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec
 from hpcai.reduce.engine.gradient_means import flat_layout, raise_first_problem
-from hpcai.reduce.engine.gradient_nest import ROOT, GradientNest
+from hpcai.reduce.engine.gradient_pytree import ROOT, GradientPytree
 from hpcai.reduce.engine.saved import SavedReducer
 from hpcai.reduce.engine.started import StartedMemory, hooked_parameter
 
@@ -41,7 +41,7 @@ class _PartSpec(NamedTuple):
         device: a context in which their GPU is current.
     """
 
-    nest: GradientNest
+    pytree: GradientPytree
     specs: list[GradientSpec]
     xp: Any
     device: Any
@@ -64,7 +64,9 @@ class _MeanCall(NamedTuple):
         """Give the arrays back to their libraries, and return the means."""
         with self.gradients.device:
             leaves = self.arrays.finish()
-        return self.grads if leaves is None else self.gradients.nest.with_leaves(leaves, self.grads)
+        return (
+            self.grads if leaves is None else self.gradients.pytree.with_leaves(leaves, self.grads)
+        )
 
 
 @eager.methods()
@@ -129,7 +131,7 @@ class GradientReducer:
     def mean(self, grads: Any, weight: float | None = None) -> Any:
         """Return the mean of the gradients over all ranks, with the same bytes on each. Collective.
 
-        Arrays of numpy, cupy and PyTorch change in place. JAX's are returned in a new nest. If a
+        Arrays of numpy, cupy and PyTorch change in place. JAX's are returned in a new pytree. If a
         rank has a NaN or an infinity, the mean is not compressed, and the residuals stay as they
         are. With PyTorch's GradScaler, call `mean` before `unscale_` and `step`, so that all ranks
         skip the same steps.
@@ -141,7 +143,7 @@ class GradientReducer:
                 all calls.
             weight: this rank's weight in the mean, such as its number of samples; on all ranks or
                 on none. With 0 the rank's gradients are ignored.
-        Returns: `grads`; a list for an iterator; a new nest if it has arrays of JAX.
+        Returns: `grads`; a list for an iterator; a new pytree if it has arrays of JAX.
         Raises: UsageError, on all ranks, before any array changes.
         """
         call = self._checked(ROOT, grads, weight)
@@ -184,7 +186,7 @@ class GradientReducer:
             grads = list(grads)
         try:
             gradients = self._parts.get(root) or self._describe(root, grads)
-            arrays = GradientArrays(gradients.nest.names, gradients.nest.leaves(grads))
+            arrays = GradientArrays(gradients.pytree.names, gradients.pytree.leaves(grads))
             if root != ROOT and gradients.xp is not np:
                 with gradients.device:
                     arrays.describe()  # other libraries' tensors follow this thread's streams
@@ -237,9 +239,10 @@ class GradientReducer:
         """Return what compression has left out of the means so far. Collective.
 
         Args:
-            like: a nest with the gradients' structure; needed only if no `mean` came before, or
+            like: a pytree with the gradients' structure; needed only if no `mean` came before, or
                 since a restore.
-        Returns: a nest of f32 numpy arrays, equal on all ranks; after `start`, a list of the parts.
+        Returns: a pytree of f32 numpy arrays, equal on all ranks; after `start`, a list of the
+            parts.
         Raises: UsageError, on all ranks.
         """
         if like is None and not self._parts:
@@ -253,13 +256,13 @@ class GradientReducer:
             raise_first_problem(self.comm, call.problem)
             parts = {ROOT: call.gradients}
         by_name = self._state().residuals
-        nests = []
+        trees = []
         for gradients in parts.values():
             layout = flat_layout(gradients.specs)
             own = residuals.flat(residuals.joined(by_name, layout), layout.size)
             leaves = arena.views(self.comm.allreduce(own), layout)
-            nests.append(gradients.nest.with_leaves(list(leaves.values())))
-        return nests[0] if ROOT in parts else nests
+            trees.append(gradients.pytree.with_leaves(list(leaves.values())))
+        return trees[0] if ROOT in parts else trees
 
     def _state(self) -> EngineState:
         if self._started:
@@ -342,18 +345,18 @@ class GradientReducer:
 
 def _describe_gradients(grads: Any, root: str) -> _PartSpec:
     """Return the structure of this rank's gradients. Raises: UsageError."""
-    nest = GradientNest(grads, root)
-    arrays = GradientArrays(nest.names, nest.leaves(grads))
+    pytree = GradientPytree(grads, root)
+    arrays = GradientArrays(pytree.names, pytree.leaves(grads))
     specs = arrays.describe()
     on_gpu: list[Any] = [array for array in arrays.arrays if namespace(array) is not np]
     if not on_gpu:
-        return _PartSpec(nest, specs, np, contextlib.nullcontext())
+        return _PartSpec(pytree, specs, np, contextlib.nullcontext())
     gpus = sorted({array.device.id for array in on_gpu})
     if len(gpus) > 1:
         raise UsageError(
             f"grads: expected arrays on one GPU, got the GPUs {gpus}; take a reducer for each"
         )
-    return _PartSpec(nest, specs, namespace(on_gpu[0]), on_gpu[0].device)
+    return _PartSpec(pytree, specs, namespace(on_gpu[0]), on_gpu[0].device)
 
 
 def _checked_counts(**counts: Any) -> dict[str, Any]:

@@ -172,8 +172,8 @@ class Run:
         JAX, calls it again in every step with the new values; that costs nothing.
 
         Args:
-            state: by name: arrays of numpy, cupy, PyTorch or JAX; nests of dicts, lists and tuples
-                with arrays, numbers and texts; a GradientReducer; a loader; objects with
+            state: by name: arrays of numpy, cupy, PyTorch or JAX; pytrees of dicts, lists and
+                tuples with arrays, numbers and texts; a GradientReducer; a loader; objects with
                 `state_dict` and `load_state_dict`. State must be equal on all ranks, unless it is
                 wrapped in `hpcai.sharded` or `hpcai.per_rank`.
         Returns: the value; for several names, a tuple of their values. What can be changed is

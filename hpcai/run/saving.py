@@ -25,7 +25,7 @@ from hpcai.checkpoint.retention import Retention, try_or_warn
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
-from hpcai.comm import Communicator, any_true, patience
+from hpcai.comm import Communicator, any_true, heartbeat
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.run import signals
@@ -294,7 +294,7 @@ class Saver:
 
 def _wait_for_tasks(comm: Communicator, tasks: Sequence[WriteTask]) -> None:
     """Wait for all ranks' threads, however slow the disk is. Collective."""
-    patience.wait(
+    heartbeat.wait(
         comm, lambda seconds: all(task.ends_within(seconds) for task in tasks), NOT_ON_DISK
     )
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
 from hpcai.core.text import one_line
-from hpcai.data.chat import MAX_CHARACTERS
+from hpcai.data.language.chat import MAX_CHARACTERS
 from hpcai.errors import UsageError
 from hpcai.inference.sampling import MAX_TOP_LOGPROBS
 from hpcai.serve import completions, texts

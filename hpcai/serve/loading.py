@@ -15,9 +15,9 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array
-from hpcai.data import chat, stored_tokenizer
-from hpcai.data.preprocessing import label_shape
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.preprocessing import label_shape
+from hpcai.data.encoding.spec import DataSpec
+from hpcai.data.language import chat, stored_tokenizer
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference import columns, scores
 from hpcai.inference.engine import Engine, GenerationRequest

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.text import one_line
-from hpcai.data.chat import ChatTemplate
-from hpcai.data.detokenizer import BYTE_TOKEN, PROMPT_TAIL, REPLACEMENT
-from hpcai.data.text import Tokens
+from hpcai.data.language.chat import ChatTemplate
+from hpcai.data.language.detokenizer import BYTE_TOKEN, PROMPT_TAIL, REPLACEMENT
+from hpcai.data.language.text import Tokens
 from hpcai.data.tokenizer.bpe import ALPHABET, ALPHABET_BYTES
 from hpcai.errors import UsageError
 from hpcai.inference.stopping import StopChecker

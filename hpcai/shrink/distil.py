@@ -12,7 +12,8 @@ from typing import Any
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.core.text import counted
-from hpcai.data import old_checkpoints, text
+from hpcai.data.encoding import old_checkpoints
+from hpcai.data.language import text
 from hpcai.data.sources import TABLE_OPTIONS
 from hpcai.errors import Preempted, UsageError
 from hpcai.nn import pruning

@@ -19,7 +19,7 @@ from hpcai.comm import Communicator, job
 from hpcai.core.handlers import handling
 from hpcai.core.options import flag
 from hpcai.core.text import did_you_mean
-from hpcai.data import old_checkpoints
+from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import UsageError
 from hpcai.export import pretrained
 from hpcai.predict.predictions import predictions

@@ -20,7 +20,7 @@ from hpcai import ops
 from hpcai.comm import Communicator
 from hpcai.core.xp import Array
 from hpcai.data import sharding
-from hpcai.data.sparse import SparseRows
+from hpcai.data.in_memory.sparse import SparseRows
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.nn.layers import Params

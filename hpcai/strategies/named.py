@@ -10,8 +10,9 @@ import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from hpcai import reduce
 from hpcai.core.arena import Layout
 from hpcai.core.choices import (
     NO_MODEL_PARALLELISM,
@@ -28,12 +29,14 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS
-from hpcai.reduce import BucketReducer, codec_by_name
+from hpcai.strategies import wrappers
 from hpcai.strategies.decentralized.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.strategy import Strategy
-from hpcai.strategies.wrappers.redundant import redundant
 
-Reducers = Callable[[Layout, Sequence[slice]], list[BucketReducer]]
+if TYPE_CHECKING:
+    from hpcai.reduce import BucketReducer
+
+Reducers = Callable[[Layout, Sequence[slice]], "list[BucketReducer]"]
 """Returns a reducer for each slice of a layout; none if nothing is compressed."""
 
 
@@ -110,7 +113,7 @@ def _gossip(
 
     compress = inputs.compression.compress
     seed = inputs.compression.seed
-    codec = codec_by_name(compress, seed=seed)
+    codec = reduce.codec_by_name(compress, seed=seed)
     if codec is None:
         return gossip.gossip(inputs.replicas(), TOPOLOGIES[argument], seed, global_every)
     rate = stable_rate(compress) if gossip_rate is None else gossip_rate
@@ -136,14 +139,18 @@ def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) ->
     from hpcai.strategies.parameter_server.synchronous import synchronous_servers
 
     compress, seed, smallest, feedback = inputs.compression
-    codec = codec_by_name(compress, seed=seed)
+    codec = reduce.codec_by_name(compress, seed=seed)
     compression = None if codec is None else PushCompression(codec, smallest, feedback)
     strategy = synchronous_servers(
         servers, compression, None if pulls == "exact" else DTYPES[pulls]
     )
     mode, _, bound = argument.partition(":")
     if mode in ("", "sync"):
-        return redundant(strategy, has_full_gradients=True) if inputs.mirrored else strategy
+        return (
+            wrappers.redundant.redundant(strategy, has_full_gradients=True)
+            if inputs.mirrored
+            else strategy
+        )
     max_staleness = int(bound) if bound else math.inf
     return asynchronous_servers(strategy, max_staleness, inputs.mirrored, inputs.elastic)
 
@@ -181,7 +188,7 @@ Each replica is unsharded, is averaged in host memory, and reduces no gradients 
 
 _POINT_TO_POINT = {
     "compress": Allowed(
-        lambda name: name == "none" or codec_by_name(name) is not None,
+        lambda name: name == "none" or reduce.codec_by_name(name) is not None,
         "none, int8, int4, topk:0.01 or another codec for messages between two ranks",
     ),
     "compress_layers": OFF,

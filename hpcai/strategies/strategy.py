@@ -85,8 +85,8 @@ class Totals(NamedTuple):
     factor: the update multiplies gradients by it. `loss_sum` includes it already, and `grad_norm`
         after `finalize`.
     ranges: the observed activation ranges (see calibrated.py).
-    on_device: the update's scale if the GPU decides the step (see train/queued.py); the host then
-        knows neither loss nor norm.
+    on_device: the update's scale if the GPU decides the step (see train/optional/queued.py); the
+        host then knows neither loss nor norm.
     """
 
     loss_sum: float

@@ -23,9 +23,10 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import walltime
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
-from hpcai.train.planning import from_options, resolve
+from hpcai.train.planning import resolve
 from hpcai.train.planning.checks import require_ranks
 from hpcai.train.reporting import curve
+from hpcai.train.settings import TrainingSettings
 
 SMALL_BYTES = 256 << 20
 """Data up to this size is read as training would read it. Larger data only has to exist."""
@@ -110,7 +111,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
-    require_ranks(options, ranks)
+    require_ranks(TrainingSettings.of(options, ranks))
     if "USR1" not in options.signals:
         raise UsageError(
             "the batch script asks training to leave by USR1; add it to --signals "
@@ -119,7 +120,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     if options.plot:
         curve.require_matplotlib()
     dataset = data(options)
-    folders = from_options.origins(options).folder.local_folders()
+    folders = TrainingSettings.of(options).origins.folder.local_folders()
     output_files = [Path(path) for path in (options.metrics_file, options.trace_file) if path]
     for folder in [*folders, *(path.parent for path in output_files)]:
         _require_writable(folder)
@@ -192,7 +193,7 @@ def data(options: Options) -> Dataset | None:
         files = [] if own_name.is_own(options.data) else sources.files(options.data, data_dir)
         if sum(path.stat().st_size for path in files) > SMALL_BYTES:
             return None
-        return resolve.load_local(options)
+        return resolve.load_local(TrainingSettings.of(options))
     except (HpcaiError, OSError) as error:
         raise UsageError(str(error)) from None
 

@@ -15,7 +15,8 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import checks, walltime
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
-from hpcai.train.planning import files, from_options
+from hpcai.train.planning import files
+from hpcai.train.settings import TrainingSettings
 
 NOT_FINISHED = 3
 """The exit code for a run that is not finished."""
@@ -65,7 +66,7 @@ def finished(options: Options) -> bool:
         raise UsageError(
             f"{options.data} is too large to count the steps of --epochs {options.epochs}"
         )
-    checkpoints = from_options.origins(options).folder.open_store().names()
+    checkpoints = TrainingSettings.of(options).origins.folder.open_store().names()
     saved_step = naming.step_of(checkpoints[-1]) if checkpoints else 0
     return max(steps, saved_step) >= total
 

@@ -71,10 +71,11 @@ def statements(
     device_flags = []
     reserved = job_allocation.reservation
     has_gpus = reserved is not None and bool(reserved.per_rank or reserved.present)
-    if job_allocation.reservation is not None and gpus.takes_device(command):
+    if gpus.takes_device(command):
         given_device = gpus.given_device(command)
-        device_flags = gpus.device_flags(given_device, job_allocation.reservation)
-        notes += gpus.warnings(given_device, job_allocation.reservation)
+        if reserved is not None:
+            device_flags = gpus.device_flags(given_device, reserved)
+            notes += gpus.warnings(given_device, reserved)
         has_gpus = "cuda" in (given_device, *device_flags) or (has_gpus and given_device == "auto")
 
     yield f"launcher={shlex.quote(launcher)}"

@@ -15,7 +15,7 @@ import torch
 from torch._C._dynamo import eval_frame
 from torch.distributed import Work, distributed_c10d
 
-from hpcai.comm import Communicator, sameness
+from hpcai.comm import Communicator, same_values
 from hpcai.core import log
 from hpcai.errors import LaunchError
 
@@ -42,7 +42,7 @@ def check(world: Communicator) -> None:
     Raises: LaunchError if the ranks' releases differ.
     """
     release = str(torch.__version__).partition("+")[0]  # builds for CPUs and GPUs may be mixed
-    problem = sameness.difference(world, {"the version of PyTorch": release})
+    problem = same_values.difference(world, {"the version of PyTorch": release})
     if problem:
         error = LaunchError(
             f"{problem}; activate the same environment on all nodes, or start Python by its full "

@@ -21,12 +21,12 @@ from hpcai.comm.launch import identity
 from hpcai.core import arena, files
 from hpcai.core.options import flag
 from hpcai.core.xp import Array, to_library
-from hpcai.data.array_scales import Scaler
-from hpcai.data.arrays import as_frame, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, unseen_warnings
-from hpcai.data.number_columns import with_all_inputs
-from hpcai.data.preprocessing import decode_labels
-from hpcai.data.rank_rows import require_no_shards
+from hpcai.data.encoding.array_scales import Scaler
+from hpcai.data.encoding.number_columns import with_all_inputs
+from hpcai.data.encoding.preprocessing import decode_labels
+from hpcai.data.in_memory.arrays import as_frame, as_samples, is_frame, require_scale
+from hpcai.data.in_memory.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
 from hpcai.monitor import Sink, event, functions
 from hpcai.nn import quantized, untrained
@@ -383,9 +383,9 @@ def fit(
         summary=finished.summary,
         history=finished.history,
         checkpoint=checkpoint if "://" in checkpoint else os.path.abspath(checkpoint),
-        model=parts.build_model(finished.model, finished.dataset),
+        model=parts.build_model(finished.settings, finished.dataset),
         data=_without_samples(finished.dataset),
-        options=finished.record.options,
+        options=Options(**finished.settings.by_name()),
         comm=finished.comm,
         digest=finished.digest,
     )
@@ -448,7 +448,7 @@ def _resolve_options(
     local_objects: dict[str, Any] = {
         kind: option for kind, option in wrapped.items() if isinstance(option, own_name.UserObject)
     }
-    return dataclasses.replace(resolved, **local_objects)
+    return resolved.replace(**local_objects)
 
 
 def _require_all_ranks(comm: Communicator, options: Options) -> None:

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpcai import reduce
-from hpcai.comm import Communicator, Constants, NodeLayout, device_of, efficient_bytes, votes
+from hpcai.comm import Communicator, NodeLayout, votes
 from hpcai.comm.launch import host
-from hpcai.reduce import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
+
+if TYPE_CHECKING:
+    from hpcai.comm import Constants
 
 BUCKET_BYTES = reduce.BUCKET_BYTES
 """The size of buckets that are all reduced after backward, and the largest size that is chosen."""
@@ -35,6 +37,9 @@ def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
     >>> [size_between_nodes(layout, fabric) >> 20 for layout in layouts]
     [4, 16, 25]
     """
+    from hpcai.comm import efficient_bytes
+    from hpcai.reduce import HANDOVER_S
+
     nbytes = max(efficient_bytes(layout, constants, HANDOVER_S), OVERLAPPED_BUCKET_BYTES)
     if nbytes >= BUCKET_BYTES:
         return BUCKET_BYTES
@@ -53,6 +58,8 @@ def choose_size(
     """
     if len(comm.layout.nodes) == 1:
         return OVERLAPPED_BUCKET_BYTES if may_overlap and xp is np else BUCKET_BYTES
+    from hpcai.comm import device_of
+
     if not may_overlap:
         return BUCKET_BYTES
     constants = comm.selection().constants if xp is np else device_of(comm, xp).constants
@@ -71,6 +78,8 @@ def overlap_gain_s(
         bucket_bytes: each bucket's size, in the order in which backward fills them.
         spare_core: whether each rank has a core that backward does not need.
     """
+    from hpcai.reduce import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
+
     overlapped = bucket_bytes[:-1]
     sent_bytes = sum(overlapped) * _sent_per_byte(layout)
     seconds = sent_bytes * constants.network_byte_s

@@ -16,7 +16,7 @@ from hpcai.comm import Communicator, votes
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import RankMismatch
 from hpcai.nn.metrics import (
     MAX_LISTED,
@@ -25,19 +25,15 @@ from hpcai.nn.metrics import (
     class_metrics,
     regression_metrics,
 )
-from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor, Tally
+from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
-from hpcai.train import early_stopping, guard
-from hpcai.train.groups import ModelSettings
+from hpcai.train import reporting
 from hpcai.train.history import Evaluation
-from hpcai.train.options.record import OptionsRecord
-from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import field_plot, trace
-from hpcai.train.sampling import sample_text
-from hpcai.train.setup import data
+from hpcai.train.reporting import trace
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.training import Training
 
 MAX_MERGED_IN_ORDER = 256
@@ -66,10 +62,8 @@ def after_step(training: Training) -> None:
     step = training.progress.step
     training.job.advance(step, training.summed_votes)
     due = training.is_due(step) or signals.check(training.summed_votes, step)
-    if training.queued is not None and (due or training.summed_votes[signals.COMPARE]):
-        training.queued.settle()
-    if training.guard is not None:
-        guard.after_step(training, bool(due))
+    for callback in training.callbacks:
+        callback.after_step(bool(due))
     with training.replica.together():
         training.job.process_votes()
         if training.summed_votes[signals.COMPARE]:
@@ -84,8 +78,8 @@ def after_step(training: Training) -> None:
 
 def before_first_step(training: Training) -> None:
     """Evaluate a pretrained language model before fine-tuning, as a baseline. Collective."""
-    starts_from_weights = training.progress.step == 0 and training.origins.weights
-    if not starts_from_weights or not training.dataset.context or training.privacy is not None:
+    starts_from_weights = training.progress.step == 0 and training.settings.weights
+    if not starts_from_weights or not training.dataset.context or training.settings.private:
         return
     with training.replica.together(), training.replica.agreed():
         test = evaluate(training.replica, training.device_dataset)
@@ -101,31 +95,29 @@ def _evaluate_and_checkpoint(training: Training) -> None:
     Collective.
     """
     progress = training.progress
-    stopping = training.early_stopping
-    checkpoint_steps = training.checkpointing.every_steps
-    epoch_ends = progress.step % training.per_epoch == 0
-    partial_record = None
+    checkpoint_steps = training.settings.checkpoint_steps
+    epoch_ends = progress.step % training.settings.per_epoch == 0
     if epoch_ends and progress.samples:  # no samples: the epoch is closed already
         _require_equal_replicas(training)
-        epoch_record = _epoch_record(training)
-        early_stopping.update_best(progress, epoch_record, stopping)
-        _close_epoch(training, epoch_record)
-    stops_early = early_stopping.patience_exhausted(progress, stopping)
-    run_ends = progress.step == training.total_steps or stops_early
-    if run_ends and progress.samples:
-        # The run ends within an epoch, which stays open in the checkpoint for a later resume.
-        partial_record = _epoch_record(training)
-    checkpoint_is_due = checkpoint_steps > 0 and (
-        epoch_ends or progress.step % checkpoint_steps == 0
-    )
-    training.job.conclude_step(
-        checkpoint=checkpoint_is_due or early_stopping.just_improved(progress, stopping),
-        last=run_ends,
-    )
+        _close_epoch(training, _epoch_record(training), is_complete=True)
+
+    run_ends = progress.step == training.total_steps
+    saves = checkpoint_steps > 0 and (epoch_ends or progress.step % checkpoint_steps == 0)
+    for callback in training.callbacks:
+        run_ends |= callback.wants_stop()
+        saves |= callback.wants_checkpoint()
+    # An epoch in which the run ends stays open in the checkpoint, for a later resume.
+    partial_record = _epoch_record(training) if run_ends and progress.samples else None
+    training.job.conclude_step(checkpoint=saves, last=run_ends)
     if partial_record is not None:
-        # Only after the checkpoint, which must not count the partial epoch.
-        early_stopping.update_best(progress, partial_record, stopping, complete=False)
-        _close_epoch(training, partial_record)
+        _close_epoch(training, partial_record, is_complete=False)
+
+
+def _close_epoch(training: Training, record: dict[str, Any], is_complete: bool) -> None:
+    for callback in training.callbacks:
+        callback.after_epoch(record, is_complete)
+    training.progress.close_epoch(record)
+    training.reporter.epoch(record)
 
 
 def _epoch_record(training: Training) -> dict[str, Any]:
@@ -137,10 +129,6 @@ def _epoch_record(training: Training) -> dict[str, Any]:
         validation = evaluate(training.replica, training.device_dataset.validating)
         metrics |= {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
     metrics["weight_norm"] = weight_norm(get_state(training.replica.state, Sharded))
-    privacy = training.progress.privacy
-    if privacy is not None:
-        metrics["loss"] = None  # the training loss is not private
-        metrics["epsilon"] = training.comm.on_root(lambda: ledger.statement(privacy)["epsilon"])
     return training.progress.record(metrics)
 
 
@@ -150,7 +138,7 @@ def _require_equal_replicas(training: Training) -> None:
     Collective.
     """
     mesh = training.replica.mesh
-    if mesh.dp.size == 1 or training.replica.zero or training.guard:
+    if mesh.dp.size == 1 or training.settings.zero or training.settings.guard:
         # With ZeRO each shard is updated by one rank only; --guard has compared the replicas.
         return
     position = mesh.tp.rank, mesh.pp.rank
@@ -166,11 +154,6 @@ def _require_equal_replicas(training: Training) -> None:
             )
 
 
-def _close_epoch(training: Training, record: dict[str, Any]) -> None:
-    training.progress.close_epoch(record)
-    training.reporter.epoch(record)
-
-
 class RunResult(NamedTuple):
     """The results of a run that has ended, on one rank.
 
@@ -184,27 +167,25 @@ class RunResult(NamedTuple):
     checkpoint: str
     digest: str
     dataset: Dataset
-    model: ModelSettings
-    record: OptionsRecord
+    settings: TrainingSettings
     comm: Communicator
 
 
 def finish(training: Training) -> RunResult:
     """Write and print the results of the whole run. Collective."""
     training.reporter.settle()
-    timelines = trace.gather(
-        training.replica, all_ranks=training.reporter.files.trace_file is not None
-    )
+    timelines = trace.gather(training.replica, all_ranks=training.settings.trace_file is not None)
     with training.replica.agreed():
-        text = _sample_text(training)
-        if training.plan.outputs.plot:
+        if training.settings.plot:
             _plot_field(training)
-        metrics = _detailed_metrics(training) | _early_stopping_summary(training)
+        metrics = _detailed_metrics(training)
+        for callback in training.callbacks:
+            metrics |= callback.summary()
     last_checkpoint = training.saver.store.path(naming.name_of(training.progress.step))
 
     def write_results() -> tuple[dict[str, Any], str]:
         """Write the results on rank 0; return the summary and the last checkpoint's digest."""
-        summary = training.reporter.finish(timelines, text, metrics)
+        summary = training.reporter.finish(timelines, metrics.pop("text", ""), metrics)
         if "waiting" in summary and training.comm.size > MAX_RETURNED_RANKS:
             summary = summary | {"waiting": summary["waiting"] | {"waited_s": []}}
         return summary, format.digest(last_checkpoint)
@@ -216,8 +197,7 @@ def finish(training: Training) -> RunResult:
         checkpoint=last_checkpoint,
         digest=digest,
         dataset=training.dataset,
-        model=training.model,
-        record=training.reporter.record,
+        settings=training.settings,
         comm=training.comm,
     )
 
@@ -226,27 +206,12 @@ def _plot_field(training: Training) -> None:
     """Draw the first test sample if it is a field. Collective, since ZeRO gathers the weights."""
     spec = DataSpec.of(training.dataset)
     replica = training.replica
-    if field_plot.is_field(spec):
+    if reporting.field_plot.is_field(spec):
         x, target = training.dataset.source(train=False).gather(np.arange(1), replica.params.dtype)
-        path = None if replica.mesh.dp.rank else training.folder / field_plot.FILE
-        field_plot.plot(_predictor(replica), spec, x, target, path)
-
-
-def _sample_text(training: Training) -> str:
-    """Return the text of --sample-bytes, if any. Collective."""
-    sample = training.text_sample
-    if sample is None:
-        return ""
-    tokens = training.tokens or data.load_tokens(sample.data, training.origins)
-    context = sample.data.reading.context
-    return sample_text(
-        _predictor(training.replica),
-        tokens,
-        training.dataset.classes,
-        context,
-        sample.tokens,
-        sample.seed,
-    )
+        path = (
+            None if replica.mesh.dp.rank else training.settings.folder / reporting.field_plot.FILE
+        )
+        reporting.field_plot.plot(replica.predictor, spec, x, target, path)
 
 
 def _detailed_metrics(training: Training) -> dict[str, Any]:
@@ -266,27 +231,6 @@ def _detailed_metrics(training: Training) -> dict[str, Any]:
     return metrics
 
 
-def _early_stopping_summary(training: Training) -> dict[str, Any]:
-    """Return the summary's entries about the best epoch and an early end. Collective."""
-    progress = training.progress
-    stopping = training.early_stopping
-    summary: dict[str, Any] = {}
-    if progress.best is not None and early_stopping.metric(stopping, training.dataset.validates):
-        summary["best"] = dict(progress.best)
-        if stopping.keep_best is not None:
-            step = progress.best["step"]
-            summary["best"]["checkpoint"] = training.comm.on_root(
-                lambda: early_stopping.checkpoint(training.saver.retention, step)
-            )
-    if early_stopping.patience_exhausted(progress, stopping):
-        summary["stopped_early"] = early_stopping.stop_reason(progress)
-    first_epoch = progress.omitted_epochs + 1
-    overfitting = early_stopping.describe_overfitting(progress.history, stopping, first_epoch)
-    if overfitting:
-        summary["overfitting"] = overfitting
-    return summary
-
-
 def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     """Evaluate the model on the test samples, which are divided among data-parallel ranks.
 
@@ -294,7 +238,7 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     """
     mesh = replica.mesh
     metrics = MetricAccumulator(replica.full_model, dataset.classes, dataset.context)
-    tally = _predictor(replica).evaluate(_test_batches(replica, dataset), metrics)
+    tally = replica.predictor.evaluate(_test_batches(replica, dataset), metrics)
     sums = np.array([tally.loss, tally.correct, *metrics.weight])
     if mesh.tp.rank:  # tensor-parallel ranks have the same sums, which must count once
         sums = sums * 0
@@ -363,7 +307,3 @@ def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, A
         if mesh.pp.size > 1:  # a pipeline holds several batches at once, and the buffer is reused
             x = x.copy()
         yield x, target
-
-
-def _predictor(replica: Replica) -> Predictor:
-    return Predictor(replica.evaluation, replica.weights, replica.mesh.tp)

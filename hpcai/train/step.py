@@ -19,9 +19,9 @@ from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
 from hpcai.run import signals
-from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state
-from hpcai.strategies.wrappers.robust import Robust, bounded_weight, finite_sum
-from hpcai.train import fixed_micro_batches, step_sums
+from hpcai.strategies import wrappers
+from hpcai.strategies.strategy import Batch, StepReport, Totals
+from hpcai.train import step_sums
 from hpcai.train.replica import Replica
 
 StepUpToUpdate = Callable[[Replica, Array, Array, int, int], Totals]
@@ -93,27 +93,33 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     # weight on any rank. If targets have weights, the total weight of the targets is summed with
     # the loss, and the update divides gradients by it.
     exact_sums = None
-    if replica.fixed_micro_batch:
+    if replica.settings.exact_micro_batch:
+        from hpcai.train.optional import fixed_micro_batches
+
         exact_sums = fixed_micro_batches.sum_into(replica, x, target, batch, scale, step)
     # If an exact sum met a non-finite gradient, the ordinary sum finds out where it came from.
     sums, comm_s = exact_sums or _sum_into(replica, x, target, batch, scale, step)
     loss_sum, *extra_sums = sums
-    if not math.isfinite(loss_sum) and _is_robust(replica):
-        loss_sum = finite_sum(replica.local_loss, replica.mesh.dp)
+    if not math.isfinite(loss_sum) and replica.settings.robust:
+        loss_sum = wrappers.robust.finite_sum(replica.local_loss, replica.mesh.dp)
     factor = 1.0
     if replica.model.loss.is_weighted:
         # A replica's targets stand for those of all.
         weight = extra_sums.pop() * replica.role.groups
         to_weighted_mean = targets / weight if weight else 0.0
         loss_sum *= to_weighted_mean
-        if replica.reduction != "sum":
+        if replica.settings.loss_reduction != "sum":
             factor = to_weighted_mean
     if not math.isfinite(loss_sum):
         raise non_finite_loss(replica, x, step, loss_sum)
     unknown_norm = math.nan  # finalize computes it
     totals = Totals(loss_sum, targets, unknown_norm, comm_s, np.array(extra_sums), factor)
     totals = replica.strategy.finalize(replica.state, totals)
-    if replica.fixed_micro_batch and exact_sums is None and math.isfinite(totals.grad_norm):
+    if (
+        replica.settings.exact_micro_batch
+        and exact_sums is None
+        and math.isfinite(totals.grad_norm)
+    ):
         raise NonFiniteError(
             "the gradient of a few samples (see --fixed-micro-batch) was not finite in step "
             f"{step + 1}"
@@ -121,15 +127,11 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     return totals
 
 
-def _is_robust(replica: Replica) -> bool:
-    return find_state(replica.state, Robust) is not None
-
-
 def targets_and_scale(replica: Replica, target: Array, batch: int, step: int) -> tuple[int, float]:
     """Return the number of targets in a global batch, and the factor of the loss's gradient."""
     is_sequence = target.ndim == 2 and target.dtype.kind == "i"
     targets = batch * target.shape[1] if is_sequence else batch
-    normalizer = 1.0 if replica.reduction == "sum" else 1.0 / targets
+    normalizer = 1.0 if replica.settings.loss_reduction == "sum" else 1.0 / targets
     return targets, replica.strategy.scale(replica.state, step) * normalizer
 
 
@@ -178,8 +180,8 @@ def _sum_into(
     except BaseException as error:
         replica.executor.abandon(error)
         raise
-    if weights and _is_robust(replica):
-        weights = [bounded_weight(weights[0], mesh.dp)]
+    if weights and replica.settings.robust:
+        weights = [wrappers.robust.bounded_weight(weights[0], mesh.dp)]
     if not buckets:  # ZeRO 2 and 3 communicate during forward and backward
         comm_started -= mesh.dp.waited_s - waited_before_s
     sums = _reduce_rest(replica, unreduced, extra_sums, weights)
@@ -207,7 +209,7 @@ def forward_and_backward(replica: Replica, batch: Batch, scale: float, unreduced
     first_sample = sharding.shard_start(batch.samples, *replica.role.portion, shares=replica.shares)
     with np.errstate(all="ignore"):  # a later check reports overflow
         micro_batches = cut_micro_batches(
-            batch.x, batch.target, first_sample, replica.micro_batches, batch.spans
+            batch.x, batch.target, first_sample, replica.settings.micro_batches, batch.spans
         )
         loss, _ = replica.pipeline.run(
             replica.plan,

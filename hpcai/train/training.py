@@ -2,48 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
-from functools import cached_property, partial
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import numpy as np
 
-from hpcai.comm import Communicator, Membership
+from hpcai.comm import Communicator
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_host, to_library
-from hpcai.data import augment, sharding, transforms
+from hpcai.data import augment, transforms
 from hpcai.data.dataset import Dataset
 from hpcai.data.source import BatchDivision
-from hpcai.data.text import Tokens
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn.losses import append_sample_weights
-from hpcai.optim.schedules import Schedule
 from hpcai.run import signals
 from hpcai.run.job import Job
 from hpcai.run.saving import Saver
 from hpcai.strategies.strategy import Batch, StepReport
 from hpcai.train import step
 from hpcai.train.builders import device
+from hpcai.train.builders.parts import build_schedule
 from hpcai.train.checkpoints.contents import ReplicaState
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.groups import (
-    Batching,
-    Checkpointing,
-    EarlyStopping,
-    Failures,
-    GuardSettings,
-    ModelSettings,
-    TextSample,
-)
 from hpcai.train.history import Evaluation, Progress
-from hpcai.train.plan import TrainingPlan
-from hpcai.train.prefetch import DeviceBatches
-from hpcai.train.queued import QueuedSteps, can_queue
 from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
+from hpcai.train.settings import TrainingSettings
 
 SYNC_INTERVAL_S = 5.0
 """The target time between two sync points, which bounds the delay of metrics, signals, errors."""
@@ -52,92 +36,98 @@ MIN_STEP_S = 1e-6
 """A lower bound on a measured step, so that nothing is divided by zero."""
 
 
-class RankState(NamedTuple):
-    """What a rank replaces when the set of ranks changes."""
+class Callback:
+    """An optional feature, with its state and its hooks (see optional/). Hooks are collective."""
 
-    comm: Communicator
-    replica: Replica
-    progress: Progress
+    def __init__(self, training: Training):
+        self.training = training
+        self.settings = training.settings
+
+    @property
+    def replica(self) -> Replica:
+        """The present replica, which a recovery replaces."""
+        return self.training.replica
+
+    @staticmethod
+    def check(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> None:
+        """Raise UsageError, before any file is written, if the feature cannot work."""
+
+    def start(self, resumes: bool) -> None:
+        """Read files, before a fresh run moves them aside. Ranks that join later skip this."""
+
+    def stepping(self) -> AbstractContextManager[None]:
+        """Return a context around the steps of one set of ranks."""
+        return nullcontext()
+
+    def make_step(self) -> bool:
+        """Make the next step in place of the loop, or return False."""
+        return False
+
+    def before_gradients(self) -> None:
+        """Follow the loading of a batch."""
+
+    def on_report(self, report: StepReport) -> None:
+        """See a finished step. It must not communicate, since a recovery calls it too."""
+
+    def after_step(self, is_due: bool) -> None:
+        """Work between steps. is_due: whether an evaluation, a checkpoint or the end follows."""
+
+    def after_epoch(self, record: dict[str, Any], is_complete: bool) -> None:
+        """See or change an epoch's record, before it is stored and printed."""
+
+    def wants_checkpoint(self) -> bool:
+        """Return whether to save this step."""
+        return False
+
+    def wants_stop(self) -> bool:
+        """Return whether the run ends with this step."""
+        return False
+
+    def summary(self) -> dict[str, Any]:
+        """Return entries for summary.json. One named "text" is printed instead."""
+        return {}
 
 
-@dataclass
 class Training:
-    """One rank's training: the state that steps change, and all that a recovery needs."""
+    """One rank's training: the state that steps change.
 
-    job: Job
-    plan: TrainingPlan
-    """For the loop, and for rebuilding a replica. Steps read the groups below."""
-    dataset: Dataset
-    membership: Membership
-    replica: Replica
-    progress: Progress
-    reporter: Reporter
-    schedule: Schedule
-    total_steps: int
-    summed_votes: Array = field(default_factory=signals.no_votes)
-    """The sums of all ranks' votes in the last step."""
-    lost: list[int] = field(default_factory=list)
-    """The ranks that failed before the last recovery."""
-    failed_at: float = 0.0
-    """The time at which this failure was noticed, in seconds since 1970."""
-    steps_until_sync: int = 1
-    """The maximum of steps between two sync points, for a strategy that makes its own steps."""
-    stalled_step: int = -1
-    """The step after which ranks last stalled and began again although none had failed."""
-    last_evaluation: Evaluation | None = None
-    """The last evaluation by the present ranks; None after ranks have failed or joined."""
-    is_replacement: bool = False
-    """Whether this rank was started in place of a failed rank."""
-    in_script: bool = False
-    """Whether a program continues after the run, on ranks that were there from the start."""
-    reserved_steps: int = 0
-    """The steps of this start that the ledger's file lists, in a private run."""
-    load_s: float = 0.0
-    """The seconds that this rank spent loading its samples of the last step."""
-    tokens: Tokens | None = None
-    """The tokenizer for --sample-bytes, if read before the files of --weights were moved aside."""
-    sample_buffer: Array = field(default_factory=lambda: np.empty(0))
-    origins: Origins = field(init=False)
-    model: ModelSettings = field(init=False)
-    text_sample: TextSample | None = field(init=False)
-    batching: Batching = field(init=False)
-    checkpointing: Checkpointing = field(init=False)
-    early_stopping: EarlyStopping = field(init=False)
-    failures: Failures = field(init=False)
-    guard: GuardSettings | None = field(init=False)
-    privacy: Mapping[str, float] | None = field(init=False)
-    device_dataset: Dataset = field(init=False)
-    """The data set, on the replica's device if it fits."""
-    queued: QueuedSteps | None = field(init=False, default=None)
-    """Makes the steps on a GPU, unless the options need each step's result at once."""
-    batches: DeviceBatches | None = field(init=False, default=None)
-    """The batches of the queued steps."""
+    Attributes:
+        total_steps: those of the settings, unless a callback has shortened the run.
+        decide_step: a callback's replacement of `step.decide_step`, if any.
+        summed_votes: the sums of all ranks' votes in the last step.
+        steps_until_sync: the most steps between two sync points, if a strategy makes its own.
+        last_evaluation: by the present ranks, if any.
+        device_dataset: the data set, on the replica's device if it fits.
+    """
 
-    def __post_init__(self) -> None:
-        """Copy the plan's groups, place the data, and set up the buffer and a GPU's step queue."""
-        plan = self.plan
-        self.origins = plan.origins
-        self.model = plan.model
-        self.text_sample = plan.text_sample
-        self.batching = plan.batching
-        self.checkpointing = plan.checkpointing
-        self.early_stopping = plan.early_stopping
-        self.failures = plan.failures
-        self.guard = plan.guard
-        self.privacy = plan.privacy
-        self._give_state_to_run()
-        xp = namespace(self.replica.params)
-        if plan.batching.augmentations:  # they run on the host
-            self.device_dataset = self.dataset
-        else:
-            self.device_dataset = device.to_device(self.dataset, xp)
-        self.reset_for_new_ranks()
-        self.queued = queued_steps(plan, self.replica, self.progress, self.reporter)
-        if self.queued is not None:
-            read = partial(read_batch, self.device_dataset, plan.batching, self.replica)
-            self.batches = DeviceBatches(
-                xp, read, self.sample_buffer, self.device_dataset.is_packed
-            )
+    def __init__(
+        self,
+        job: Job,
+        settings: TrainingSettings,
+        replica: Replica,
+        progress: Progress,
+        callbacks: Iterable[type[Callback]],
+    ):
+        self.job = job
+        self.settings = settings
+        self.replica = replica
+        self.progress = progress
+        self.total_steps = settings.total_steps
+        self.schedule = build_schedule(settings)
+        self.decide_step: step.StepUpToUpdate | None = None
+        self.summed_votes = signals.no_votes()
+        self.steps_until_sync = 1
+        self.last_evaluation: Evaluation | None = None
+        xp = np if settings.augment else namespace(replica.params)  # they run on the host
+        self.device_dataset = device.to_device(replica.dataset, xp)
+        self.reporter = Reporter(job, settings, replica, progress)
+        self._give_state_to_job()
+        self.callbacks = [callback(self) for callback in callbacks]
+
+    @property
+    def dataset(self) -> Dataset:
+        """The data set, on the host."""
+        return self.replica.dataset
 
     @property
     def comm(self) -> Communicator:
@@ -151,81 +141,45 @@ class Training:
         return self.job.saver
 
     @property
-    def folder(self) -> Path:
-        """The folder that the run writes into."""
-        return self.plan.outputs.folder
-
-    @cached_property
-    def per_epoch(self) -> int:
-        """Steps in an epoch."""
-        return sharding.steps_per_epoch(self.dataset.train_samples, self.batching.size)
-
-    @property
     def has_begun(self) -> bool:
-        """Whether the run has made a step, or has recovered from a failure in its first one.
-
-        The ledger of a private run counts such a failed step too.
-        """
-        return self.progress.step > 0 or self.failed_at > 0
+        """Whether the run has made a step."""
+        return self.progress.step > 0
 
     def is_due(self, step: int) -> bool:
         """Return whether an evaluation, a checkpoint or the end is due after this step."""
-        every = self.checkpointing.every_steps
+        every = self.settings.checkpoint_steps
         return (
-            step % self.per_epoch == 0
+            step % self.settings.per_epoch == 0
             or step == self.total_steps
             or (every > 0 and step % every == 0)
         )
 
     def checkpoints_to_fit(self) -> int:
         """Return how many more checkpoints must fit into the store; 0 if unknown. Collective."""
-        if self.plan.pruning is not None:  # it shrinks checkpoints by an unknown amount
+        if self.settings.prune is not None:  # it shrinks checkpoints by an unknown amount
             return 0
         # One more than are kept, since an old checkpoint is deleted after the new one is complete.
-        max_stored = self.checkpointing.keep + 1
-        if self.early_stopping.keep_best is not None:
+        max_stored = self.settings.keep_checkpoints + 1
+        if self.settings.keep_best is not None:
             max_stored += 1
         missing = max_stored - self.comm.on_root(lambda: len(self.saver.store.names()))
-        interval = min(self.checkpointing.every_steps, self.per_epoch)
+        interval = min(self.settings.checkpoint_steps, self.settings.per_epoch)
         if not interval:
             return 1
         # The run writes at least this many, unless it ends early.
         left = (self.total_steps - 1) // interval - self.progress.step // interval + 1
         return min(left, max(1, missing))
 
-    def switch_to(self, state: RankState) -> None:
-        """Continue with this state, among its ranks."""
-        self.replica = state.replica
-        self.progress = state.progress
-        self._give_state_to_run()
-        self.job.switch_to(state.comm, state.progress.step)
-        self.reporter.switch_ranks(state.replica, state.progress)
-
-    def bind_source(self) -> None:
-        """Let the present ranks share the training samples.
-
-        The other splits are read by index, which needs no ranks.
-
-        Collective.
-        """
-        with self.replica.together():
-            self.dataset.source().bind(self.comm, self.replica.role.asynchronous)
-
-    def _give_state_to_run(self) -> None:
+    def _give_state_to_job(self) -> None:
         self.replica.votes = self.job.votes
-        self.job.state = ReplicaState(self.plan.record, self.replica, self.progress)
-
-    def reset_for_new_ranks(self) -> None:
-        """Reset what depends on the set of ranks, after it has changed."""
-        self.last_evaluation = None
-        self.steps_until_sync = 1
-        self.reserved_steps = 0
-        self.allocate()
+        self.job.state = ReplicaState(self.settings, self.replica, self.progress)
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples of a batch."""
-        batch = min(self.batching.size, self.dataset.train_samples)
-        unit_samples = self.replica.fixed_micro_batch or 1  # ranks divide a batch in such units
+        batch = self.settings.full_batch
+        unit_samples = (
+            self.replica.settings.exact_micro_batch or 1
+        )  # ranks divide a batch in such units
         shares = self.replica.shares
         units = ceil_div(batch, unit_samples)
         rank, parts = self.replica.role.portion
@@ -241,34 +195,9 @@ class Training:
         self.progress.add(report.loss_sum, report.targets)
         self.summed_votes = report.votes
         self.job.advance(self.progress.step, report.votes)
-        balance = self.replica.balance
-        if balance is not None:
-            update_s = self.replica.update_s
-            samples_s = report.step_s - report.comm_s - update_s
-            if samples_s > 0:  # the time is unknown if a rank failed in the step
-                balance.record(samples_s + self.load_s, update_s, report.targets)
-            timings = report.votes[signals.COUNT :]  # the ranks' timings follow the votes
-            if balance.rebalance(timings.tolist()):
-                self.allocate()
+        for callback in self.callbacks:
+            callback.on_report(report)
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), report)
-
-
-def queued_steps(
-    plan: TrainingPlan, replica: Replica, progress: Progress, reporter: Reporter | None
-) -> QueuedSteps | None:
-    """Return the queue of GPU steps; None on a CPU, or if the host needs each result at once."""
-    if plan.privacy is not None:
-        return None
-    if not can_queue(replica, plan.strategy, plan.optimizer, plan.failures):
-        return None
-    return QueuedSteps(
-        replica,
-        progress,
-        reporter,
-        own_model=plan.model.is_own,
-        zero=plan.parallelism.zero,
-        prunes=plan.pruning is not None,
-    )
 
 
 class RunTrainer:
@@ -283,8 +212,8 @@ class RunTrainer:
         self.mesh = replica.mesh
         self.votes = replica.votes
         self.dataset = training.device_dataset
-        self.batch_size = training.batching.size
-        self.seed = training.batching.seed
+        self.batch_size = training.settings.batch
+        self.seed = training.settings.seed
         self.step = training.progress.step
         self.total_steps = training.total_steps
 
@@ -302,9 +231,7 @@ class RunTrainer:
     def batch(self, step: int) -> Batch:
         """Return this rank's part of a step's global batch."""
         training = self._training
-        x, target, samples = load_batch(
-            self.dataset, training.batching, self._replica, step, training.sample_buffer
-        )
+        x, target, samples = load_batch(self.dataset, self._replica, step, training.sample_buffer)
         return Batch(step, x, target, samples)
 
     def allocate(self) -> None:
@@ -339,12 +266,7 @@ class RunTrainer:
 
 
 def load_batch(
-    dataset: Dataset,
-    batching: Batching,
-    replica: Replica,
-    step: int,
-    rows: Array,
-    part: int | None = None,
+    dataset: Dataset, replica: Replica, step: int, rows: Array, part: int | None = None
 ) -> tuple[Array, Array, int]:
     """Return this rank's samples and targets on the replica's device, and the global batch size.
 
@@ -353,35 +275,31 @@ def load_batch(
         part: another data-parallel rank, whose samples to return instead. Only for data in memory.
     """
     xp = namespace(replica.params)
-    x, target, global_batch = read_batch(dataset, batching, replica, step, rows, part)
+    x, target, global_batch = read_batch(dataset, replica, step, rows, part)
     return to_library(x, xp), to_library(target, xp), global_batch
 
 
 def read_batch(
-    dataset: Dataset,
-    batching: Batching,
-    replica: Replica,
-    step: int,
-    rows: Array,
-    part: int | None = None,
+    dataset: Dataset, replica: Replica, step: int, rows: Array, part: int | None = None
 ) -> tuple[Array, Array, int]:
     """Return (samples, targets, global batch size) as `load_batch` does, without moving them.
 
     The arrays stay in the data's library, numpy or cupy.
     """
+    settings = replica.settings
     local_part, parts = replica.role.portion
     if part is None:
         part = local_part
     division = BatchDivision(
-        batching.size, batching.seed, parts, replica.fixed_micro_batch or 1, tuple(replica.shares)
+        settings.batch, settings.seed, parts, settings.exact_micro_batch or 1, tuple(replica.shares)
     )
     source = dataset.source()
     x, target, sample_indices, global_batch = source.share(step, division, part, rows)
-    if batching.augmentations:
-        epoch = step // sharding.steps_per_epoch(len(source), batching.size)
-        seeds = transforms.sample_seeds(batching.seed, epoch, to_host(sample_indices))
+    if settings.augment:
+        epoch = step // settings.per_epoch
+        seeds = transforms.sample_seeds(settings.seed, epoch, to_host(sample_indices))
         x = augment.augment_batch(
-            batching.augmentations, x, seeds, dataset.shift, batching.channels_first
+            settings.augment, x, seeds, dataset.shift, settings.image_channels == "first"
         )
     if dataset.sample_weights is not None:
         target = append_sample_weights(target, dataset.sample_weights[sample_indices])

@@ -1,4 +1,4 @@
-// Reads sparse samples from text. hpcai/data/svmlight.py says what a line may have.
+// Reads sparse samples from text. hpcai/data/in_memory/svmlight.py says what a line may have.
 #include <locale.h>
 #include <stdlib.h>
 

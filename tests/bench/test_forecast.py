@@ -24,7 +24,6 @@ from hpcai.data import sources
 from hpcai.ops import blas
 from hpcai.reduce.overlap import HANDOVER_S
 from hpcai.train.options.parser import parse
-from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
 from tests.support import command
@@ -96,7 +95,6 @@ def real_step(options, shape, monkeypatch):
         for step in range(2):
             x, target, samples = load_batch(
                 dataset,
-                from_options.batching(options),
                 replica,
                 step,
                 sample_buffer(dataset, options.batch, replica),

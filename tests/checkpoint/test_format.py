@@ -35,7 +35,7 @@ from hpcai.run import saving
 from hpcai.run.folder import RunFolder
 from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
-from hpcai.train.planning import from_options
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.state import arrays
 from tests.support import owned
 from tests.train import planned
@@ -75,9 +75,7 @@ def started(ranks, chosen, folder):
             chosen,
             load(chosen, comm),
             comm,
-            resume.cut(
-                from_options.origins(chosen), from_options.parallelism(chosen, comm.size), comm
-            ),
+            resume.cut(TrainingSettings.of(chosen, comm.size), comm),
         )
         return (planned.restored(chosen, mine) or Progress()).step
 

@@ -25,7 +25,7 @@ from hpcai.checkpoint.pretrained import hub, reader, safetensors
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.checkpoint.shards import checksum
 from hpcai.comm.base import votes
-from hpcai.comm.watchdog import patience
+from hpcai.comm.watchdog import heartbeat
 from hpcai.core import memory
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.export import peft
@@ -231,7 +231,7 @@ def test_the_cache_and_the_context_shrink_to_the_free_memory(tmp_path, monkeypat
 
 
 def test_ranks_keep_calling_collectives_during_a_download(monkeypatch):
-    monkeypatch.setattr(patience, "HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.001)
     calls = threading.Semaphore(0)
     any_true = votes.any_true
     monkeypatch.setattr(

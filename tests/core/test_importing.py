@@ -1,14 +1,12 @@
 """hpcai's modules are found as Python finds them, and only the first rank writes bytecode."""
 
 import importlib.machinery
-import os
 import subprocess
 import sys
 
 import pytest
 
 from hpcai.core import importing
-from hpcai.core.version import PACKAGE_DIR
 from tests.support.command import environment
 
 
@@ -46,16 +44,20 @@ def test_the_finder_agrees_with_pythons_own(tmp_path):
     assert ours.find_spec("top.plain") is None
 
 
-def test_the_finder_is_only_for_the_folders_of_hpcai():
-    assert isinstance(importing._finder_for(f"{PACKAGE_DIR}/core"), importing.ListedFolder)
-    for path in (
-        os.path.dirname(PACKAGE_DIR),
-        f"{PACKAGE_DIR}2",
-        f"{PACKAGE_DIR}/absent",
-        f"{PACKAGE_DIR}/errors.py",
-    ):
-        with pytest.raises(ImportError):
-            importing._finder_for(path)
+def test_the_import_adds_one_finder_and_leaves_multiprocessing_alone():
+    check = """
+import multiprocessing, sys
+before = len(sys.meta_path) + 1, [*sys.path_hooks], multiprocessing.Process.start
+import hpcai
+assert (len(sys.meta_path), sys.path_hooks, multiprocessing.Process.start) == before
+import hpcai.comm.base.layout
+listed = {path for path, finder in sys.path_importer_cache.items() if "Listed" in str(type(finder))}
+assert listed == {hpcai.__path__[0] + name for name in ("", "/core", "/comm", "/comm/base")}, listed
+"""
+    kept = {
+        name: value for name, value in environment().items() if name not in importing.RANK_VARIABLES
+    }
+    subprocess.run([sys.executable, "-c", check], env=kept, check=True, timeout=60)
 
 
 @pytest.mark.parametrize(
@@ -67,17 +69,18 @@ def test_the_finder_is_only_for_the_folders_of_hpcai():
         ({"SLURM_PROCID": "1"}, False),
     ],
 )
-def test_only_the_first_rank_writes_bytecode(tmp_path, variables, writes):
+def test_only_the_first_rank_writes_the_bytecode_of_hpcai(tmp_path, variables, writes):
     (tmp_path / "own.py").touch()
     kept = {
         name: value for name, value in environment().items() if name not in importing.RANK_VARIABLES
     }
-    kept |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": ""}
+    kept |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(tmp_path)}
     subprocess.run(
-        [sys.executable, "-c", "import hpcai, own"],
+        [sys.executable, "-c", "import hpcai.core.text, own"],
         cwd=tmp_path,
         env=kept | variables,
         check=True,
         timeout=60,
     )
-    assert (tmp_path / "__pycache__").exists() == writes
+    assert any(tmp_path.rglob("text.*.pyc")) == writes
+    assert any(tmp_path.rglob("own.*.pyc"))

@@ -4,8 +4,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.data import arrays, dataset
-from hpcai.data.arrays import require_scale
+from hpcai.data import dataset
+from hpcai.data.in_memory import arrays
+from hpcai.data.in_memory.arrays import require_scale
 from hpcai.data.options import DataOptions
 from hpcai.errors import DataError
 from tests.data.frame import Frame

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hpcai.data import chat, text
-from hpcai.data.text import BYTES
+from hpcai.data.language import chat, text
+from hpcai.data.language.text import BYTES
 from hpcai.errors import CheckpointError, UsageError
 
 pytest.importorskip("jinja2")

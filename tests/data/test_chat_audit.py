@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from hpcai.data import chat_audit, conversations
-from hpcai.data.chat import ChatTemplate
+from hpcai.data.language import chat_audit, conversations
+from hpcai.data.language.chat import ChatTemplate
 from hpcai.errors import DataError
 from tests.data.test_conversations import texts, turns, write
 

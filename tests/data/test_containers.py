@@ -7,8 +7,8 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.data import array_scales
-from hpcai.data.preprocessing import array_scale
+from hpcai.data.encoding import array_scales
+from hpcai.data.encoding.preprocessing import array_scale
 from hpcai.errors import DataError
 
 pd = pytest.importorskip("pandas")

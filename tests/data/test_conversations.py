@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 
 from hpcai.core.packing import END, packing_of
-from hpcai.data import conversations, sources
-from hpcai.data.chat import ChatTemplate
-from hpcai.data.conversations import Conversation
+from hpcai.data import sources
+from hpcai.data.language import conversations
+from hpcai.data.language.chat import ChatTemplate
+from hpcai.data.language.conversations import Conversation
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 from hpcai.train.options import parser
@@ -217,6 +218,6 @@ def test_a_json_list_is_answered_with_the_command_that_converts_it(tmp_path):
 
 def test_a_line_beyond_the_limit_is_named(tmp_path, monkeypatch):
     limit = len(json.dumps(pair(0)))
-    monkeypatch.setattr("hpcai.data.chat_lines.MAX_LINE_BYTES", limit)
+    monkeypatch.setattr("hpcai.data.language.chat_lines.MAX_LINE_BYTES", limit)
     with pytest.raises(DataError, match=f"line 2: expected at most {limit} bytes, got {limit + 1}"):
         conversations.load(write(tmp_path, pair(0), pair(1)), 70)

@@ -4,7 +4,7 @@ tokenizer decodes.
 
 import pytest
 
-from hpcai.data import text
+from hpcai.data.language import text
 
 tokenizers = pytest.importorskip("tokenizers")
 

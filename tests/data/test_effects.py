@@ -7,7 +7,8 @@ import pytest
 
 import hpcai
 from hpcai import data
-from hpcai.data import dataset, sources, text, validation
+from hpcai.data import dataset, sources, validation
+from hpcai.data.language import text
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 RNG = np.random.default_rng(0)

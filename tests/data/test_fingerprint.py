@@ -1,10 +1,10 @@
 import numpy as np
 import pytest
 
+from hpcai.data.encoding.adapting import read_like
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.fingerprint import contents, describe_change, with_old_class_numbers
-from hpcai.data.like import read_like
 from hpcai.data.sources import digits
-from hpcai.data.spec import DataSpec
 
 DIGITS = digits()
 

@@ -7,9 +7,9 @@ import pytest
 
 import hpcai
 from hpcai import data
-from hpcai.data.arrays import as_samples
 from hpcai.data.dataset import constant_score, take
-from hpcai.data.rank_rows import require_same
+from hpcai.data.in_memory.arrays import as_samples
+from hpcai.data.in_memory.rank_rows import require_same
 from hpcai.errors import DataError
 from tests.data.frame import Frame
 

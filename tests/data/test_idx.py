@@ -7,7 +7,8 @@ import struct
 import numpy as np
 import pytest
 
-from hpcai.data import dataset, idx, sources
+from hpcai.data import dataset, sources
+from hpcai.data.in_memory import idx
 from hpcai.errors import DataError
 
 

@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.data import sources
 from hpcai.data.dataset import hold_out
-from hpcai.data.preprocessing import fit_scale
+from hpcai.data.encoding.preprocessing import fit_scale
 from hpcai.data.table.apply import Table
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError

@@ -8,7 +8,8 @@ import zlib
 import numpy as np
 import pytest
 
-from hpcai.data import npz, sources
+from hpcai.data import sources
+from hpcai.data.in_memory import npz
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 

@@ -3,8 +3,8 @@ import json
 import numpy as np
 import pytest
 
-from hpcai.data import preprocessing
-from hpcai.data.preprocessing import MAX_CLASSES, decode_labels, encoded, make_targets
+from hpcai.data.encoding import preprocessing
+from hpcai.data.encoding.preprocessing import MAX_CLASSES, decode_labels, encoded, make_targets
 from hpcai.errors import DataError
 
 BIG = 2**53

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai import data
-from hpcai.data.rank_rows import require_no_shards
+from hpcai.data.in_memory.rank_rows import require_no_shards
 from hpcai.errors import DataError
 
 X = np.random.default_rng(0).normal(size=(200, 3))

@@ -11,7 +11,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.comm.watchdog import patience, timeouts
+from hpcai.comm.watchdog import heartbeat, timeouts
 from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log, progress
 from hpcai.data import files, sources
@@ -48,9 +48,9 @@ def lines(monkeypatch):
     monkeypatch.setattr(log, "notice", printed.add)
     monkeypatch.setattr(progress, "FIRST_LINE_S", 0)
     monkeypatch.setattr(progress, "MAX_LINE_INTERVAL_S", 0)
-    monkeypatch.setattr(patience, "HEARTBEAT_S", 0.002)
-    monkeypatch.setattr(patience, "MAX_PAUSE_S", 0.002)
-    monkeypatch.setattr(patience, "CANCEL_S", LIMIT_S)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.002)
+    monkeypatch.setattr(heartbeat, "MAX_PAUSE_S", 0.002)
+    monkeypatch.setattr(heartbeat, "CANCEL_S", LIMIT_S)
     return printed
 
 
@@ -61,7 +61,7 @@ def serves_threads(request, monkeypatch):
 
 
 def test_short_work_costs_one_vote_and_prints_nothing(monkeypatch, capsys):
-    monkeypatch.setattr(patience, "HEARTBEAT_S", LIMIT_S)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", LIMIT_S)
 
     def program(comm):
         before = comm.calls

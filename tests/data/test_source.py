@@ -14,7 +14,7 @@ from hpcai.data.loading.file_source import FileSource
 from hpcai.data.source import BatchDivision, ObjectSource, RowSource, TextSource, WindowSource
 from hpcai.data.validation import Validation, validation_split
 from hpcai.errors import UsageError
-from hpcai.train.elastic import newcomers
+from hpcai.train.optional.elastic import newcomers
 from hpcai.train.options.parser import parse
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.setup import memory_check

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.data.spec import (
+from hpcai.data.encoding.spec import (
     DataSpec,
     choose_label,
     class_positions,

@@ -7,7 +7,8 @@ import gzip
 import numpy as np
 import pytest
 
-from hpcai.data import sources, svmlight
+from hpcai.data import sources
+from hpcai.data.in_memory import svmlight
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 from hpcai.ops import native, sparse

@@ -8,8 +8,9 @@ import zipfile
 import numpy as np
 import pytest
 
-from hpcai.data import dataset, sources, text
-from hpcai.data.text import Tokens
+from hpcai.data import dataset, sources
+from hpcai.data.language import text
+from hpcai.data.language.text import Tokens
 from hpcai.errors import DataError, UsageError
 
 TEXT = ("To be, or not to be: that is the question.\n" * 40 + "Être ou ne pas être\n").encode()

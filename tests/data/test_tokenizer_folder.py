@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from hpcai.data import chat, text
+from hpcai.data.language import chat, text
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError
 from hpcai.export.pretrained import copy_files

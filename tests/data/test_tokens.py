@@ -2,8 +2,8 @@
 
 import pytest
 
-from hpcai.data import text
-from hpcai.data.stored_tokenizer import load_tokenizer as of_model
+from hpcai.data.language import text
+from hpcai.data.language.stored_tokenizer import load_tokenizer as of_model
 from hpcai.errors import CheckpointError, DataError, UsageError
 
 TEXTS = ["", "plain", "Zürich für 5 €", "日本語と🙂🙂", "a\u0301 \n\t"]

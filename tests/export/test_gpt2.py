@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import weights
-from hpcai.data import text as tokens
-from hpcai.data.stored_tokenizer import load_tokenizer as of_model
+from hpcai.data.language import text as tokens
+from hpcai.data.language.stored_tokenizer import load_tokenizer as of_model
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export import gpt2
 from hpcai.export.__main__ import main

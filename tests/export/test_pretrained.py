@@ -12,7 +12,7 @@ from hpcai import fit
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core import arena
-from hpcai.data.stored_tokenizer import load_tokenizer
+from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError
 from hpcai.export import pretrained

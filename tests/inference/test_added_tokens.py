@@ -9,7 +9,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint.pretrained import hub
-from hpcai.data.stored_tokenizer import load_tokenizer
+from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, DataError
 from hpcai.export.__main__ import main as export
 from hpcai.export.gpt2 import bytes_tokenizer

@@ -12,7 +12,7 @@ import pytest
 
 import hpcai
 from hpcai import generate
-from hpcai.data import chat, text
+from hpcai.data.language import chat, text
 from hpcai.errors import UsageError
 from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.inference.engine import Engine, GenerationRequest, TokenOutput

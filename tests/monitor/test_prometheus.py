@@ -14,7 +14,7 @@ from hpcai.comm import threads
 from hpcai.errors import HpcaiError, NonFiniteError, Preempted
 from hpcai.monitor import metrics
 from hpcai.monitor.event import Event, Wait
-from hpcai.train import step_functions
+from hpcai.train import loop
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests.support.command import wait_for
@@ -125,7 +125,7 @@ def test_the_file_has_the_numbers_of_events(tmp_path):
 def test_a_run_that_ends_well_leaves_no_file_and_no_port(tmp_path, capsys, monkeypatch):
     path = tmp_path / "a.prom"
     seen = []
-    inner = step_functions.train_step
+    inner = loop.train_step
 
     def train_step(replica, *arguments):
         if replica.mesh.world.rank == 0 and len(seen) < 3:
@@ -137,7 +137,7 @@ def test_a_run_that_ends_well_leaves_no_file_and_no_port(tmp_path, capsys, monke
                 seen.append(url[1])
         return inner(replica, *arguments)
 
-    monkeypatch.setattr(step_functions, "train_step", train_step)
+    monkeypatch.setattr(loop, "train_step", train_step)
     run(tmp_path, "--metrics-textfile", str(path), "--metrics-port", "0")
     answered, file, url = seen
     assert answered["ranks"] == file["ranks"] == 2
@@ -155,7 +155,7 @@ def test_a_failed_run_leaves_its_error_and_a_preempted_run_leaves_no_file(tmp_pa
             replica.mesh.world.barrier()  # else one rank might end before the other begins
             raise error
 
-        monkeypatch.setattr(step_functions, "train_step", step)
+        monkeypatch.setattr(loop, "train_step", step)
         with pytest.raises(HpcaiError):
             run(tmp_path, "--metrics-textfile", str(path))
 

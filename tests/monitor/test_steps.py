@@ -19,7 +19,6 @@ from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.reporting.reporter import Reporter
 from tests.support import owned
-from tests.train import planned
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train
 
@@ -143,18 +142,8 @@ def reporter(tmp_path, comm, chosen, step):
     progress = Progress(step, [{"step": step, "loss": 1.0, "test_loss": 1.0, "test_accuracy": 0.5}])
     run = Job(comm, RunSettings(tmp_path / "run"))
     run.step = step
-    plan = planned.plan_of(chosen, data, comm.size)
-    return Reporter(
-        run,
-        plan.reports,
-        plan.outputs,
-        plan.record,
-        data,
-        new_replica(chosen, data, comm),
-        progress,
-        step,
-        23,
-    )
+    replica = new_replica(chosen, data, comm)
+    return Reporter(run, replica.settings, replica, progress)
 
 
 def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_its_own(

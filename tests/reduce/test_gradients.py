@@ -1,4 +1,4 @@
-"""GradientReducer: the means of nests, the errors on all ranks, and the state on other ranks."""
+"""GradientReducer: the means of pytrees, the errors on all ranks, and the state on other ranks."""
 
 import collections
 import gc
@@ -12,7 +12,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.compress import cast
 from hpcai.compress.codec import Codec
-from hpcai.core import nests
+from hpcai.core import pytrees
 from hpcai.core.xp import bfloat16, to_host
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import native
@@ -31,7 +31,7 @@ CODECS = ["bf16", "int8", "sign", "int8sum", "dynamiq", "topk:0.1", "randomk:0.1
 @pytest.fixture(params=["kernels", "python"])
 def either_path(request, monkeypatch):
     if request.param == "python":
-        for module in ("gradient_nest", "gradient_arrays"):
+        for module in ("gradient_pytree", "gradient_arrays"):
             monkeypatch.setattr(
                 f"hpcai.reduce.engine.{module}.native",
                 collections.namedtuple("Absent", "kernels")(lambda: None),
@@ -39,7 +39,7 @@ def either_path(request, monkeypatch):
 
 
 def mixed(rank, step=0):
-    """Return a nest with every kind of numpy leaf.
+    """Return a pytree with every kind of numpy leaf.
 
     Odd ranks and steps have other orders of keys and of elements.
     """
@@ -69,8 +69,8 @@ def model(rank, step):
     }
 
 
-def flat(nest):
-    leaves = sorted((str(path), leaf) for path, leaf in nests.leaves(nest) if leaf is not None)
+def flat(pytree):
+    leaves = sorted((str(path), leaf) for path, leaf in pytrees.leaves(pytree) if leaf is not None)
     return np.concatenate(
         [np.asarray(device.off(leaf), np.float64).reshape(-1) for _, leaf in leaves]
     )
@@ -109,8 +109,8 @@ def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(
 
     results = on_nodes(hosts, program)
     for step in range(2):
-        inputs = [dict(nests.leaves(mixed(rank, step))) for rank in range(3)]
-        for path, leaf in nests.leaves(results[0][step]):
+        inputs = [dict(pytrees.leaves(mixed(rank, step))) for rank in range(3)]
+        for path, leaf in pytrees.leaves(results[0][step]):
             if leaf is not None:
                 expected = np.average(
                     [leaves[path].astype(np.float64) for leaves in inputs], 0, weights or (1, 1, 1)
@@ -196,7 +196,7 @@ def test_400_arrays_take_one_collective_and_no_python_for_each(monkeypatch):
         reducer.mean(grads)
         comm.barrier()
         if native.is_native():
-            monkeypatch.setattr("hpcai.reduce.engine.gradient_nest.named_leaves", None)
+            monkeypatch.setattr("hpcai.reduce.engine.gradient_pytree.named_leaves", None)
             monkeypatch.setattr("hpcai.reduce.engine.gradient_arrays.assign", None)
         before = comm.calls
         reducer.mean(dict(reversed(grads.items())), weight=comm.rank + 1)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from hpcai import fit
-from hpcai.data.stored_tokenizer import load_bundled_tokenizer
+from hpcai.data.language.stored_tokenizer import load_bundled_tokenizer
 from hpcai.export.__main__ import main as export
 from hpcai.registry import changes, history, pieces, policy
 from hpcai.registry.__main__ import main

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.data import old_checkpoints
+from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import CheckpointError
 from hpcai.export.__main__ import main as export
 from hpcai.generate import main as generate

@@ -15,7 +15,7 @@ import numpy as np
 import hpcai
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
-from hpcai.core import nests
+from hpcai.core import pytrees
 from hpcai.errors import Preempted
 
 example, compress, disturbance, at = sys.argv[1:]
@@ -37,7 +37,7 @@ def leave(file, nest):
         np.save(
             file,
             np.concatenate(
-                [np.asarray(leaf).reshape(-1) for _, leaf in sorted(nests.leaves(nest))]
+                [np.asarray(leaf).reshape(-1) for _, leaf in sorted(pytrees.leaves(nest))]
             ),
         )
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai.core import nests
+from hpcai.core import pytrees
 from tests.support import command, pages
 from tests.support.command import needs_mpirun
 
@@ -42,7 +42,7 @@ def undisturbed(library):
         else [parameter.detach() for parameter in names["model"].parameters()]
     )
     return np.concatenate(
-        [np.asarray(leaf).reshape(-1) for _, leaf in sorted(nests.leaves(parameters))]
+        [np.asarray(leaf).reshape(-1) for _, leaf in sorted(pytrees.leaves(parameters))]
     )
 
 

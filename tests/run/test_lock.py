@@ -17,7 +17,7 @@ from hpcai.run.lock import Locks
 from hpcai.run.saving import Saver
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.planning import from_options
+from hpcai.train.settings import TrainingSettings
 from tests.run.ranks import on_ranks
 from tests.support.command import children, end, start, trains, ulfm, wait_for
 from tests.train.pairs import attempt_pairs
@@ -398,14 +398,14 @@ def test_when_rank_0_dies_the_next_one_takes_the_lock(tmp_path):
 def test_a_folder_of_checkpoints_is_locked_whatever_its_spelling(tmp_path):
     for spelt in (f"{tmp_path}/kept", f"file://{tmp_path}/kept"):
         assert (
-            from_options.origins(
+            TrainingSettings.of(
                 parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", spelt])
-            ).folder.local_folders()[1]
+            ).origins.folder.local_folders()[1]
             == tmp_path / "kept"
         )
-    assert from_options.origins(
+    assert TrainingSettings.of(
         parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/kept"])
-    ).folder.local_folders() == [tmp_path]
+    ).origins.folder.local_folders() == [tmp_path]
 
 
 def test_a_waiting_run_prints_one_notice_after_a_delay(tmp_path, monkeypatch, capsys):

@@ -77,13 +77,13 @@ def test_a_rank_that_is_not_the_first_of_its_node_sends_nothing_in_a_short_call(
     assert (tiny[0].phases["step"].messages, tiny[255].phases["step"].messages) == (1, 0)
 
 
-@pytest.mark.parametrize("function", ["_new_replica", "after_step"])
-def test_a_new_all_gather_of_objects_is_found(function):
+@pytest.mark.parametrize("module, function", [(loop.resume, "replica_for"), (loop, "after_step")])
+def test_a_new_all_gather_of_objects_is_found(module, function):
     def with_gather(original, *arguments):
         comm = arguments[-1] if isinstance(arguments[-1], Communicator) else arguments[-1].comm
         assert len(comm.allgather_object(None)) == 16
         return original(*arguments)
 
-    with wrapping(loop, function, with_gather):
+    with wrapping(module, function, with_gather):
         cost = costs.measure(16, 8, {"hidden": (4,)})[0]
     assert set(cost.object_gathers) == {__name__}

@@ -15,9 +15,9 @@ ALLOWED = {
     ("reduce/verify.py", "majority_fault"): "only after ranks have differed",
     ("reduce/verify.py", "_gather_by_part"): "only after ranks have differed",
     ("reduce/verify.py", "_require_intact"): "only after a payload was damaged",
-    ("train/guard.py", "_share_of"): "--guard has a limit of ranks",
+    ("train/optional/guard.py", "_share_of"): "--guard has a limit of ranks",
     ("train/state/untrained.py", "_medians"): "--robust has a limit of ranks",
-    ("train/elastic/recover.py", "_rebuild"): "--elastic has a limit of ranks",
+    ("train/optional/elastic/recover.py", "_rebuild"): "--elastic has a limit of ranks",
     ("train/builders/device.py", "gpu_after_failure"): "among the ranks of a node",
     ("strategies/parameter_server/asynchronous.py", "_hand_over"): "--elastic has a limit of ranks",
 }

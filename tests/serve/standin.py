@@ -16,7 +16,7 @@ import numpy as np
 
 import hpcai
 from hpcai.comm.jobs.command import run_command
-from hpcai.data.text import BYTES
+from hpcai.data.language.text import BYTES
 from hpcai.errors import CheckpointError, RankFailed, UsageError
 from hpcai.inference import columns
 from hpcai.inference.row_engine import RowEngine, RowModel, tensor_metadata

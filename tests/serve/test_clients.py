@@ -18,7 +18,7 @@ from urllib.parse import quote
 import pytest
 
 from hpcai.comm import threads
-from hpcai.data.text import BYTES
+from hpcai.data.language.text import BYTES
 from hpcai.errors import UsageError
 from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.parallel import mesh as meshes
@@ -164,7 +164,7 @@ def test_an_error_has_openais_code(server, path, fields, status, code, param):
 
 def test_a_wrong_key_a_full_server_and_a_huge_chat_have_codes(server, mailbox, monkeypatch):
     assert json.loads(server.ask("GET", "/v1/models")[2])["error"]["code"] == "invalid_api_key"
-    for module in ("hpcai.data.chat", "hpcai.serve.chat"):
+    for module in ("hpcai.data.language.chat", "hpcai.serve.chat"):
         monkeypatch.setattr(f"{module}.MAX_CHARACTERS", 1)
     assert ask(server, CHAT)[1]["error"]["code"] == "context_length_exceeded"
     monkeypatch.setattr(mailbox, "open", dict.fromkeys(range(-8, 0)))

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from hpcai.data.text import BYTES
+from hpcai.data.language.text import BYTES
 
 completions, loading, texts = (
     pytest.importorskip(f"hpcai.serve.{name}", exc_type=ImportError)

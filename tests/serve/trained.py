@@ -5,7 +5,7 @@ import json
 import numpy as np
 
 from hpcai import fit, run_threads
-from hpcai.data.arrays import from_arrays
+from hpcai.data.in_memory.arrays import from_arrays
 from hpcai.parallel import mesh as meshes
 
 GPT = {"layers": 2, "width": 16, "heads": 4, "context": 8, "batch": 8, "steps": 3}

@@ -443,7 +443,13 @@ def test_gpu_nodes_try_their_mpi_once_and_train_although_it_crashes(
 ):
     does = "if [[ $* == *doctor.gpus* ]]; then echo through the host > bin/stored; exit 139; fi"
     for _ in range(2):
-        code, said, _ = script_run(monkeypatch, tmp_path, does, SLURM_GPUS_PER_NODE="2", **changes)
+        code, said, _ = script_run(
+            monkeypatch,
+            tmp_path,
+            does,
+            SLURM_GPUS_PER_NODE="2",
+            **{"flags": "--device cuda"} | changes,
+        )
         assert (code, said.count("through the host")) == (0, trials)
     launched = (tmp_path / "bin" / "launched").read_text()
     assert (launched.count("doctor.gpus mpi"), launched.count("hpcai.train")) == (trials, 2)

@@ -1,4 +1,4 @@
-"""`python -m tests.support.witness hpcai.train OPTIONS` (or hpcai.train.elastic.join): runs that module,
+"""`python -m tests.support.witness hpcai.train OPTIONS` (or hpcai.train.optional.elastic.join): runs that module,
 and at the end each rank writes a hash of its parameters into the run's folder.
 
 See torture.py.
@@ -12,7 +12,7 @@ from pathlib import Path
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.train import loop
 from hpcai.train.__main__ import main
-from hpcai.train.elastic import join
+from hpcai.train.optional.elastic import join
 from tests.support import ledger, marks
 
 ENDED = "ended-"
@@ -68,4 +68,6 @@ def watch():
 
 if __name__ == "__main__":
     watch()
-    sys.exit(join.main() if sys.argv[1] == "hpcai.train.elastic.join" else main(sys.argv[2:]))
+    sys.exit(
+        join.main() if sys.argv[1] == "hpcai.train.optional.elastic.join" else main(sys.argv[2:])
+    )

@@ -20,7 +20,11 @@ import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import SilentCorruption, UsageError  # noqa: E402
 from hpcai.export import __main__ as export  # noqa: E402
-from hpcai.train import guard, loop, step, step_functions  # noqa: E402
+from hpcai.train import (  # noqa: E402
+    loop,
+    step,
+)
+from hpcai.train.optional import guard  # noqa: E402
 from hpcai.train.options import own_name, parser  # noqa: E402
 from tests.train.planned import new_replica  # noqa: E402
 
@@ -256,7 +260,7 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
     plan, dataset = resolve.draft(
         dataclasses.replace(parser.from_values(values), **values), comm, comm.size
     )
-    options = plan.record.options
+    options = plan
     old = new_replica(options, dataset, comm)
     net = built[-1]
     x = X[comm.rank :: comm.size]
@@ -319,13 +323,13 @@ def test_a_dropped_rank_gets_the_state_of_the_others(comm, fit, three, monkeypat
 
 def test_a_rank_with_wrong_samples_does_not_spoil_written_buffers(comm, fit, three, monkeypatch):
     net = Stateful(comm.rank)
-    load_batch = step_functions.load_batch
+    load_batch = loop.load_batch
 
     def spoiled(*arguments):
         x, target, samples = load_batch(*arguments)
         return x * np.float32(np.nan if comm.rank == 0 else 1), target, samples
 
-    monkeypatch.setattr(step_functions, "load_batch", spoiled)
+    monkeypatch.setattr(loop, "load_batch", spoiled)
     net.register_forward_hook(lambda module, x, y: module.extra.update(wrong=bool(y.isnan().any())))
     trained = fit(net, robust="median", steps=12)
     assert net.rebound.isfinite().all()

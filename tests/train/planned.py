@@ -1,4 +1,4 @@
-"""The parts below a plan, called with options: exactly these options, without the decisions that a
+"""The parts of the trainer, called with options: exactly these options, without the decisions that a
 run makes for its data.
 """
 
@@ -6,8 +6,8 @@ from hpcai.train import replica
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import contents, resume
 from hpcai.train.options import compatibility, parser
-from hpcai.train.options.record import OptionsRecord
-from hpcai.train.planning import files, from_options, resolve
+from hpcai.train.planning import files, resolve
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data
 from hpcai.train.state import transfer
 
@@ -17,27 +17,27 @@ def from_values(values):
 
 
 def plan_of(options, dataset, ranks=1):
-    plan = from_options.plan_of(files.complete(options), dataset, ranks)
-    compatibility.check_mesh(plan.record.options, *plan.parallelism.axes)
+    plan = TrainingSettings.of(files.complete(options), ranks, dataset.train_samples)
+    compatibility.check_mesh(plan, *plan.axes)
     return plan
 
 
 def load(options, comm):
     options = files.complete(options)
-    return data.load(from_options.data(options), from_options.origins(options), comm)
+    return data.load(TrainingSettings.of(options), comm)
 
 
 def load_local(options):
-    return resolve.load_local(files.complete(options))
+    return resolve.load_local(TrainingSettings.of(files.complete(options)))
 
 
 def prepare(options, ranks):
     options = files.complete(options)
-    return resolve.prepare(options, from_options.origins(options), ranks)
+    return resolve.prepare(TrainingSettings.of(options, ranks))
 
 
 def build_model(options, dataset):
-    return parts.build_model(from_options.model(files.complete(options)), dataset)
+    return parts.build_model(TrainingSettings.of(files.complete(options)), dataset)
 
 
 def new_replica(options, dataset, comm, *more, **named):
@@ -46,7 +46,7 @@ def new_replica(options, dataset, comm, *more, **named):
 
 def rebuild_replica(options, dataset, comm, *more, **named):
     return transfer.rebuild_replica(
-        from_options.plan_of(files.complete(options), dataset, comm.size),
+        TrainingSettings.of(files.complete(options), comm.size, dataset.train_samples),
         dataset,
         comm,
         *more,
@@ -55,9 +55,9 @@ def rebuild_replica(options, dataset, comm, *more, **named):
 
 
 def restored(options, into):
-    options = files.complete(options)
-    return resume.restored(from_options.origins(options), OptionsRecord(options), into)
+    into.settings = plan_of(options, into.dataset, into.settings.ranks)
+    return resume.restored(into)
 
 
 def replica_state(options, of, progress):
-    return contents.ReplicaState(OptionsRecord(files.complete(options)), of, progress)
+    return contents.ReplicaState(TrainingSettings.of(files.complete(options)), of, progress)

@@ -25,9 +25,9 @@ from hpcai.strategies.decentralized import local_sgd
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.worker import ParameterWorker
-from hpcai.train import epoch, step, step_functions, training
+from hpcai.train import epoch, loop, step, training
 from hpcai.train.__main__ import main
-from hpcai.train.elastic import newcomers
+from hpcai.train.optional.elastic import newcomers
 from hpcai.train.state import transfer
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -114,7 +114,7 @@ if __name__ == "__main__":
 
         return noted
 
-    step_functions.load_batch = training.load_batch = note
+    loop.load_batch = training.load_batch = note
     Server.take, ServerMirror._apply_copy = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")

@@ -10,7 +10,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import UsageError
-from hpcai.train.balance import EVERY, Balance, optimal_shares, proportional_shares, step_s
+from hpcai.train.optional.balance import EVERY, Balance, optimal_shares, proportional_shares, step_s
 from hpcai.train.options import compatibility, parser
 from hpcai.train.state import transfer
 from tests.train import planned

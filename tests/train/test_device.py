@@ -17,7 +17,7 @@ from hpcai.train import loop
 from hpcai.train.builders import device as placement
 from hpcai.train.builders.user_objects import require_supported
 from hpcai.train.loop import fit
-from hpcai.train.planning import from_options
+from hpcai.train.settings import TrainingSettings
 from tests.support import device
 from tests.support.command import environment
 from tests.train.golden import TEXT
@@ -253,7 +253,7 @@ def test_a_full_gpu_is_a_usage_error(monkeypatch, cupy):
 def test_only_bf16_needs_numpy_2_1_2(tmp_path, monkeypatch, cupy, option):
     def library(*words):
         return threads.run(
-            1, lambda comm: placement.library(from_options.compute(options(tmp_path, *words)), comm)
+            1, lambda comm: placement.library(TrainingSettings.of(options(tmp_path, *words)), comm)
         )[0]
 
     monkeypatch.setattr(np, "__version__", "2.1.1")

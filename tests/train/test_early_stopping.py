@@ -9,11 +9,10 @@ import hpcai
 from hpcai.checkpoint import format, naming, storage
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.train import early_stopping
-from hpcai.train.groups import EarlyStopping
 from hpcai.train.history import Progress
+from hpcai.train.optional import early_stopping
 from hpcai.train.options import parser
-from hpcai.train.planning import from_options
+from hpcai.train.options.options import Options
 from tests.train.test_loop import options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -51,10 +50,8 @@ def test_early_stopping_matches_the_textbook(metric, rising, patience):
         progress = Progress()
         for at, value in enumerate(values, 1):
             progress.step = at
-            early_stopping.update_best(
-                progress, {metric: value}, from_options.early_stopping(chosen)
-            )
-            if early_stopping.patience_exhausted(progress, from_options.early_stopping(chosen)):
+            early_stopping.update_best(progress, {metric: value}, chosen)
+            if early_stopping.patience_exhausted(progress, chosen):
                 break
         expected = textbook(values, patience, rising)
         assert (progress.step, progress.best["step"] if progress.best else 0) == expected
@@ -448,9 +445,9 @@ def test_validation_and_test_have_separate_metrics(tmp_path):
 def test_another_metric_begins_with_no_best_epoch():
     progress = Progress()
     for loss in (0.1, 0.2):
-        early_stopping.update_best(progress, {"validation_loss": loss}, EarlyStopping(patience=3))
+        early_stopping.update_best(progress, {"validation_loss": loss}, Options(patience=3))
     progress.step = 9
-    chosen = EarlyStopping(keep_best="validation_accuracy")
+    chosen = Options(keep_best="validation_accuracy")
     early_stopping.update_best(
         progress, {"validation_loss": 0.3, "validation_accuracy": 0.05}, chosen
     )

@@ -126,7 +126,7 @@ def test_a_resumed_run_keeps_its_model_and_its_bits(first):
 def test_a_number_for_each_sample_becomes_a_channel():
     data = weather(100)[["wind"]].assign(viscosity=("time", np.linspace(1, 9, 100)))
     data.assign(y=data.wind + data.viscosity).to_netcdf("a.nc")
-    trained = fit("a.nc", epochs=5)
+    trained = fit("a.nc", epochs=15)
     assert trained.data.shape == (8, 10, 2)
     assert predict("a.nc").summary["test_r2"] > 0.98
     assert fit("a.nc", hidden=(4,)).options.model == "mlp"

@@ -10,7 +10,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import weights
-from hpcai.data import chat
+from hpcai.data.language import chat
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.__main__ import main as export
 from hpcai.export.gpt2 import bytes_tokenizer
@@ -306,7 +306,7 @@ def test_the_first_evaluation_changes_no_bit(tmp_path, base, monkeypatch, more):
         }
     )
     evaluated = fit(tmp_path / "a", options, 3)
-    monkeypatch.setattr("hpcai.train.loop.before_first_step", lambda run: None)
+    monkeypatch.setattr("hpcai.train.start.before_first_step", lambda run: None)
     assert_close(evaluated.parameters, fit(tmp_path / "b", options, 3).parameters, 0)
 
 

@@ -16,8 +16,8 @@ from bench.training.guard import EVERY, Flip, planted, train
 from hpcai.errors import NonFiniteError, SilentCorruption, UsageError
 from hpcai.ops import blas
 from hpcai.run import signals
-from hpcai.train import replay_random
 from hpcai.train.checkpoints import resume
+from hpcai.train.optional import replay_random
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

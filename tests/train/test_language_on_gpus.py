@@ -16,8 +16,8 @@ from hpcai.comm import threads
 from hpcai.export.__main__ import main as export
 from hpcai.train import loop
 from hpcai.train.builders import device as placement
+from hpcai.train.optional.queued import QueuedSteps
 from hpcai.train.options import parser
-from hpcai.train.queued import QueuedSteps
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.setup import memory_check
 from tests.nn.test_llama import EVERYTHING
@@ -202,7 +202,7 @@ def test_each_gpu_needs_memory_for_the_whole_base_model(tmp_path, monkeypatch):
     predict = memory_check.predict
 
     def recorded(plan, *more):
-        needs[plan.compute.device] = need = predict(plan, *more)
+        needs[plan.device] = need = predict(plan, *more)
         return need
 
     monkeypatch.setattr(memory_check, "predict", recorded)

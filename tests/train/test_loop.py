@@ -24,7 +24,7 @@ from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.planning import from_options
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
 from tests.train import planned
@@ -92,9 +92,7 @@ def test_overlap_is_chosen_where_ranks_span_nodes_and_threads_are_served(tmp_pat
         chosen = options(tmp_path, "--overlap", overlap)
         return threads.run(
             size,
-            lambda comm: overlaps(
-                chosen.overlap, from_options.strategy(chosen), chosen.zero, mesh(comm, Sizes(size))
-            ),
+            lambda comm: overlaps(TrainingSettings.of(chosen, size), mesh(comm, Sizes(size))),
         )[0]
 
     assert (chosen("auto"), chosen("always"), chosen("always", 1)) == (False, True, False)

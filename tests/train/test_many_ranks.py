@@ -14,7 +14,8 @@ from hpcai.monitor.energy import Reading
 from hpcai.parallel.schedules import Action, TimedAction
 from hpcai.reduce import verify
 from hpcai.run.step_log import read_summary
-from hpcai.train import api, epoch, fixed_micro_batches
+from hpcai.train import api, epoch
+from hpcai.train.optional import fixed_micro_batches
 from hpcai.train.options import parser
 from hpcai.train.reporting import rank_stats, trace
 from hpcai.train.setup import memory_check

@@ -21,7 +21,7 @@ from hpcai.inference.model import restore
 from hpcai.parallel import mesh as meshes
 from hpcai.train.builders import base_model, new_tokens
 from hpcai.train.options import parser
-from hpcai.train.planning import from_options
+from hpcai.train.settings import TrainingSettings
 
 pytest.importorskip("jinja2")
 tokenizers = pytest.importorskip("tokenizers")
@@ -239,8 +239,7 @@ def test_a_base_model_with_one_other_element_is_refused(tmp_path):
     running = finding.newest(run.checkpoint).meta["identity"]
     with pytest.raises(CheckpointError, match="has changed during the run"):
         base_model._identity(
-            from_options.lora(arguments),
-            from_options.origins(arguments),
+            TrainingSettings.of(arguments),
             None,
             finding.newest(options["weights"]),
             running,

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.train.early_stopping import is_overfitting
+from hpcai.train.reporting.overfitting import is_overfitting
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -15,9 +15,10 @@ from hpcai.errors import DataError, NonFiniteError, Preempted
 from hpcai.nn.losses import Loss
 from hpcai.run import signals
 from hpcai.strategies.wrappers import mixed
-from hpcai.train import loop, prefetch, queued
+from hpcai.train import loop
 from hpcai.train import step as steps
 from hpcai.train.builders import device as placement
+from hpcai.train.optional import prefetch, queued
 from tests.support import command, device
 from tests.train.golden import TEXT
 from tests.train.test_loop import final, options, train

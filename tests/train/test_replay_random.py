@@ -6,7 +6,7 @@ import sys
 PROFILED_AND_FROZEN = """
 import cProfile, gc, pstats
 import numpy as np
-from hpcai.train.replay_random import draws_unseeded
+from hpcai.train.optional.replay_random import draws_unseeded
 
 def later(): ...
 

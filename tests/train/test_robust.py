@@ -7,7 +7,7 @@ import pytest
 
 from bench.training import guard as bench
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.train import step_functions
+from hpcai.train import loop
 from tests.train.test_guard import distance
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
@@ -22,13 +22,13 @@ def train(ranks=4, **options):
 
 def spoil(monkeypatch, ranks, factor):
     """Multiply the samples of these ranks."""
-    load_batch = step_functions.load_batch
+    load_batch = loop.load_batch
 
     def spoiled(dataset, options, replica, *more):
         x, target, samples = load_batch(dataset, options, replica, *more)
         return x * np.float32(factor if replica.mesh.dp.rank in ranks else 1), target, samples
 
-    monkeypatch.setattr(step_functions, "load_batch", spoiled)
+    monkeypatch.setattr(loop, "load_batch", spoiled)
 
 
 @pytest.mark.long_except("clip:1e9-{'class_weights': 'balanced'}")

@@ -13,9 +13,8 @@ from hpcai.errors import DataError, UsageError
 from hpcai.inference import columns, scores
 from hpcai.inference.model import restore
 from hpcai.predict.predictions import predictions
-from hpcai.train import early_stopping
-from hpcai.train.groups import EarlyStopping
 from hpcai.train.options import parser
+from hpcai.train.reporting.overfitting import describe_overfitting
 from tests.train.test_loop import train
 
 pd = pytest.importorskip("pandas")
@@ -398,15 +397,12 @@ def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
 
 
 def test_a_run_says_when_an_earlier_epoch_was_better():
-    options = EarlyStopping()
     history = [{"test_loss": loss} for loss in (0.5, 0.4, 0.41, 0.6)]
-    assert early_stopping.describe_overfitting(history, options).startswith(
+    assert describe_overfitting(history).startswith(
         "epoch 2 was better: test loss 0.4000, now 0.6000; --validation"
     )
-    assert early_stopping.describe_overfitting(history, options, first_epoch=101).startswith(
-        "epoch 102 was better"
-    )
-    assert early_stopping.describe_overfitting(history[:3], options) == ""
+    assert describe_overfitting(history, first_epoch=101).startswith("epoch 102 was better")
+    assert describe_overfitting(history[:3]) == ""
 
 
 def test_a_run_goes_on_with_the_columns_of_its_checkpoint(homes):

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import hpcai
-from hpcai.data import text as tokens
-from hpcai.data.stored_tokenizer import load_tokenizer
+from hpcai.data.language import text as tokens
+from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.setup import data
 

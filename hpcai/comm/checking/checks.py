@@ -7,18 +7,20 @@ import hashlib
 import math
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.protocols import Transport, is_encrypted
-from hpcai.comm.checking import habits
+from hpcai.comm.checking import hints
 from hpcai.comm.launch import identity
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.text import counted
 from hpcai.core.xp import FOLD_CODES, Array, bfloat16, namespace
 from hpcai.ops import foreign, native
+
+if TYPE_CHECKING:
+    from hpcai.comm.algorithms.compressed import CompressedCall
 
 NATIVE_KINDS = ("agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 """The kinds of calls that the kernels also know, under the same numbers."""
@@ -319,7 +321,7 @@ def name_ranks(ranks: list[int]) -> str:
 
 def array_problem(kind: str, x: Array, op: str) -> Exception | None:
     """Return the error for an invalid array or operation, else None."""
-    problem = habits.second_array_problem(kind, "an op", op) or memory_problem(kind, x)
+    problem = hints.second_array_problem(kind, "an op", op) or memory_problem(kind, x)
     if not problem and kind in REDUCING:
         problem = op_problem(kind, op) or fold_problem(kind, x.dtype, op)
     if problem:
@@ -367,7 +369,7 @@ def op_problem(kind: str, op: Any) -> Exception | None:
         f"{kind}: unknown op {shown}; there are {', '.join(OPERATIONS[1:])}, and mpi4py's of "
         "these names"
     )
-    return habits.second_array_problem(kind, "an op", op) or unknown
+    return hints.second_array_problem(kind, "an op", op) or unknown
 
 
 def fold_problem(kind: str, dtype: np.dtype, op: str) -> Exception | None:
@@ -537,7 +539,7 @@ def root_problem(kind: str, root: Any, size: int) -> Exception | None:
         not_a_rank = ValueError(
             f"{kind}: root {root!r} is not one of {counted(size, 'rank')}, 0 to {size - 1}"
         )
-        return habits.second_array_problem(kind, "a root", root) or not_a_rank
+        return hints.second_array_problem(kind, "a root", root) or not_a_rank
     return None
 
 
@@ -555,7 +557,7 @@ def choice_problem(
     """
     if problem := root_problem(kind, root, transport.size):
         return problem
-    known: tuple[str, ...] = _ALGORITHMS_OF_ALL_KINDS
+    known: Sequence[str] = _ALGORITHMS_OF_ALL_KINDS
     if kind in NCCL_KINDS:
         known = ALGORITHMS if kind == "allreduce" else (*known, "nccl")
     if not isinstance(algorithm, str) or algorithm not in known:

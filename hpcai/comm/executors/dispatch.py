@@ -13,19 +13,16 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import numpy as np
 
-from hpcai.comm.algorithms.compressed import CompressedCall
+from hpcai.comm import executors
 from hpcai.comm.algorithms.schedule import Schedule
 from hpcai.comm.base.protocols import Transport
-from hpcai.comm.checking import checks, habits, mismatch
+from hpcai.comm.checking import checks, hints
 from hpcai.comm.checking.checks import CallRecord
-from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.executors.plan_cache import Plan, PlanCache
-from hpcai.comm.executors.python import Buffers, Routine
-from hpcai.comm.executors.runner import NOTHING, Runner
 from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import node
@@ -35,6 +32,10 @@ from hpcai.comm.watchdog.guard import CallGuard, nested_error
 from hpcai.core.environment import host_algorithm
 from hpcai.core.xp import FOLD_CODES, Array, namespace
 from hpcai.errors import RankFailed, RankMismatch, StallError
+
+if TYPE_CHECKING:
+    from hpcai.comm.algorithms.compressed import CompressedCall
+    from hpcai.comm.executors.python import Buffers
 
 T = TypeVar("T")
 
@@ -52,6 +53,9 @@ DATA = 2
 def _no_fast_path(kind: str, x: Any, op: str, root: int, out: Any = None) -> int:
     """Stand in for the fast path where the Python executor runs."""
     return node.NOT_HERE
+
+
+_BYTE = np.dtype(np.uint8)
 
 
 class Dispatch:
@@ -81,7 +85,7 @@ class Dispatch:
         self.algorithm = host_algorithm()
         self.memory: node.Node | None = None
         self.native: Any = None
-        self._runner: Runner | None = None
+        self._runner: executors.runner.Runner | None = None
         self._owner = owner
         self._rooted_path = _no_fast_path
 
@@ -99,10 +103,12 @@ class Dispatch:
         self.fast_path = _no_fast_path if self.native is None else self.native.try_fast_path
 
     @property
-    def runner(self) -> Runner:
+    def runner(self) -> executors.runner.Runner:
         """Runs schedules. Ranks that share memory create it only when a call needs one."""
         if self._runner is None:
-            self._runner = Runner(self.transport, self.layout, self.memory, self.plans)
+            self._runner = executors.runner.Runner(
+                self.transport, self.layout, self.memory, self.plans
+            )
         return self._runner
 
     @property
@@ -220,9 +226,9 @@ class Dispatch:
         self,
         call: CallRecord,
         phase: int,
-        build: Callable[[Runner], Schedule],
+        build: Callable[[executors.runner.Runner], Schedule],
         details: Any = None,
-        folds: tuple[Any, str] = (NOTHING.dtype, "sum"),
+        folds: tuple[Any, str] = (_BYTE, "sum"),
     ) -> Plan:
         """Return a new plan, which the caller keeps in `plans` under its arguments.
 
@@ -234,7 +240,9 @@ class Dispatch:
         """
         if self.size == 1:
             return Plan(None, call=call, details=details)
-        return Plan.of(self.runner.executor, Routine(build(self.runner), *folds))._replace(
+        return Plan.of(
+            self.runner.executor, executors.python.Routine(build(self.runner), *folds)
+        )._replace(
             call=call,
             digest=checks.digest((*call.key(self.rank, self.guard.thread), phase)),
             details=details,
@@ -250,7 +258,7 @@ class Dispatch:
             shown: the array that an error message describes.
         """
         if self._runner is None or plan.routine is None:
-            if source is not NOTHING:
+            if source is not executors.runner.NOTHING:
                 array[...] = source.reshape(array.shape)
             return
         executor = self._runner.executor
@@ -284,12 +292,14 @@ class Dispatch:
         make the same call, but only some on GPUs, their arrays go through host memory from then
         on, and the caller tries again.
         """
+        from hpcai.comm.checking import mismatch
+
         if status == node.NESTED:
             self.checked_calls -= 1
             raise nested_error(call.kind, "a collective")
         if status != node.MISMATCH:
             failed_executor = self.memory or self.runner.executor
-            assert isinstance(failed_executor, node.Node | NativeExecutor)
+            assert isinstance(failed_executor, node.Node | executors.native.NativeExecutor)
             try:
                 failed_executor.raise_failure(status, call.kind)
             except BaseException as error:
@@ -307,7 +317,7 @@ class Dispatch:
                 "all ranks make the same call, but their comparison came out wrong: a rank failed "
                 "in it"
             )
-        raise RankMismatch(mismatch.report(calls, self.size) + habits.mismatch_advice(calls.sides))
+        raise RankMismatch(mismatch.report(calls, self.size) + hints.mismatch_advice(calls.sides))
 
     def note_interruption(self, error: BaseException) -> None:
         """Close the guard if a signal handler raised `error` inside the fast path, not after it."""

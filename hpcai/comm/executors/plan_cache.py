@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from hpcai.comm.executors.python import Routine
+if TYPE_CHECKING:
+    from hpcai.comm.executors.python import Routine
 
 MAX_PLANS = 1024
 

@@ -30,7 +30,7 @@ import numpy as np
 
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Pending, Transport, start_channel, start_expected
-from hpcai.comm.gpu import memory, mpi_aware, pinned, slots
+from hpcai.comm.gpu import memory, slots
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import progress_in_background
 from hpcai.comm.transport.threads import ThreadTransport
@@ -99,6 +99,8 @@ class GpuMessages:
 
     @cached_property
     def _is_cuda_aware(self) -> bool:
+        from hpcai.comm.gpu import mpi_aware
+
         is_allowed = mpi_aware.is_allowed(self.transport)
         if not is_allowed and self.transport.ranks[self.transport.rank] == 0:
             mpi_aware.announce_staging(self.transport)
@@ -569,6 +571,8 @@ def _pinned_bytes(xp: Any, nbytes: int) -> Array:
 
     If the system refuses, return ordinary memory, whose copies block.
     """
+    from hpcai.comm.gpu import pinned
+
     streams.run_cleanups()  # returns the memory of finished copies to the pool
     try:
         return pinned.empty(xp, nbytes)

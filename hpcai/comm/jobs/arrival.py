@@ -9,17 +9,19 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.launch.naming import rank_ranges
-from hpcai.comm.launch.programs import Program
-from hpcai.comm.transport.mpi import deadlines, programs, ulfm
+from hpcai.comm.transport.mpi import deadlines, ulfm
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import RanksLost, UsageError
+
+if TYPE_CHECKING:
+    from hpcai.comm.launch.programs import Program
 
 EARLY_WARNING_S = 5.0
 """Seconds before the warning, if this rank is probably waiting for another program."""
@@ -33,9 +35,11 @@ SIZES_ADVICE = "set HPCAI_PROGRAM_SIZES to the number of ranks of each program, 
 def of_job(MPI: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for all ranks of the job to call `hpcai.init()`."""
     world = MPI.COMM_WORLD
-    found = list[Program]()
+    found: list[Program] = []
     # Only ranks that may print look for programs, so that the rest start faster.
     if world.size > 1 and (world.rank < 2 or world.Get_attr(MPI.APPNUM)):
+        from hpcai.comm.transport.mpi import programs
+
         with contextlib.suppress(UsageError):
             found = programs.visible(MPI) or []
     has_several = len(found) > 1

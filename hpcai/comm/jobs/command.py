@@ -14,6 +14,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import guest, job
 from hpcai.comm.launch import identity, mismatch
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import importing
 from hpcai.core.arguments import ENCRYPT
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import one_line
@@ -45,6 +46,7 @@ def run_main(
         is_info_request: whether the arguments ask for `print_info` instead of `work`.
         comm: the ranks, as for `job.default`.
     """
+    sys.dont_write_bytecode |= not importing.writes_bytecode()
     argv = sys.argv[1:] if arguments is None else arguments
     with ignoring_write_errors("stderr"):
         try:

@@ -17,19 +17,17 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import arrival, guest
 from hpcai.comm.launch import host, identity, launcher, mismatch
 from hpcai.comm.launch.launcher import Launch, launch
-from hpcai.comm.launch.programs import Program, by_name
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
-from hpcai.comm.transport.mpi import programs as mpi_programs
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
 from hpcai.comm.watchdog import guard, timeouts
-from hpcai.core import environment, log
+from hpcai.core import environment, handlers, log
 from hpcai.core.output import flush, ignoring_write_errors
 from hpcai.core.text import one_line
 from hpcai.errors import (
@@ -42,6 +40,9 @@ from hpcai.errors import (
     UsageError,
 )
 from hpcai.ops import blas
+
+if TYPE_CHECKING:
+    from hpcai.comm.launch.programs import Program
 
 JOIN_TIMEOUT_S = 30.0
 """The timeout for new ranks to start, and again to join.
@@ -123,6 +124,7 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
         single-rank processes, as happens when it belongs to another MPI than mpi4py's library;
         UsageError if an argument or an HPCAI_ variable is invalid.
     """
+    handlers.watch_multiprocessing()
     if encrypt is not False:
         identity.ask(encrypt)
     if comm is not None:
@@ -226,6 +228,8 @@ def programs() -> list[Program]:
 
     Raises: LaunchError and UsageError, as `hpcai.init`.
     """
+    from hpcai.comm.transport.mpi import programs as mpi_programs
+
     if _job.programs is None:
         MPI = _start_mpi()
         with arrival.of_programs(MPI):
@@ -299,6 +303,9 @@ def _start(program: str) -> Communicator:
 
 def _start_program(MPI: Any, name: str) -> Communicator:
     """Return the communicator of this program's ranks that passed this name; record the names."""
+    from hpcai.comm.launch.programs import by_name
+    from hpcai.comm.transport.mpi import programs as mpi_programs
+
     found = programs()
     index = next(i for i, program in enumerate(found) if MPI.COMM_WORLD.rank in program.ranks)
     with arrival.of_program(MPI, found[index], name):
@@ -403,8 +410,8 @@ def survives_failures() -> bool:
 def release_newcomers(world: Communicator, came_later: bool) -> Communicator | None:
     """Separate the original ranks from those that joined later. Collective.
 
-    It follows their common work (train/elastic/join.py). The original ranks continue their program;
-    the newcomers end.
+    It follows their common work (train/optional/elastic/join.py). The original ranks continue their
+    program; the newcomers end.
 
     Returns: the communicator of the original ranks; None on newcomers, unless no original rank is
         left.

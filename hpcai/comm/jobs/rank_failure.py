@@ -6,7 +6,7 @@
 2. By default the error is not caught, and job.py aborts all ranks.
 3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_agree`,
    `all_or_none`) and continue on a transport of the surviving ranks (`Membership.shrink`).
-   train/elastic/recover.py then restores the training state.
+   train/optional/elastic/recover.py then restores the training state.
 
 The training ranks are always the first and the spare ranks the last: MPI_Comm_shrink keeps the
 order, and the lowest spare ranks replace ranks that failed.

@@ -18,7 +18,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from hpcai.comm.launch import relay
 from hpcai.comm.launch.launcher import srun_pmi2
 from hpcai.errors import LaunchError
 
@@ -75,6 +74,8 @@ def short_lines() -> Iterator[None]:
 
 
 def _start_relay(rank_fd: int, slurm_fd: int) -> subprocess.Popen[bytes]:
+    from hpcai.comm.launch import relay
+
     return subprocess.Popen(
         [sys.executable, "-I", "-S", relay.__file__, str(rank_fd), str(slurm_fd)],
         pass_fds=[rank_fd, slurm_fd],

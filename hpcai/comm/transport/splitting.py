@@ -11,7 +11,6 @@ import numpy as np
 from hpcai.comm.base import domains, rank_lists
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Transport
-from hpcai.comm.launch import topology
 
 
 class SplitOutcome(NamedTuple):
@@ -44,6 +43,8 @@ def find_domains(transport: Transport, node: Sequence[int], is_whole: bool) -> d
     interleaved domains count, which change the order of folds. Other groups, as those of a mesh,
     must round like their siblings, whose ranks may be placed differently.
     """
+    from hpcai.comm.launch import topology
+
     one_domain = domains.in_blocks(len(node))
     if len(node) <= 2:
         return one_domain

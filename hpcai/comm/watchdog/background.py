@@ -45,7 +45,7 @@ A background thread maps to its caller, whose fast path it takes. The caller map
 deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
     weakref.WeakKeyDictionary()
 )
-"""Maps a background or heartbeat thread (patience.py) to the thread for which it makes calls."""
+"""Maps a background or heartbeat thread (heartbeat.py) to the thread for which it makes calls."""
 
 _workers = weakref.WeakSet[threading.Thread]()
 

@@ -1,7 +1,7 @@
 """Waits for a user's function as long as its process lives.
 
 Native code may hold the GIL for any time, as Numba's or f2py's does, and that stops the heartbeat
-of patience.py. So calls have no timeout meanwhile. Instead a rank whose wait is overdue asks for
+of heartbeat.py. So calls have no timeout meanwhile. Instead a rank whose wait is overdue asks for
 the state of the next rank's process.
 """
 

@@ -57,7 +57,7 @@ SETTLING_PAUSE_S = 0.02
 Its answer is due within a second.
 """
 
-_CALLERS = {"threads.py", "background.py", "command.py", "patience.py", "on_all"}
+_CALLERS = {"threads.py", "background.py", "command.py", "heartbeat.py", "on_all"}
 """Files and methods of this package that run the program's own code.
 
 Their frames do not count as a call of a communicator.

@@ -19,8 +19,8 @@ import numpy as np
 from hpcai.core.integers import round_up
 from hpcai.core.text import name_list, one_line
 from hpcai.core.xp import Array
+from hpcai.data.encoding.spec import LABELS
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.spec import LABELS
 from hpcai.data.transforms import as_column as as_column
 from hpcai.data.transforms import is_exact
 from hpcai.errors import DataError, HpcaiError

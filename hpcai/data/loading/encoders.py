@@ -15,15 +15,15 @@ import numpy as np
 from hpcai.core import log
 from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
-from hpcai.data.array_scales import Scaler
-from hpcai.data.arrays import flat_labels
 from hpcai.data.dataset import unseen_warnings
+from hpcai.data.encoding.array_scales import Scaler
+from hpcai.data.encoding.preprocessing import is_number, num_outputs
+from hpcai.data.encoding.spec import DataSpec, class_positions, match_columns
+from hpcai.data.in_memory.arrays import flat_labels
+from hpcai.data.language.text import token_dtype as token_dtype
 from hpcai.data.loading.batches import SAMPLE_RATE
 from hpcai.data.loading.formats.npy import TOKENS
 from hpcai.data.loading.reading import num_rows
-from hpcai.data.preprocessing import is_number, num_outputs
-from hpcai.data.spec import DataSpec, class_positions, match_columns
-from hpcai.data.text import token_dtype as token_dtype
 from hpcai.errors import DataError, UsageError
 
 Columns = Mapping[str, Array]

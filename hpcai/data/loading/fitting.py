@@ -13,18 +13,8 @@ import numpy as np
 from hpcai.core import log
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
-from hpcai.data import array_scales, arrays
-from hpcai.data.arrays import flat_labels
-from hpcai.data.loading import columns as columnar
-from hpcai.data.loading.batches import Decoder
-from hpcai.data.loading.columns import FileColumn, Rows
-from hpcai.data.loading.encoders import ADDED_COLUMNS, Columns, input_columns, label_names, stacked
-from hpcai.data.loading.file_source import FileSource
-from hpcai.data.loading.index import SourceIndex
-from hpcai.data.loading.order import numbering
-from hpcai.data.loading.survey import survey
-from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import (
+from hpcai.data.encoding import array_scales
+from hpcai.data.encoding.preprocessing import (
     MAX_REQUESTED_CLASSES,
     UNSCALED,
     are_classes,
@@ -34,7 +24,7 @@ from hpcai.data.preprocessing import (
     make_targets,
     require_finite,
 )
-from hpcai.data.spec import (
+from hpcai.data.encoding.spec import (
     LABELS,
     DataSpec,
     choose_label,
@@ -44,6 +34,17 @@ from hpcai.data.spec import (
     label_like,
     match_columns,
 )
+from hpcai.data.in_memory import arrays
+from hpcai.data.in_memory.arrays import flat_labels
+from hpcai.data.loading import columns as columnar
+from hpcai.data.loading.batches import Decoder
+from hpcai.data.loading.columns import FileColumn, Rows
+from hpcai.data.loading.encoders import ADDED_COLUMNS, Columns, input_columns, label_names, stacked
+from hpcai.data.loading.file_source import FileSource
+from hpcai.data.loading.index import SourceIndex
+from hpcai.data.loading.order import numbering
+from hpcai.data.loading.survey import survey
+from hpcai.data.options import DataOptions
 from hpcai.data.table.indices import fill_warning
 from hpcai.errors import DataError, UsageError
 from hpcai.ops import random

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any
 
-from hpcai.comm import Communicator, WorkGroup, job, sameness
+from hpcai.comm import Communicator, WorkGroup, job, same_values
 from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import counted, format_bytes, short_repr
 from hpcai.core.xp import Array
@@ -138,7 +138,7 @@ def loader(
         }
 
     arguments = ranks.on_all(check_arguments)
-    sameness.require(ranks, arguments, "the loader divides the samples among the ranks itself")
+    same_values.require(ranks, arguments, "the loader divides the samples among the ranks itself")
     limit = memory_limit(memory, ranks)
     options = ReadOptions(
         block_limit=limit // 2,
@@ -476,7 +476,7 @@ class Loader:
         files = str(state.get("files", "")) if isinstance(state, Mapping) else ""
         self.find_files(ranks.broadcast_object(files), ranks)
         position = ranks.on_all(lambda: self.position_in(state))
-        sameness.require(ranks, {"state": position})
+        same_values.require(ranks, {"state": position})
         self.go_to(position)
         return self
 

@@ -12,7 +12,10 @@ import xxhash
 from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, empty_dataset
+from hpcai.data.encoding.preprocessing import label_unit
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.fingerprint import FILE_CHECKSUMS
+from hpcai.data.language.text import Tokens
 from hpcai.data.loading import encoders, fitting, held_out
 from hpcai.data.loading.encoders import (
     ArrayInputs,
@@ -23,9 +26,6 @@ from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.fitting import FileOptions, FittedInputs, FittedLabel, TrainingRows
 from hpcai.data.loading.formats.named_arrays import JoinedBlock, NamedArrays
 from hpcai.data.loading.formats.npy import TOKENS, Npy
-from hpcai.data.preprocessing import label_unit
-from hpcai.data.spec import DataSpec
-from hpcai.data.text import Tokens
 
 WINDOW = "samples shuffled together"
 """The entry of a checkpoint's fingerprint from which a resumed run takes its order."""
@@ -144,7 +144,7 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
         inputs = fitting.fit_inputs(rows, label.name, options, sources[1:])
         numbers = fitting.number_columns(rows, label.name)
         if DataSpec.parse(inputs.encoding).inputs and {*numbers} != {*inputs.names}:
-            inputs.encoding["number_columns"] = numbers  # see data/number_columns.py
+            inputs.encoding["number_columns"] = numbers  # see data/encoding/number_columns.py
         return inputs, label
 
     inputs, label = ranks.on_root(fit)

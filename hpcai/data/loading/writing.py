@@ -21,7 +21,8 @@ import pyarrow.parquet as pq
 from hpcai.core import progress
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array
-from hpcai.data import text, transforms
+from hpcai.data import transforms
+from hpcai.data.language import text
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import MEDIA, FileColumn, Rows
 from hpcai.data.loading.feed import Feed

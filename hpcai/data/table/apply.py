@@ -17,7 +17,7 @@ import numpy as np
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
-from hpcai.data.preprocessing import (
+from hpcai.data.encoding.preprocessing import (
     MAX_DEVIATIONS,
     MAX_EXACT,
     encoded,
@@ -25,7 +25,7 @@ from hpcai.data.preprocessing import (
     parse_integer,
     scale_of,
 )
-from hpcai.data.spec import class_positions
+from hpcai.data.encoding.spec import class_positions
 from hpcai.data.table import cells, columns, featurize, formats, guess, parts, splits
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.formats import OpenTable, TableReading

@@ -20,7 +20,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import is_number, parse_integer
+from hpcai.data.encoding.preprocessing import is_number, parse_integer
 from hpcai.data.table.indices import MIN_FILL_VALUE
 
 Cells = Any

@@ -24,8 +24,8 @@ import pyarrow as pa
 import pyarrow.csv
 
 from hpcai.core.text import counted, printable
+from hpcai.data.encoding.spec import LABELS
 from hpcai.data.files import kind_of, opened
-from hpcai.data.spec import LABELS
 from hpcai.data.table import layout
 from hpcai.data.table.cells import MISSING_TEXT, is_blank, is_missing, is_text, matches, quote_cell
 from hpcai.data.table.layout import COMMENT, TOP_ROWS, Header, PendingBlock, RowBlock

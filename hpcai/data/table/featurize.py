@@ -21,7 +21,7 @@ from hpcai.core.integers import ceil_div
 from hpcai.core.memory import available
 from hpcai.core.text import counted, name_list, quoted
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import (
+from hpcai.data.encoding.preprocessing import (
     MAX_DEVIATIONS,
     Scale,
     column_groups,
@@ -29,7 +29,7 @@ from hpcai.data.preprocessing import (
     is_number,
     scale_of,
 )
-from hpcai.data.sparse import RowSplit
+from hpcai.data.in_memory.sparse import RowSplit
 from hpcai.data.table.cells import TRUTH, CodedTexts, canonical_form, match, unseen_values
 from hpcai.data.table.columns import in_threads
 from hpcai.errors import DataError

@@ -13,8 +13,8 @@ import numpy as np
 
 from hpcai.core.text import counted, name_list, printable, quoted
 from hpcai.core.xp import Array
+from hpcai.data.encoding.preprocessing import FEW_CLASSES, MAX_EXACT
 from hpcai.data.options import ADVICE, DataOptions
-from hpcai.data.preprocessing import FEW_CLASSES, MAX_EXACT
 from hpcai.data.table import cells
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, ParsedCells, quote_cell
 from hpcai.data.table.indices import ROW_NAME

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import (
+from hpcai.data.encoding.preprocessing import (
     FEW_CLASSES,
     MAX_CLASSES,
     MAX_EXACT,
@@ -24,7 +23,8 @@ from hpcai.data.preprocessing import (
     round_trips,
     scale_of,
 )
-from hpcai.data.spec import DataSpec, class_positions, classes_like
+from hpcai.data.encoding.spec import DataSpec, class_positions, classes_like
+from hpcai.data.options import DataOptions
 from hpcai.data.table import cells, guess
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.featurize import sort_codes

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import is_number
+from hpcai.data.encoding.preprocessing import is_number
 from hpcai.data.table import cells
 from hpcai.data.table.cells import Cells, quote_cell
 from hpcai.data.table.names import header_scorer, normalize_name

@@ -13,18 +13,18 @@ import numpy as np
 
 from hpcai.core.text import counted, name_list, printable, quoted
 from hpcai.core.xp import Array
-from hpcai.data.arrays import is_label_name
 from hpcai.data.dataset import Dataset
-from hpcai.data.options import SMALL_TABLE_ROWS, DataOptions
-from hpcai.data.preprocessing import (
+from hpcai.data.encoding.preprocessing import (
     MAX_ENCODED_COLUMNS,
     Targets,
     Task,
     joined_targets,
     label_columns,
 )
-from hpcai.data.sparse import CsrMatrix, RowSplit, sparse_dataset
-from hpcai.data.spec import DataSpec, class_positions
+from hpcai.data.encoding.spec import DataSpec, class_positions
+from hpcai.data.in_memory.arrays import is_label_name
+from hpcai.data.in_memory.sparse import CsrMatrix, RowSplit, sparse_dataset
+from hpcai.data.options import SMALL_TABLE_ROWS, DataOptions
 from hpcai.data.table import columns, featurize, formats, guess, labels, parts, splits
 from hpcai.data.table.convert import ConvertedTable, column_guesser, convert_columns
 from hpcai.data.table.formats import OpenTable, TableReading

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from hpcai.core.text import did_you_mean, printable
+from hpcai.data.encoding.preprocessing import label_columns
+from hpcai.data.encoding.spec import DataSpec, choose_label
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import label_columns
-from hpcai.data.spec import DataSpec, choose_label
 from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.names import (
     find_columns,

@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.dataset import hold_out
-from hpcai.data.sparse import RowSplit
+from hpcai.data.in_memory.sparse import RowSplit
 from hpcai.data.table.cells import CodedTexts, canonical_form
 from hpcai.data.table.guess import Guess
 from hpcai.data.validation import STREAM, Validation, validation_split

@@ -27,7 +27,7 @@ from hpcai.core.memory import available
 from hpcai.core.options import option, positional
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
-from hpcai.data.text import FILE
+from hpcai.data.language.text import FILE
 from hpcai.data.tokenizer import corpus, words
 from hpcai.errors import DataError, UsageError
 

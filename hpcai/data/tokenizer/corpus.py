@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from hpcai.comm import WorkGroup
 from hpcai.core import log
 from hpcai.core.text import name_list
-from hpcai.data import files, text
+from hpcai.data import files
+from hpcai.data.language import text
 from hpcai.data.tokenizer import words
 from hpcai.errors import UsageError
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from hpcai.checkpoint.weights import Weights
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import UsageError
 from hpcai.export.onnx import gpt, parameters, parity, samples
 from hpcai.export.onnx.graph import Graph

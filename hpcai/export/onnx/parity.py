@@ -11,8 +11,8 @@ from importlib.util import find_spec
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import array_scale, encoded, unpacked
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.preprocessing import array_scale, encoded, unpacked
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import CheckpointError
 from hpcai.export.onnx import graph
 from hpcai.export.onnx.samples import Encoding

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import (
+from hpcai.data.encoding.preprocessing import (
     Scale,
     array_scale,
     is_number,
@@ -17,7 +17,7 @@ from hpcai.data.preprocessing import (
     scale_of,
     unpacked,
 )
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.export.onnx.graph import Graph
 from hpcai.inference.columns import input_dtype
 

@@ -7,34 +7,19 @@ refuse: call `.trusted`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
+from hpcai.ops.gpu.device import DeviceScale, Scale
 from hpcai.ops.gpu.launches import NULL, SHORT_NAMES, THREADS, _pieces, kernel, launch
 
 FILE = "optimizers.cu"
 
 SQUARES_OF_PART = 16384
 """The elements in one partial sum of squares."""
-
-
-class DeviceScale(NamedTuple):
-    """The factor of the gradient in an update, which a GPU has computed and the host does not know.
-
-    Attributes:
-        value: a 0-d f64 array. NaN means that the step is skipped: the update changes nothing.
-        rounded: None, or a 16-bit array that receives the updated parameters. The gradient then
-            has that dtype too.
-    """
-
-    value: Array
-    rounded: Array | None = None
-
-
-Scale = float | DeviceScale
 
 
 def _scalar_arguments(p: Array, scale: Scale, *rates: float) -> list[Any]:

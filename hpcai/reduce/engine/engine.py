@@ -1,4 +1,4 @@
-"""The gradient engine, through which every training loop averages its gradients.
+"""The engine for a user's named arrays, which it packs into buckets.
 
     GradientReducer, the DDP hook, Horovod    find the arrays, and say when they are ready
     GradientEngine                            settings, and the state by the arrays' names
@@ -6,7 +6,8 @@
     BucketReducer                             codecs, residuals, non-finite steps, counts
     comm                                      one call a bucket
 
-The trainer and FSDP2 have flat buckets already, so they enter at `BucketReducer`.
+The trainer and FSDP2 have flat buckets already, and do not use it. Their compressed buckets enter
+at `BucketReducer`, as all do; an uncompressed bucket of the trainer is one call of comm.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from hpcai.reduce.buckets.compression import BucketCompression
 from hpcai.reduce.buckets.residuals import ResidualSpan
 from hpcai.reduce.engine.gradient_arrays import GradientSpec, assign
 from hpcai.reduce.engine.gradient_means import GradientGroup
-from hpcai.reduce.engine.gradient_nest import MISSING_ADVICE
+from hpcai.reduce.engine.gradient_pytree import MISSING_ADVICE
 from hpcai.reduce.reducers.codec_table import by_name
 
 

@@ -1,4 +1,4 @@
-"""Converts the leaves of a nest of gradients to arrays of numpy or cupy.
+"""Converts the leaves of a pytree of gradients to arrays of numpy or cupy.
 
 Mutable leaves become views, and JAX's arrays become copies. A complex array becomes pairs of reals,
 along a last axis of 2.
@@ -21,7 +21,7 @@ from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native, threads
 from hpcai.ops.gpu import copy_launches
-from hpcai.reduce.engine.gradient_nest import MISSING_ADVICE, UNCHANGED_ADVICE
+from hpcai.reduce.engine.gradient_pytree import MISSING_ADVICE, UNCHANGED_ADVICE
 
 FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
 

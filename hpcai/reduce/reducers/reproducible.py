@@ -3,7 +3,8 @@
 All contributions are rounded to integer multiples of one power of two, the unit, and added as i64.
 The largest magnitude of all contributions decides the unit, so neither unit nor sum depends on
 order. A contribution is an array that is computed in one piece: one rank's, or that of a fixed
-micro-batch if the result must be the same for any number of ranks (train/fixed_micro_batches.py).
+micro-batch if the result must be the same for any number of ranks
+(train/optional/fixed_micro_batches.py).
 
 Source: the idea of Demmel & Nguyen, ARITH 2013, doi:10.1109/ARITH.2013.9, with one bin, which the
     maximum chooses.

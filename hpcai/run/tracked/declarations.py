@@ -59,7 +59,7 @@ def sharded(value: Any, axis: int = 0) -> Declared:
     then, on any number of ranks; the lengths must have the same sum as in the checkpoint.
 
     Args:
-        value: an array, or a nest of arrays. Its numbers, texts and arrays without dimensions are
+        value: an array, or a pytree of arrays. Its numbers, texts and arrays without dimensions are
             replicated.
         axis: the axis along which the arrays are split.
     Raises: UsageError.

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.core.nests import MAX_DEPTH, KeyPath, format_path
+from hpcai.core.pytrees import MAX_DEPTH, KeyPath, format_path
 from hpcai.core.text import one_line
 from hpcai.errors import UsageError
 from hpcai.reduce import GradientReducer
@@ -381,7 +381,7 @@ def _kind_of(cls: type, is_in_pytree: bool) -> str:
     if cls is ModuleType:
         raise TypeError("a module; leave it out, since its global generator is saved anyway")
     raise TypeError(
-        f"a value of type {cls.__name__}; track arrays, numbers, texts, nests of these, or "
+        f"a value of type {cls.__name__}; track arrays, numbers, texts, pytrees of these, or "
         "objects with state_dict and load_state_dict"
     )
 

@@ -164,19 +164,19 @@ def require_restorable(tree: StateNode, name: str, tracked: Structure) -> None:
     for path, node in nodes(tree, name):
         if _needs_source(node) and tracked.get(path) != _describe_object(node):
             raise UsageError(
-                f"{path}: expected only arrays, plain values and nests of them to be added to "
+                f"{path}: expected only arrays, plain values and pytrees of them to be added to "
                 f"tracked state, got {_describe_object(node)}, which a resume could not make; let "
                 "it be there when you call track"
             )
 
 
 def require_shardable(tree: StateNode, name: str, axis: int) -> None:
-    """Raise UsageError unless a tree is a nest of arrays that have this axis."""
+    """Raise UsageError unless a tree is a pytree of arrays that have this axis."""
     for path, node in nodes(tree, name):
         exports = node.kind in KINDS and KINDS[node.kind].exports
         if exports and not is_sharded_object(node.source):
             raise UsageError(
-                f"{path}: sharded expected arrays or nests of them, got "
+                f"{path}: sharded expected arrays or pytrees of them, got "
                 f"{type(node.source).__name__}; use per_rank"
             )
         is_sharded_array = node.kind == ARRAY and is_shard(node.content, axis)

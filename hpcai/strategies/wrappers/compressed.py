@@ -209,8 +209,8 @@ class ReproducibleState(Wrapped):
 def reproducible(inner: Strategy) -> Strategy:
     """Return `inner` with the persistent exponent of --compress reproducible.
 
-    train/fixed_micro_batches.py computes and sums these gradients before `finalize`, so `filled`
-    is never called.
+    train/optional/fixed_micro_batches.py computes and sums these gradients before `finalize`, so
+    `filled` is never called.
     """
 
     def persistent(state: ReproducibleState) -> list[PersistentArray]:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.comm import Communicator, job, sameness, votes
+from hpcai.comm import Communicator, job, same_values, votes
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.torch.horovod import stalls, timeline
@@ -205,7 +205,7 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     world = _world()
     if added.mpi_comm is not None:
         return _add_communicators(added, world)
-    problem = sameness.difference(world, {"the ranks of add_process_set": added.ranks})
+    problem = same_values.difference(world, {"the ranks of add_process_set": added.ranks})
     if problem:
         raise HorovodArgumentError(problem)
     if any(existing.ranks == added.ranks for existing in _sets.values()):

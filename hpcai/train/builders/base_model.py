@@ -27,8 +27,7 @@ from hpcai.parallel.mesh import Mesh
 from hpcai.train.builders import new_tokens
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.checkpoints import source_model
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.groups import LoraSettings
+from hpcai.train.settings import TrainingSettings
 
 
 class BaseModel(NamedTuple):
@@ -46,33 +45,31 @@ class BaseModel(NamedTuple):
     elements: int
 
 
-def require(settings: LoraSettings, origins: Origins, full_model: Model) -> None:
+def require(settings: TrainingSettings, full_model: Model) -> None:
     """Raise UsageError or CheckpointError if the adapters or the base model do not fit.
 
     Reads no parameters.
     """
-    assert origins.weights is not None
+    assert settings.weights is not None
     lora.check(full_model, settings.adapters)
-    path = source_model.open_for(origins.weights, full_model, fetch=False).path
+    path = source_model.open_for(settings.weights, full_model, fetch=False).path
     if "://" in path:
         return
-    for folder in filter(None, (origins.folder.run_dir, origins.folder.checkpoint_dir)):
+    for folder in filter(None, (settings.run_dir, settings.checkpoint_dir)):
         checkpoints = Path(folder).resolve() / "checkpoints"
         if Path(path).resolve().is_relative_to(checkpoints):
             raise UsageError(
-                f"--weights {origins.weights} lies in the run's own folder, where a new run moves "
+                f"--weights {settings.weights} lies in the run's own folder, where a new run moves "
                 "it aside, but the adapters will need it; give another --run-dir"
             )
 
 
 def load(
-    settings: LoraSettings,
-    origins: Origins,
+    settings: TrainingSettings,
     dataset: Dataset,
     model: Model,
     full_model: Model,
     mesh: Mesh,
-    dtype: np.dtype,
     previous: BaseModel | None,
     xp: Any = np,
 ) -> BaseModel:
@@ -85,7 +82,8 @@ def load(
         xp: the library of the result. Each GPU gets a copy of its own, and the host's is freed.
     Raises: CheckpointError, on all ranks.
     """
-    path = origins.weights
+    path = settings.weights
+    dtype = settings.compute_dtype
     assert path is not None
     if votes.all_true(mesh.world, previous is not None):
         assert previous is not None
@@ -94,13 +92,11 @@ def load(
     from_root = mesh.world.broadcast_object(previous and (previous.places[0], previous.identity))
     place, running_identity = from_root or (path, None)
     source = mesh.world.on_root(lambda: source_model.open_for(place, full_model))
-    identity = mesh.world.on_root(
-        lambda: _identity(settings, origins, dataset, source, running_identity)
-    )
+    identity = mesh.world.on_root(lambda: _identity(settings, dataset, source, running_identity))
     parts = tuple(boxes.part(*piece) for piece in models.pieces(model, full_model))
     layout = FlatLayout(model.layout.size, parts)
     node = None  # the data-parallel ranks of this node, if they share one copy
-    if settings.shares_base:
+    if not settings.is_elastic:
         node = mesh.dp if len(mesh.dp.layout.nodes) == 1 else mesh.dp.split_by_node()
 
     def read() -> Array | None:
@@ -125,8 +121,7 @@ def load(
 
 
 def _identity(
-    settings: LoraSettings,
-    origins: Origins,
+    settings: TrainingSettings,
     dataset: Dataset,
     source: CheckpointReader,
     running: dict[str, Any] | None,
@@ -152,7 +147,7 @@ def _identity(
         "lora_alpha": config.alpha,
         "lora_targets": list(config.targets),
     }
-    resumed = origins.resumed.described.adapters if origins.resumed else None
+    resumed = settings.origins.resumed.described.adapters if settings.origins.resumed else None
     if resumed is not None and source.has_digest(resumed.base_digest):
         identity["base"] = resumed.base_digest
         if resumed.tokens:

@@ -26,15 +26,11 @@ COUNT_ELEMENTS = 1 << 22
 """The maximum number of elements of those samples."""
 
 
-def resolve(
-    requested: str | tuple[Any, ...] | None, dataset: Dataset, comm: Communicator
-) -> Dataset:
-    """Return the data set with the class weights of --class-weights, if any. Collective.
+def resolve(requested: str | tuple[Any, ...], dataset: Dataset, comm: Communicator) -> Dataset:
+    """Return the data set with the class weights of --class-weights. Collective.
 
     Raises: UsageError, on all ranks alike.
     """
-    if requested is None:
-        return dataset
     if not dataset.classes or dataset.context:
         raise UsageError(
             f"--class-weights are for classes, but the targets of {dataset.name} are not classes; "
@@ -59,7 +55,7 @@ def balanced(counts: Array) -> Array:
     return np.where(present, counts.sum() / (present.sum() * np.maximum(counts, 1)), 1.0)
 
 
-def with_weighted_loss(model: Model, has_class_weights: bool, dataset: Dataset) -> Model:
+def with_weighted_loss(model: Model, dataset: Dataset) -> Model:
     """Return the model with the data's class or sample weights in its loss.
 
     Raises: UsageError for a loss that takes none.
@@ -75,8 +71,6 @@ def with_weighted_loss(model: Model, has_class_weights: bool, dataset: Dataset) 
                 f"{model.name} has a loss of its own ({loss.name}): leave it out"
             )
         return model._replace(loss=losses.with_sample_weights(loss))
-    if not has_class_weights:
-        return model
     if loss.weights is not None and (weights is None or not np.array_equal(loss.weights, weights)):
         raise UsageError(
             f"the loss of model {model.name} already has class weights; leave these or "

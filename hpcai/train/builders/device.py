@@ -13,7 +13,8 @@ from hpcai.core.xp import to_library
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.ops.gpu import device
-from hpcai.train.groups import Compute
+from hpcai.train.options.compatibility import cpu_only_options
+from hpcai.train.settings import TrainingSettings
 
 FREE_TO_DATA_RATIO = 4
 """The data set is kept on the device if the free memory is this many times its size.
@@ -32,7 +33,7 @@ ARRAYS = (
 )
 
 
-def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any:
+def library(settings: TrainingSettings, comm: Communicator, gpu: int | None = None) -> Any:
     """Select this rank's device, and return its array library, numpy or cupy. Collective.
 
     With --device auto, all ranks take numpy if any rank has no GPU: GPUs and CPUs round
@@ -43,10 +44,10 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
             the program has chosen.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
-    if compute.device == "cpu":
+    if settings.device == "cpu":
         return np
-    if compute.cpu_only_options:
-        return _fall_back_to_cpu(comm, f"{compute.cpu_only_options} needs it")
+    if cpu_only := cpu_only_options(settings):
+        return _fall_back_to_cpu(comm, f"{cpu_only} needs it")
     xp = np
     problem = ""
     if gpu is None:
@@ -55,7 +56,8 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
         gpu = chosen if votes.any_true(node, chosen) else node.rank
     try:
         xp = device.gpu(gpu)
-        if compute.uses_bf16:
+        formats = settings.dtype, settings.pulls, settings.compress, settings.compress_layers
+        if "bf16" in str(formats):
             problem = device.bf16_problem()
     except UsageError as error:
         problem = str(error)
@@ -64,7 +66,7 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
         return xp
     rank, reason = failure
     where = "" if votes.all_true(comm, problem) else f" on rank {rank}"
-    if compute.device != "cuda":
+    if settings.device != "cuda":
         return _fall_back_to_cpu(comm, f"no GPU{where}: {reason}")
     raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, use --device cpu")
 
@@ -75,13 +77,13 @@ def _fall_back_to_cpu(comm: Communicator, reason: str) -> Any:
     return np
 
 
-def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int | None:
+def gpu_after_failure(settings: TrainingSettings, comm: Communicator, joins: bool) -> int | None:
     """Return the number of this rank's GPU on a changed set of ranks; None on CPUs. Collective.
 
     A survivor keeps the GPU that holds its state. A rank that `joins` keeps its own if that is
     free, and else takes the first free one. Survivors come first in `comm`.
     """
-    if compute.device == "cpu":
+    if settings.device == "cpu":
         return None
     node = comm.split_by_node()
     assigned = list[int]()

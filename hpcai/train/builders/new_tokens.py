@@ -19,8 +19,8 @@ from hpcai.checkpoint import adapters, finding
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.core.packing import END
 from hpcai.core.xp import Array
-from hpcai.data import text
 from hpcai.data.dataset import Dataset
+from hpcai.data.language import text
 
 NEAR = 2 / 3
 """A row is untrained if its nearest neighbor is closer than this fraction of the usual distance.

@@ -2,71 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from fnmatch import fnmatch
 from functools import cache
 from math import prod
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import votes
 from hpcai.compress.codec import Codec
+from hpcai.core import choices
 from hpcai.core.arena import Layout
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.nn import fields, models, packed
+from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split
-from hpcai.nn.split_linears import with_split_linears
+from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.optim import schedules
-from hpcai.optim.movement import with_movement
 from hpcai.optim.optimizers import OPTIMIZERS, Optimizer
 from hpcai.optim.schedules import Schedule
-from hpcai.parallel import matrices
 from hpcai.parallel import schedules as plans
 from hpcai.parallel import stages as cuts
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, divide
-from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, bucket_reducers
 from hpcai.strategies import named as strategies
+from hpcai.strategies import wrappers
 from hpcai.strategies.strategy import Setup, Strategy
-from hpcai.strategies.wrappers.orthogonalized import with_orthogonalized_updates
-from hpcai.train.builders import class_weights, own_codec, user_objects
-from hpcai.train.groups import (
-    CompressionSettings,
-    Failures,
-    LearningRate,
-    ModelSettings,
-    OptimizerSettings,
-    Parallelism,
-    StrategySettings,
-)
+from hpcai.train import builders
 from hpcai.train.options import own_name
+from hpcai.train.settings import TrainingSettings
+
+if TYPE_CHECKING:
+    from hpcai.reduce import BucketReducer
 
 
-def build_plan(parallelism: Parallelism, mesh: Mesh) -> Plan:
+def build_plan(settings: TrainingSettings, mesh: Mesh) -> Plan:
     """Return the pipeline's schedule. A single stage computes micro-batches one after another."""
     if mesh.pp.size == 1:
-        return plans.one_f_one_b(1, parallelism.micro_batches)
+        return plans.one_f_one_b(1, settings.micro_batches)
     return plans.plan(
-        parallelism.pipeline_schedule, mesh.pp.size, parallelism.micro_batches, parallelism.chunks
+        settings.pipeline_schedule, mesh.pp.size, settings.micro_batches, settings.pipeline_chunks
     )
 
 
 def build_stages(
-    parallelism: Parallelism,
-    batch: int,
+    settings: TrainingSettings,
     dataset: Dataset,
     full_model: Model,
     mesh: Mesh,
-    dtype: np.dtype,
     cut: Cut = None,
     xp: Any = np,
-    is_trained: Callable[[Any], bool] = bool,
 ) -> tuple[Model, Stages, Cut]:
     """Return this rank's layers, their pipeline stages, and the cut between stages. Collective.
 
@@ -75,37 +65,38 @@ def build_stages(
     Args:
         cut: where stages are cut; None to balance the times that layers take on rank 0.
         xp: the library of the arrays.
-        is_trained: see `divide`.
     """
     ranks = mesh.pp.size
-    chunks = parallelism.chunks
+    chunks = settings.pipeline_chunks
     if ranks > 1:
         # This call only raises, before any layer is timed, if the stages are impossible.
         cuts.balanced_cut([1.0] * len(cuts.groups(full_model)), ranks * chunks)
-    batch = min(batch, dataset.train_samples)
+    batch = settings.full_batch
+    dtype = settings.compute_dtype
+    is_trained = settings.adapters.adapts if settings.lora_rank else bool
     # A micro-batch of zeros on which layers are timed; without a pipeline nothing is timed.
-    samples = max(1, batch // (mesh.dp.size * parallelism.micro_batches)) if ranks > 1 else 0
+    samples = max(1, batch // (mesh.dp.size * settings.micro_batches)) if ranks > 1 else 0
     x = xp.zeros((samples, *dataset.shape), np.int64 if dataset.context else dtype)
     stages, cut = divide(full_model, mesh, x, dtype, chunks, cut, is_trained=is_trained)
-    recompute = tuple(cuts.groups(stages.model)) if parallelism.recompute else None
+    recompute = tuple(cuts.groups(stages.model)) if settings.recompute else None
     return stages.model, stages._replace(recompute=recompute), cut
 
 
-def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) -> bool:
+def overlaps(settings: TrainingSettings, mesh: Mesh) -> bool:
     """Return whether the reduction of gradients may overlap backward. Collective.
 
     By default it does between nodes. On one node ranks exchange data through shared memory, and a
     thread would only take the core from backward. If other axes or shards communicate during
     backward, a thread would interfere.
 
-    Args:
-        overlap: the value of --overlap.
-        zero: the ZeRO stage.
     Raises: UsageError if MPI does not allow the thread.
     """
     comm = mesh.world
-    in_buckets = strategy.has_servers or strategy.is_sync
-    if overlap == "never" or comm.size == 1 or not mesh.only_dp or zero > 1 or not in_buckets:
+    overlap = settings.overlap
+    in_buckets = settings.zero < 2 and (
+        settings.is_sync or strategies.has_servers(settings.strategy)
+    )
+    if overlap == "never" or comm.size == 1 or not mesh.only_dp or not in_buckets:
         return False
     if not votes.all_true(comm, comm.transport.serves_threads()):
         if overlap == "always":
@@ -117,7 +108,7 @@ def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) ->
     return overlap == "always" or len(comm.layout.nodes) > 1
 
 
-def build_model(settings: ModelSettings, dataset: Dataset, split: Split = UNSPLIT) -> Model:
+def build_model(settings: TrainingSettings, dataset: Dataset, split: Split = UNSPLIT) -> Model:
     """Return the model for the shape, classes and class weights of this data.
 
     Args:
@@ -125,24 +116,35 @@ def build_model(settings: ModelSettings, dataset: Dataset, split: Split = UNSPLI
     Raises: UsageError.
     """
     model = _build_model(settings, dataset, split)
-    model = fields.with_masked_targets(model, (dataset.encoding or {}).get("label") or {})
-    if settings.builtin is None or not settings.builtin.is_language:
+    if "mask" in (label := (dataset.encoding or {}).get("label") or {}):
+        from hpcai.nn import fields
+
+        model = fields.with_masked_targets(model, label)
+    if split.parts > 1 and settings.model not in LANGUAGE:
+        from hpcai.nn.split_linears import with_split_linears
+
         model = with_split_linears(model, split)
         split = UNSPLIT  # all other layers have whole rows
-    model = class_weights.with_weighted_loss(model, settings.has_class_weights, dataset)
-    return packed.packed(model, split) if dataset.is_packed else model
+    if settings.class_weights or dataset.sample_weights is not None:
+        model = builders.class_weights.with_weighted_loss(model, dataset)
+    if dataset.is_packed:
+        from hpcai.nn import packed
+
+        return packed.packed(model, split)
+    return model
 
 
-def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Model:
+def _build_model(settings: TrainingSettings, dataset: Dataset, split: Split) -> Model:
     """Return the built-in model or the user's own, before class weights and packing."""
-    if settings.builtin is not None:
+    if not settings.own_model:
         inputs = ModelInputs.parse(dataset.inputs)
         targets = inputs.target_shape or dataset.outputs
-        return settings.builtin.build(inputs.model_shape, dataset.classes, split, targets)
-    if settings.is_private:  # the user's function must not learn from the training samples
+        return ModelSpec.from_options(settings).build(
+            inputs.model_shape, dataset.classes, split, targets
+        )
+    if settings.private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
-    assert settings.own is not None
-    return models.with_seed(user_objects.model(settings.own, dataset), settings.seed)
+    return models.with_seed(builders.user_objects.model(settings.model, dataset), settings.seed)
 
 
 def full_shapes(model: Model) -> dict[str, tuple[int, ...]]:
@@ -158,17 +160,29 @@ def count_parameters(model: Model) -> int:
     return sum(map(prod, full_shapes(model).values()))
 
 
-def build_optimizer(settings: OptimizerSettings, model: Model, xp: Any = np) -> Optimizer:
+def build_optimizer(settings: TrainingSettings, model: Model, xp: Any = np) -> Optimizer:
     """Return the optimizer. `xp` is the library of the run's arrays."""
-    if settings.own is not None:
-        optimizer = user_objects.optimizer(settings.own, model, xp)
+    if settings.own_optimizer:
+        optimizer = builders.user_objects.optimizer(settings.optimizer, model, xp)
     else:
-        optimizer = OPTIMIZERS[settings.name].make(model.layout, **settings.values)
-    return with_movement(optimizer) if settings.tracks_movement else optimizer
+        optimizer = OPTIMIZERS[settings.optimizer].make(model.layout, **_optimizer_values(settings))
+    if settings.prune not in (None, "keep") and settings.prune_importance == "movement":
+        from hpcai.optim.movement import with_movement
+
+        return with_movement(optimizer)
+    return optimizer
+
+
+def _optimizer_values(settings: TrainingSettings) -> dict[str, Any]:
+    values = choices.values(OPTIMIZERS[settings.optimizer], settings)
+    values.pop("lr", None)  # the schedule gives it
+    return values
 
 
 def require_matrices(model: Model) -> None:
     """Raise UsageError if a full model has nothing for --optimizer muon to orthogonalize."""
+    from hpcai.parallel import matrices
+
     if not matrices.hidden(model, model):
         raise UsageError(
             "--optimizer muon is for matrices between the first and the last layer, and model "
@@ -177,24 +191,22 @@ def require_matrices(model: Model) -> None:
 
 
 def with_muon(
-    settings: OptimizerSettings, model: Model, full_model: Model, inner: Strategy
+    settings: TrainingSettings, model: Model, full_model: Model, inner: Strategy
 ) -> Strategy:
     """Return `inner` with Muon for the hidden matrices of `model`, a part of `full_model`."""
-    return with_orthogonalized_updates(
+    from hpcai.parallel import matrices
+
+    values = _optimizer_values(settings)
+    return wrappers.orthogonalized.with_orthogonalized_updates(
         inner,
         matrices.hidden(model, full_model),
-        settings.values["momentum"],
-        settings.values["weight_decay"],
+        values["momentum"],
+        values["weight_decay"],
     )
 
 
 def build_reducers(
-    compression: CompressionSettings,
-    model: Model,
-    buckets: list[slice],
-    ranks: int,
-    tensor_parallel: bool = False,
-    zero: int = 0,
+    settings: TrainingSettings, model: Model, buckets: list[slice]
 ) -> list[BucketReducer]:
     """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
 
@@ -202,75 +214,73 @@ def build_reducers(
     such an array with neighboring arrays that differ between those ranks, and the copies would
     drift apart.
     """
-    if compression.codec in ("none", "reproducible"):
+    if settings.compress in ("none", "reproducible"):
         return []
+    from hpcai.reduce import FOR_SHARDS, BucketCompression, bucket_reducers
+
     replicated = {
         name
         for name, parameter in models.parameters(model).items()
-        if tensor_parallel and parameter.full_shape is None
+        if settings.axes.tp > 1 and parameter.full_shape is None
     }
     # One object for each name, so that neighboring arrays with the same codec form one part.
-    own_codec_of = cache(own_codec.build)
+    own_codec_of = cache(builders.own_codec.build)
 
     def codec_of(name: str) -> str | Codec:
-        choice = "none" if name in replicated else _codec_name(compression, name)
-        if zero > 1:
+        choice = "none" if name in replicated else _codec_name(settings, name)
+        if settings.zero > 1:
             return FOR_SHARDS[choice]
         return own_codec_of(choice) if own_name.is_own_codec(choice) else choice
 
     by_bucket = BucketCompression(
         codec_of,
-        min_elements=compression.smallest,
-        warmup_steps=compression.warmup_steps,
-        error_feedback=compression.error_feedback and zero < 2,
-        seed=compression.seed,
-        is_sharded=zero > 0,
+        min_elements=settings.compress_smallest,
+        warmup_steps=settings.compress_warmup_steps,
+        error_feedback=not settings.no_error_feedback and settings.zero < 2,
+        seed=settings.seed,
+        is_sharded=settings.zero > 0,
     )
-    return bucket_reducers(by_bucket, model.layout, buckets, ranks)
+    return bucket_reducers(by_bucket, model.layout, buckets, settings.axes.dp)
 
 
-def build_strategy(
-    settings: StrategySettings,
-    compression: CompressionSettings,
-    failures: Failures,
-    setup: Setup,
-    inner: Strategy,
-) -> Strategy:
+def build_strategy(settings: TrainingSettings, setup: Setup, inner: Strategy) -> Strategy:
     """Return the strategy for replicas that differ. `inner` is the one within each replica."""
 
     def reducers(layout: Layout, slices: Sequence[slice]) -> list[BucketReducer]:
         model = setup.model._replace(layout=layout)
-        return build_reducers(
-            compression, model, list(slices), setup.mesh.dp.size, setup.mesh.tp.size > 1
-        )
+        return build_reducers(settings.replace(zero=0), model, list(slices))
 
     messages = strategies.MessageCompression(
-        compression.codec, compression.seed, compression.smallest, compression.error_feedback
+        settings.compress, settings.seed, settings.compress_smallest, not settings.no_error_feedback
     )
     inputs = strategies.StrategyInputs(
         inner,
         setup.model.layout,
         reducers,
         messages,
-        warmup=settings.values.get("strategy_warmup_steps", 0),
-        mirrored=failures.mirrors_shards,
-        elastic=failures.is_elastic,
+        warmup=settings.strategy_values.get("strategy_warmup_steps", 0),
+        mirrored=bool(settings.redundancy),
+        elastic=settings.is_elastic,
     )
-    return strategies.build(settings.name, settings.values, inputs)
+    return strategies.build(settings.strategy, settings.strategy_values, inputs)
 
 
-def _codec_name(compression: CompressionSettings, name: str) -> str:
+def _codec_name(settings: TrainingSettings, name: str) -> str:
     """Return the name of the codec for the array of that name."""
-    for pattern, codec in compression.exceptions:
+    for pattern, codec in settings.compress_layers:
         if fnmatch(name, pattern):
             return codec
-    return compression.codec
+    return settings.compress
 
 
-def build_schedule(lr: LearningRate, steps: int) -> Schedule:
-    """Return the schedule of the learning rate in a run of `steps` steps."""
-    if lr.schedule == "cosine":
-        return schedules.cosine(lr.peak, steps=steps, warmup=lr.warmup_steps)
-    if lr.schedule == "step":
-        return schedules.step(lr.peak, every=lr.decay_steps, warmup=lr.warmup_steps)
-    return schedules.constant(lr.peak, warmup=lr.warmup_steps)
+def build_schedule(settings: TrainingSettings) -> Schedule:
+    """Return the schedule of the learning rate."""
+    if settings.lr_schedule == "cosine":
+        return schedules.cosine(
+            settings.lr, steps=settings.total_steps, warmup=settings.lr_warmup_steps
+        )
+    if settings.lr_schedule == "step":
+        return schedules.step(
+            settings.lr, every=settings.lr_decay_steps, warmup=settings.lr_warmup_steps
+        )
+    return schedules.constant(settings.lr, warmup=settings.lr_warmup_steps)

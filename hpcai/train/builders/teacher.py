@@ -11,32 +11,28 @@ from hpcai.checkpoint.described import StoredModel
 from hpcai.comm import Communicator
 from hpcai.core import arena, log
 from hpcai.core.xp import Array, to_library
-from hpcai.data import old_checkpoints
 from hpcai.data.dataset import Dataset
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding import old_checkpoints
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models, table, teacher
 from hpcai.nn.models import Model
 from hpcai.train.checkpoints import source_model
-from hpcai.train.groups import TeacherSettings
+from hpcai.train.settings import TrainingSettings
 
 LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that output a logit for each class."""
 
 
-def require(
-    place: str, dataset: Dataset, student: Model, has_class_weights: bool, resumes: bool = False
-) -> None:
+def require(settings: TrainingSettings, dataset: Dataset, student: Model) -> None:
     """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data.
 
-    Reads no parameters.
-
-    Args:
-        resumes: whether the run has a checkpoint. A mismatch of the data is then only a warning,
-            since the version that began the run may have accepted it.
+    Reads no parameters. In a resumed run a mismatch of the data is only a warning,
+    since the version that began the run may have accepted it.
     """
+    place = str(settings.teacher)
     subject = f"--teacher {place}"
-    is_weighted = has_class_weights or student.loss.is_weighted
+    is_weighted = settings.class_weights or student.loss.is_weighted
     if not dataset.classes or dataset.features or student.loss.name not in LOSSES or is_weighted:
         raise UsageError(
             f"{subject}: a teacher is for models with a score for each class and the usual loss, "
@@ -53,25 +49,23 @@ def require(
     try:
         source_model.require_data(subject, meta, DataSpec.of(dataset))
     except CheckpointError as error:
-        if not resumes:
+        if not settings.origins.readable_resumed_meta():
             raise
         log.warn(str(error))
 
 
 def with_teacher(
-    student: Model, settings: TeacherSettings | None, comm: Communicator, dtype: np.dtype, xp: Any
-) -> tuple[Model, dict[str, str] | None]:
+    student: Model, settings: TrainingSettings, comm: Communicator, xp: Any
+) -> tuple[Model, dict[str, str]]:
     """Return the model with the teacher in its loss, and a record of the teacher's checkpoint.
 
     Collective.
 
-    Without --teacher, return the unchanged model and None. Rank 0 reads the teacher, and each rank
-    holds all of it.
+    Rank 0 reads the teacher, and each rank holds all of it.
     Raises: CheckpointError, on all ranks alike.
     """
-    if settings is None:
-        return student, None
-    path = settings.path
+    path = str(settings.teacher)
+    dtype = settings.compute_dtype
     read_on_root: list[Array] = []  # filled in place, since on_root would pickle a result
 
     def read() -> tuple[StoredModel, dict[str, str]]:
@@ -89,7 +83,9 @@ def with_teacher(
     def logits(x: Array) -> Array:
         return models.forward(model, params, models.caches(model), x)
 
-    loss = teacher.distillation_loss(student.loss, logits, settings.temperature, settings.weight)
+    loss = teacher.distillation_loss(
+        student.loss, logits, settings.temperature, settings.teacher_weight
+    )
     return student._replace(loss=loss._replace(teacher=flat)), parent
 
 

@@ -9,14 +9,12 @@ import numpy as np
 from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.core.xp import namespace
 from hpcai.run.state import Capture
-from hpcai.run.tracked import unsaved
 from hpcai.train.checkpoints import identity
 from hpcai.train.history import Progress
-from hpcai.train.options import own_name
-from hpcai.train.options.record import OptionsRecord
-from hpcai.train.private import ledger
+from hpcai.train.options import remarks
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import provenance
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.state import arrays
 
 T = TypeVar("T")
@@ -28,8 +26,8 @@ class ReplicaState:
     Before the arrays change after a capture, call `replica.snapshot.wait_before_change`.
     """
 
-    def __init__(self, record: OptionsRecord, replica: Replica, progress: Progress):
-        self._record = record
+    def __init__(self, settings: TrainingSettings, replica: Replica, progress: Progress):
+        self._settings = settings
         self._replica = replica
         self._progress = progress
         self._layouts: list[FlatLayout] = []
@@ -40,7 +38,7 @@ class ReplicaState:
         world = replica.mesh.world
         if not self._layouts:
             self._layouts = self._gather_by_layout(arrays.flat_layout(replica))
-        meta = _meta(self._record, replica, self._progress, world.rank)
+        meta = _meta(self._settings, replica, self._progress, world.rank)
         meta["mesh"] = replica.mesh.sizes._asdict()
         meta["ranks"] = world.size
         meta["counters"] = self._gather_by_layout(arrays.counters(replica))
@@ -71,36 +69,42 @@ class ReplicaState:
         return [by_index[index] for index in sorted(by_index)]
 
 
-def _meta(record: OptionsRecord, replica: Replica, progress: Progress, rank: int) -> dict[str, Any]:
+def _meta(
+    settings: TrainingSettings, replica: Replica, progress: Progress, rank: int
+) -> dict[str, Any]:
     """Return what a checkpoint's manifest says about the run."""
     meta: dict[str, Any] = {
-        "identity": identity.of(record, replica),
+        "identity": identity.of(settings, replica),
         "progress": progress.fields(),
-        "compress": record.value("compress"),
+        "compress": settings.compress,
         "cut": replica.cut,
-        "options": record.affecting_results(),
+        "options": remarks.recorded(settings),
         "data": identity.data_of(replica),
     }
-    template_time = (replica.contents or {}).get(identity.TEMPLATE_TIME)
+    template_time = (replica.dataset.contents or {}).get(identity.TEMPLATE_TIME)
     if template_time:
         meta[identity.TEMPLATE_TIME] = template_time
     meta["buckets"] = {"bytes": replica.bucket_bytes, "layout": str(replica.mesh.world.layout)}
     counters = arrays.named_counters(replica)
     meta["loss_scale"] = counters.pop("loss_scale", None)
     meta["strategy"] = counters
-    if record.value("keep_best") is not None:
+    if settings.keep_best is not None:
         meta["keeps_best"] = True
     if replica.base is not None:
         meta["base"] = replica.base.places
-    if replica.encoding is not None:
-        meta["encoding"] = replica.encoding
-    meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(record.value("model"))}
+    if replica.dataset.encoding is not None:
+        meta["encoding"] = replica.dataset.encoding
+    meta["inputs"] = replica.inputs | {"own_model": settings.own_model}
     if rank == 0:  # rank 0 writes the manifest
-        meta["provenance"] = provenance.for_options(record)
+        meta["provenance"] = provenance.for_options(settings)
         meta["parents"] = progress.parents
         # A forward pass may leave private samples in the model.
         if meta["inputs"]["own_model"] and progress.privacy is None:
+            from hpcai.run.tracked import unsaved
+
             meta["unsaved"] = unsaved.digests(unsaved.in_code(replica.full_model, "model", set()))
         if progress.privacy is not None:
+            from hpcai.train.optional.private import ledger
+
             meta["privacy"] = ledger.statement(progress.privacy)
     return meta

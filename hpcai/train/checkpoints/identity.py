@@ -8,21 +8,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcai.checkpoint import adapters, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.core import log
 from hpcai.core.text import short_repr
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.fingerprint import Contents
 from hpcai.data.fingerprint import describe_change as changed_data
-from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
-from hpcai.train.checkpoints import source_model
-from hpcai.train.options import own_name
+from hpcai.train import checkpoints, state
 from hpcai.train.options.options import RENAMED
-from hpcai.train.options.record import OptionsRecord
 from hpcai.train.replica import Replica
-from hpcai.train.state import arrays, restoring
+from hpcai.train.settings import TrainingSettings
+from hpcai.train.state import arrays
 
 IDENTITY = (
     "model",
@@ -59,46 +57,50 @@ TEMPLATE_TIME = "template_time"
 
 def data_of(replica: Replica) -> Contents | None:
     """Return the fingerprint of the run's data."""
-    if not replica.contents:
-        return replica.contents
-    return {name: value for name, value in replica.contents.items() if name != TEMPLATE_TIME}
+    if not replica.dataset.contents:
+        return replica.dataset.contents
+    return {
+        name: value for name, value in replica.dataset.contents.items() if name != TEMPLATE_TIME
+    }
 
 
-def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
+def of(settings: TrainingSettings, replica: Replica) -> dict[str, Any]:
     """Return the identity of a run, as JSON values."""
-    names = (*IDENTITY, *IDENTITY_OF.get(record.value("model"), ()))
-    values = {name: record.value(name) for name in names}
+    names = (*IDENTITY, *IDENTITY_OF.get(settings.model, ()))
+    values = {name: getattr(settings, name) for name in names}
     values = {
         name: list(value) if isinstance(value, tuple) else value for name, value in values.items()
     }
-    if own_name.is_own(record.value("model")):  # its function may have moved to another module
+    if settings.own_model:  # its function may have moved to another module
         values["model"] = replica.full_model.name
     # These two are left out unless they are used, to match checkpoints that do not know them.
-    if record.value("architecture") is None:
+    if settings.architecture is None:
         values.pop("architecture", None)
-    if record.value("augment"):
-        values["augment"] = list(record.value("augment"))
+    if settings.augment:
+        values["augment"] = list(settings.augment)
     if replica.base is not None:
         values |= replica.base.identity
     return values | {
         "optimizer": replica.optimizer_name,
-        "teacher": replica.teacher and replica.teacher["digest"],
+        "teacher": replica.teacher_record and replica.teacher_record["digest"],
         "parameters": [
             [slot.name, list(slot.shape)] for slot in arrays.full_layout(replica.full_model).slots
         ],
     }
 
 
-def check(checkpoint: CheckpointReader, record: OptionsRecord, replica: Replica) -> None:
+def check(checkpoint: CheckpointReader, settings: TrainingSettings, replica: Replica) -> None:
     """Raise CheckpointError if the checkpoint is of a run with another identity."""
+    from hpcai.checkpoint import adapters, weights
+
     weights.require_unquantized(checkpoint.path, checkpoint.meta, "trained further")
     weights.require_run(checkpoint)
-    _check_privacy(checkpoint, bool(record.value("private")))
+    _check_privacy(checkpoint, bool(settings.private))
 
     optional = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY))
-    new = optional | of(record, replica)
+    new = optional | of(settings, replica)
     # Old checkpoints lack some of the model's options, and the teacher's digest.
-    model = record.value("model")
+    model = settings.model
     old = {name: MODELS[model].options[name] for name in IDENTITY_OF.get(model, ())}
     old |= checkpoint.meta.get("identity", {})
     if old.get("teacher") == "" and new["teacher"]:
@@ -116,8 +118,10 @@ def check(checkpoint: CheckpointReader, record: OptionsRecord, replica: Replica)
                 "or start afresh without --resume"
             )
 
-    data = DataSpec.parse(replica.inputs | (replica.encoding or {}))
-    source_model.require_data(f"checkpoint {checkpoint.path}", checkpoint.meta, data, transfer=True)
+    data = DataSpec.parse(replica.inputs | (replica.dataset.encoding or {}))
+    checkpoints.source_model.require_data(
+        f"checkpoint {checkpoint.path}", checkpoint.meta, data, transfer=True
+    )
     _check_arrays(checkpoint, replica)
 
 
@@ -140,7 +144,7 @@ def _check_arrays(checkpoint: CheckpointReader, replica: Replica) -> None:
     for entry in replica.persistent():
         if entry.placement not in ("replicated", "shard") or entry.array is None:
             continue
-        stored_dtype = checkpoint.dtypes.get(restoring.stored_name(checkpoint, entry))
+        stored_dtype = checkpoint.dtypes.get(state.restoring.stored_name(checkpoint, entry))
         is_required = entry.name.startswith(("params", "optimizer."))
         if is_required and (stored_dtype is None or stored_dtype != entry.array.dtype):
             raise CheckpointError(

@@ -55,8 +55,10 @@ class Origins:
     def readable_parent_meta(self) -> dict[str, Any]:
         """Return the metadata of --weights, else of --teacher; empty without, or after an error."""
         parent = self.weights or self.teacher
+        if not parent:
+            return {}
         try:
-            return finding.newest(parent).meta if parent else {}
+            return finding.newest(parent).meta
         except (CheckpointError, OSError):
             return {}
 

@@ -9,18 +9,18 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm import Communicator
 from hpcai.core import log
-from hpcai.data.spec import DataSpec, require_match
+from hpcai.data.encoding.spec import DataSpec, require_match
 from hpcai.errors import CheckpointError, DataError
 from hpcai.nn.models import Model
 from hpcai.train.builders.parts import full_shapes
 
 
-def download(path: str | None, comm: Communicator) -> None:
+def download(path: str, comm: Communicator) -> None:
     """Download the weights if a path names a model on the hub, however long that takes. Collective.
 
     Raises: CheckpointError.
     """
-    if path and comm.on_root(lambda: hub.is_name(path)):
+    if comm.on_root(lambda: hub.is_name(path)):
         comm.on_root(lambda: finding.newest(path).fetch(), slow=True)
 
 

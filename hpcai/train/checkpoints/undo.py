@@ -14,10 +14,9 @@ from pathlib import Path
 from hpcai.checkpoint import naming
 from hpcai.core import log
 from hpcai.errors import CheckpointError, DataError, RankFailed, UsageError
-from hpcai.run.folder import RunFolder
 from hpcai.train.checkpoints import resume
-from hpcai.train.groups import Outputs
 from hpcai.train.reporting import outputs
+from hpcai.train.settings import TrainingSettings
 
 REFUSALS = (UsageError, DataError, CheckpointError)
 
@@ -25,9 +24,9 @@ REFUSALS = (UsageError, DataError, CheckpointError)
 class FolderUndo:
     """Undoes the changes of a fresh run to its folders, on the rank that has called `record`."""
 
-    def __init__(self, folder: RunFolder, files: Outputs):
-        self._files = files
-        self._folders = folder.local_folders()
+    def __init__(self, settings: TrainingSettings):
+        self._settings = settings
+        self._folders = settings.origins.folder.local_folders()
         self._existed: set[Path] = set()
         self._previous_folders: dict[Path, Path] = {}
         self._metrics: bytes | None = None
@@ -42,8 +41,8 @@ class FolderUndo:
         for folder in self._folders:
             names = [path.name for path in _children(folder)]
             self._previous_folders[folder] = folder / naming.next_previous(names)
-        metrics = outputs.metrics_path(self._files)
-        if self._files.monitoring.metrics_file and metrics.is_file():
+        metrics = outputs.metrics_path(self._settings)
+        if self._settings.metrics_file and metrics.is_file():
             # it is not moved aside, and a fresh run empties it
             self._metrics = metrics.read_bytes()
 
@@ -81,12 +80,12 @@ class FolderUndo:
         for source, target in moves:
             source.rename(target)
         if self._metrics is not None:
-            outputs.metrics_path(self._files).write_bytes(self._metrics)
+            outputs.metrics_path(self._settings).write_bytes(self._metrics)
         for previous in self._previous_folders.values():
             if previous.exists():
                 for folder in (*_children(previous), previous):
                     folder.rmdir()
-        tensorboard = outputs.tensorboard_folder(self._files)
+        tensorboard = outputs.tensorboard_folder(self._settings)
         if tensorboard.exists() and tensorboard not in self._existed:
             tensorboard.rmdir()
         if moves:
@@ -100,8 +99,8 @@ class FolderUndo:
         named = [folder / name for folder in self._folders for name in resume.WRITTEN]
         return [
             *named,
-            *outputs.files(self._files),
-            *_children(outputs.tensorboard_folder(self._files)),
+            *outputs.files(self._settings),
+            *_children(outputs.tensorboard_folder(self._settings)),
         ]
 
 

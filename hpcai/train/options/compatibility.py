@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from hpcai import reduce
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.choices import (
     NO_MODEL_PARALLELISM,
@@ -45,7 +46,6 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
-from hpcai.reduce import FOR_SHARDS, MAX_CONTRIBUTIONS, by_name, codec_table, robust
 from hpcai.strategies import named as strategies
 from hpcai.train.options import privacy
 from hpcai.train.options.options import FIELDS, FINE_TUNING, SMALL_TABLE, Options
@@ -335,12 +335,12 @@ def _check_reducers(options: Options) -> None:
     is_auto = options.compress == "auto"
     codecs = layer_codecs if is_auto else [options.compress, *layer_codecs]
     for codec in codecs:
-        if not is_own_codec(codec):
-            by_name(codec, 1)  # raises for an unknown name
-        if options.zero > 1 and codec not in FOR_SHARDS:
+        if codec != "none" and not is_own_codec(codec):
+            reduce.by_name(codec, 1)  # raises for an unknown name
+        if options.zero > 1 and codec not in reduce.FOR_SHARDS:
             raise UsageError(
                 f"--zero {options.zero} keeps no residuals: expected --compress "
-                f"{', '.join(FOR_SHARDS)} or auto, got {codec}; --zero 1 takes every codec"
+                f"{', '.join(reduce.FOR_SHARDS)} or auto, got {codec}; --zero 1 takes every codec"
             )
     user_codecs = [codec for codec in layer_codecs if is_own_codec(codec)]
     if is_auto and user_codecs:
@@ -349,7 +349,7 @@ def _check_reducers(options: Options) -> None:
             f"{user_codecs[0]}; name a codec instead"
         )
     if options.robust is not None:
-        robust.by_name(options.robust)  # raises for an unknown name
+        reduce.robust.by_name(options.robust)  # raises for an unknown name
     if "reproducible" in layer_codecs:
         raise UsageError(
             "--compress reproducible applies to all arrays; leave --compress-layers out"
@@ -448,7 +448,7 @@ def check_start(options: Options, dp: int) -> None:
             f"got {dp}"
         )
     if options.robust is not None:
-        min_ranks = robust.min_ranks(options.robust)
+        min_ranks = reduce.robust.min_ranks(options.robust)
         if dp < min_ranks:
             raise UsageError(
                 f"--robust {options.robust} needs {min_ranks} or more data-parallel ranks for a "
@@ -461,11 +461,11 @@ def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirement
 
     The user's own objects have no row.
     """
-    has_codec_row = options.compress != "auto" and not is_own_codec(options.compress)
+    has_codec_row = options.compress not in ("none", "auto") and not is_own_codec(options.compress)
     rows = {
         "optimizer": OPTIMIZERS.get(options.optimizer),
         "model": MODELS.get(options.model or ""),
-        "compress": codec_table.row(options.compress) if has_codec_row else None,
+        "compress": reduce.codec_table.row(options.compress) if has_codec_row else None,
         "strategy": strategies.row(options.strategy),
     }
     return (
@@ -516,6 +516,13 @@ def format_option(name: str, value: Any) -> str:
     return flag(name) if value is True else f"{flag(name)} {value_text(value)}"
 
 
+def chosen_flags(options: Options) -> str:
+    """Return the options that were chosen for the user, as on a command line."""
+    return " ".join(
+        format_option(name, getattr(options, name)) for name in options.auto_options or ()
+    )
+
+
 def value_text(value: Any) -> str:
     """Return an option's value as on a command line; of a list, the first nine parts."""
     if isinstance(value, (list, tuple)):
@@ -535,9 +542,12 @@ def _check_numbers(options: Options) -> None:
         raise UsageError(
             f"--batch {batch} is not divisible by --micro-batches {options.micro_batches}"
         )
-    if options.compress == "reproducible" and batch > options.fixed_micro_batch * MAX_CONTRIBUTIONS:
+    if (
+        options.compress == "reproducible"
+        and batch > options.fixed_micro_batch * reduce.MAX_CONTRIBUTIONS
+    ):
         raise UsageError(
-            f"--compress reproducible sums up to {MAX_CONTRIBUTIONS} micro-batches; "
+            f"--compress reproducible sums up to {reduce.MAX_CONTRIBUTIONS} micro-batches; "
             f"--fixed-micro-batch {options.fixed_micro_batch} is too small for --batch {batch}"
         )
     if options.prune_end is not None and options.prune_end < options.prune_begin:

@@ -51,7 +51,7 @@ def filled(options: Options, given: Collection[str]) -> Options:
         data = sources.with_kind(data) or data
     default_models = {"text": "gpt", "sparse": "logistic"}
     model = options.model or default_models.get(sources.form_of(data) or "", "mlp")
-    options = dataclasses.replace(options, data=data, model=model)
+    options = options.replace(data=data, model=model)
     is_elastic = options.elastic != "never"
     mirrors_shards = is_elastic and strategies.shards(options.strategy, options.zero)
     computed = {
@@ -65,7 +65,7 @@ def filled(options: Options, given: Collection[str]) -> Options:
     missing: dict[str, Any] = {
         name: default for name, default in computed.items() if getattr(options, name) is None
     }
-    options = dataclasses.replace(options, **missing)
+    options = options.replace(**missing)
     compatibility.check(options)
     return options
 

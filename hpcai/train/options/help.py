@@ -99,9 +99,10 @@ class Flags(Parser[Options]):
     It leaves values as text, so that readers read the values of every source in the same way.
 
     readers_by_name: each option's reader.
+    with_help: whether --help-all may be asked for, whose texts import all codecs.
     """
 
-    def __init__(self, readers_by_name: Mapping[str, Reader]):
+    def __init__(self, readers_by_name: Mapping[str, Reader], with_help: bool = True):
         super().__init__("hpcai.train", f"{DESCRIPTION}\n\n{SOURCES_OF_VALUES}")
         self.usage = f"[mpirun -n RANKS] {self.prog} [--OPTION VALUE ...]"
         self._option_string_actions["--help"].help = "show the most common options and exit"
@@ -128,7 +129,7 @@ class Flags(Parser[Options]):
         groups = {name: self.add_argument_group(name, about) for name, about in GROUPS.items()}
         for field in dataclasses.fields(Options):
             group = groups[str(declaration_of(field).group)]
-            _add_option(group, field, readers_by_name[field.name])
+            _add_option(group, field, readers_by_name[field.name], with_help)
         for old in RENAMED:
             self.add_argument(
                 flag(old), dest=old, default=argparse.SUPPRESS, help=argparse.SUPPRESS
@@ -159,10 +160,12 @@ class Flags(Parser[Options]):
         return textwrap.fill(summary, WIDTH, initial_indent=left, subsequent_indent=" " * len(left))
 
 
-def _add_option(group: Any, field: dataclasses.Field[Any], reader: Reader) -> None:
+def _add_option(group: Any, field: dataclasses.Field[Any], reader: Reader, with_help: bool) -> None:
     """Add the flag of a field of Options to an argparse group, with its help text."""
     name = value_name(field, reader)
-    text = declaration_of(field).help + help_suffix(reader, field.default, name)
+    text = (
+        declaration_of(field).help + help_suffix(reader, field.default, name) if with_help else ""
+    )
     # A boolean flag without a value means true.
     switch = {"nargs": argparse.OPTIONAL, "const": "true"} if reader is readers.boolean else {}
     group.add_argument(

@@ -6,11 +6,12 @@ without a reader gets one for its type.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Self
 
-from hpcai.comm import ALGORITHMS
+from hpcai import reduce
 from hpcai.core import environment
 from hpcai.core.choices import choices_with_option, defaults
 from hpcai.core.options import option
@@ -19,7 +20,6 @@ from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
-from hpcai.reduce import CHOICES, RULES
 from hpcai.strategies import named as strategies
 from hpcai.train.options.readers import (
     MAX_F32,
@@ -628,7 +628,7 @@ class Options:
         "auto",
         "the all-reduce algorithm; auto uses shared memory on one node, else a cost model "
         "chooses; mpi is the MPI library's MPI_Allreduce; nccl is NVIDIA's library",
-        choice("auto", "node", *ALGORITHMS, "nccl"),
+        choice(*environment.ALGORITHMS),
         metavar="NAME",
     )
 
@@ -693,8 +693,10 @@ class Options:
     # compression
     compress: str = _compression(
         "none",
-        f"gradient compression: {', '.join(CHOICES)}, auto (the codec predicted to be fastest), "
-        "or your own codec as file.py:function or package.module:function",
+        lambda: (
+            f"gradient compression: {', '.join(reduce.CHOICES)}, auto (the codec predicted to be "
+            "fastest), or your own codec as file.py:function or package.module:function"
+        ),
         metavar="CODEC",
     )
     compress_layers: tuple[tuple[str, str], ...] = _compression(
@@ -844,8 +846,10 @@ class Options:
     )
     robust: str | None = _failures(
         None,
-        "combine the ranks' gradients by a rule that tolerates some wrong ones: "
-        f"{', '.join(RULES)} (default: their mean)",
+        lambda: (
+            "combine the ranks' gradients by a rule that tolerates some wrong ones: "
+            f"{', '.join(reduce.RULES)} (default: their mean)"
+        ),
         metavar="RULE",
     )
     robust_momentum: float = _failures(
@@ -856,8 +860,23 @@ class Options:
         metavar="FACTOR",
     )
 
-    def __getattr__(self, name: str) -> Any:
-        """Return the option that has this old name."""
-        if name in RENAMED:
-            return getattr(self, RENAMED[name])
-        raise AttributeError(f"there is no option {name!r}")
+    @property
+    def codecs(self) -> list[str]:
+        """That of --compress, and those of --compress-layers."""
+        return [self.compress, *(codec for _, codec in self.compress_layers)]
+
+    def by_name(self) -> dict[str, Any]:
+        """Return the value of each option."""
+        return {field.name: getattr(self, field.name) for field in dataclasses.fields(Options)}
+
+    def replace(self, **values: Any) -> Self:
+        """Return a copy with these values, unchecked."""
+        return dataclasses.replace(self, **values)
+
+    if not TYPE_CHECKING:  # type checkers would accept any name
+
+        def __getattr__(self, name: str) -> Any:
+            """Return the option that has this old name."""
+            if name in RENAMED:
+                return getattr(self, RENAMED[name])
+            raise AttributeError(f"there is no option {name!r}")

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from hpcai import reduce
 from hpcai.data import sources
 from hpcai.errors import UsageError
-from hpcai.reduce import codec_table
 
 NAME = re.compile(r"(?P<module>[A-Za-z_][\w.]*|[^:]*\.py):(?P<function>[A-Za-z_]\w*)")
 
@@ -37,11 +37,6 @@ class UserObject(str):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return str, (str(self),)
-
-
-def own_object(option: str) -> str | None:
-    """Return the value of --model, --data or --optimizer if it is the user's own; else None."""
-    return option if is_own(option) else None
 
 
 def value_of(name: str | None) -> Any:
@@ -70,7 +65,7 @@ def is_own_codec(name: str) -> bool:
     >>> is_own_codec("my_codec.py:make"), is_own_codec("topk:0.01"), is_own_codec("topk:some")
     (True, False, False)
     """
-    return NAME.fullmatch(name) is not None and not codec_table.is_builtin(name)
+    return NAME.fullmatch(name) is not None and not reduce.codec_table.is_builtin(name)
 
 
 def short_name(name: str) -> str:

@@ -41,7 +41,7 @@ def parse(arguments: Sequence[str]) -> Options:
     values, print_only = collect(Options, arguments, _variables())
     options = Options(**values)
     if print_only:
-        for name, value in dataclasses.asdict(options).items():
+        for name, value in options.by_name().items():
             print(f"{name}: {json.dumps(value)}")
         raise SystemExit(0)
     return defaults.filled_or_pending(options, values)
@@ -91,7 +91,7 @@ def collect(
     """
     from hpcai.train.options.help import Flags  # here, since only rank 0 parses
 
-    flags = vars(Flags(readers_of(kind)).parse_args(list(arguments)))
+    flags = vars(Flags(readers_of(kind), only_prints(arguments)).parse_args(list(arguments)))
     print_only = flags.pop("print_config")
     files = flags.pop("config")
     flags = _by_new_names(flags, flag)

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from hpcai.core import log
 from hpcai.errors import UsageError
-from hpcai.reduce import integer_sum
 from hpcai.strategies import named as strategies
 from hpcai.train.options.options import Options
 
@@ -32,10 +31,6 @@ class RankLimit(NamedTuple):
     reason: str
     advice: str
     refuses: bool = False
-
-
-def _codecs(options: Options) -> list[str]:
-    return [options.compress, *(codec for _, codec in options.compress_layers)]
 
 
 LIMITS = (
@@ -83,8 +78,8 @@ LIMITS = (
     ),
     RankLimit(
         "--compress int8sum",
-        lambda options: "int8sum" in _codecs(options),
-        max_ranks=integer_sum.MAX_RANKS,
+        lambda options: "int8sum" in options.codecs,
+        max_ranks=2**15 - 1,
         reason="the sum of all ranks' levels must fit into 16 bits",
         advice="take int8",
         refuses=True,

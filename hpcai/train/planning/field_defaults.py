@@ -8,33 +8,40 @@ from typing import Any
 import numpy as np
 
 from hpcai.data.dataset import Dataset
-from hpcai.nn.fields import common_grid
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options.options import FIELDS, Options
+from hpcai.train.options.options import FIELDS
+from hpcai.train.settings import TrainingSettings
 
 CELLS_PER_RANK = 1 << 20
 """A rank computes on about this many cells at once, or on one sample."""
 
 
-def choose(options: Options, origins: Origins, dataset: Dataset, ranks: int) -> dict[str, Any]:
+def choose(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
     """Return the values for these data; those of an earlier fcn if the run continues one."""
-    names = tuple(name for name in options.auto_options or () if name in FIELDS)
-    earlier = origins.readable_resumed_meta() or origins.readable_parent_meta()
-    is_field = earlier["identity"]["model"] == "fcn" if earlier else _has_one_grid(dataset)
-    if not (options.model == "fcn" or (is_field and "model" in names)):
+    names = tuple(name for name in settings.auto_options or () if name in FIELDS)
+    if not names and settings.model != "fcn":
         return {}
-    at_once = ranks * max(1, CELLS_PER_RANK // dataset.outputs)
-    batch = min(max(FIELDS["batch"], ranks), at_once) if "batch" in names else options.batch
+    earlier = settings.origins.readable_resumed_meta() or settings.origins.readable_parent_meta()
+    is_field = earlier["identity"]["model"] == "fcn" if earlier else _has_one_grid(dataset)
+    if not (settings.model == "fcn" or (is_field and "model" in names)):
+        return {}
+    at_once = settings.ranks * max(1, CELLS_PER_RANK // dataset.outputs)
+    batch = (
+        min(max(FIELDS["batch"], settings.ranks), at_once) if "batch" in names else settings.batch
+    )
     values = FIELDS | {"batch": batch, "micro_batches": -(-batch // at_once)}
     if earlier and is_field:
         values["channels"] = tuple(earlier["identity"]["channels"])
-        stored = (origins.readable_resumed_meta().get("provenance") or {}).get("options", {})
+        stored = (settings.origins.readable_resumed_meta().get("provenance") or {}).get(
+            "options", {}
+        )
         values |= {name: stored[name] for name in ("batch", "lr") if name in stored}
     return {name: values[name] for name in names} | {"auto_options": names}
 
 
 def _has_one_grid(dataset: Dataset) -> bool:
     """Return whether inputs and targets share two long dims, or one that has coordinates."""
+    from hpcai.nn.fields import common_grid
+
     grid = common_grid(dataset.shape, np.shape(dataset.target_unit))
     axes = (dataset.encoding or {}).get("axes", {})
     lengths = {len(coordinate["values"]) for coordinate in axes.get("coordinates", {}).values()}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,7 +9,6 @@ from hpcai.comm import Communicator
 from hpcai.train.options import compatibility, defaults, parser
 from hpcai.train.options.defaults import PendingOptions
 from hpcai.train.options.options import FINE_TUNING, Options
-from hpcai.train.planning import inherited
 
 
 def read_options(arguments: Sequence[str]) -> Options:
@@ -26,10 +24,12 @@ def complete(options: Options) -> Options:
 
     Raises: UsageError, CheckpointError.
     """
+    from hpcai.train.planning import inherited
+
     if not isinstance(options, PendingOptions):
         return options
     given = options.given
-    options = _with_values(options, {})
+    options = Options(**options.by_name())
     if options.auto_options is None:
         context_is_default = "context" not in given
     else:
@@ -38,7 +38,7 @@ def complete(options: Options) -> Options:
     if context_is_default and compatibility.fine_tunes(options):
         max_context = FINE_TUNING["context"]
     shape = inherited.shape_of_weights(options, given, max_context)
-    return defaults.filled(_with_values(options, shape), given)
+    return defaults.filled(options.replace(**shape), given)
 
 
 def complete_on_root(options: Options, comm: Communicator) -> Options:
@@ -56,10 +56,4 @@ def complete_on_root(options: Options, comm: Communicator) -> Options:
             if value is not getattr(options, name)
         }
 
-    return _with_values(options, comm.on_root(changed_values))
-
-
-def _with_values(options: Options, values: dict[str, Any]) -> Options:
-    """Return plain `Options`, no longer pending, with these values replaced."""
-    current = {field.name: getattr(options, field.name) for field in dataclasses.fields(Options)}
-    return Options(**(current | values))
+    return Options(**options.by_name() | comm.on_root(changed_values))

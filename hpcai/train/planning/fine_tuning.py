@@ -7,20 +7,19 @@ The defaults for training from scratch would destroy what the model knows. The p
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import os
 from collections.abc import Callable
 from typing import Any
 
 from hpcai.core.integers import round_up
-from hpcai.data import conversations, sources
+from hpcai.data import sources
 from hpcai.data.dataset import Dataset
+from hpcai.data.language import conversations
 from hpcai.errors import CheckpointError, DataError
-from hpcai.parallel.mesh import sizes
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options.compatibility import fine_tunes, format_option
-from hpcai.train.options.options import FINE_TUNING, LORA_LR, Options
-from hpcai.train.planning import from_options, inherited
+from hpcai.train.options.compatibility import fine_tunes
+from hpcai.train.options.options import FINE_TUNING, LORA_LR
+from hpcai.train.planning import inherited
+from hpcai.train.settings import TrainingSettings
 
 MICRO_BATCH_TOKENS = 1024
 """The maximum tokens of a micro-batch, unless one window has more.
@@ -48,7 +47,7 @@ WARMUP_FRACTION = 0.1
 
 
 def choose_context(
-    options: Options, origins: Origins, load: Callable[[Options], Dataset]
+    settings: TrainingSettings, load: Callable[[TrainingSettings], Dataset]
 ) -> dict[str, Any]:
     """Choose a shorter default context for a small file, and the architecture with it.
 
@@ -58,20 +57,20 @@ def choose_context(
         load: returns the data set for some options.
     Returns: the options to override, by name; empty to keep them.
     """
-    if "context" not in (options.auto_options or ()) or ":" not in options.data:
+    if "context" not in (settings.auto_options or ()) or ":" not in settings.data:
         return {}
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-        resumed_context = origins.resumed_meta.get("identity", {}).get("context")
+        resumed_context = settings.origins.resumed_meta.get("identity", {}).get("context")
         if resumed_context:
-            return _limit_context(options, resumed_context)
-    path = sources.place_of(options.data, options.data_dir)
-    if sources.uses_loader(options.data) or not os.path.isfile(path):
+            return _limit_context(settings, resumed_context)
+    path = sources.place_of(settings.data, settings.data_dir)
+    if sources.uses_loader(settings.data) or not os.path.isfile(path):
         return {}
     if os.path.getsize(path) > SMALL_FILE_BYTES:
         return {}
-    is_chat = sources.is_chat(options.data)
+    is_chat = sources.is_chat(settings.data)
     chosen: dict[str, Any] = {}
-    candidate = options
+    candidate = settings
     while True:
         try:
             dataset = load(candidate)
@@ -87,55 +86,44 @@ def choose_context(
         has_enough_windows = dataset is not None and dataset.train_samples >= FEW_WINDOWS
         if has_enough_windows or candidate.context // 2 < MIN_CONTEXT:
             return chosen
-        candidate = dataclasses.replace(
-            candidate, **_limit_context(candidate, candidate.context // 2)
-        )
+        candidate = candidate.replace(**_limit_context(candidate, candidate.context // 2))
 
 
-def _limit_context(options: Options, max_context: int) -> dict[str, Any]:
+def _limit_context(settings: TrainingSettings, max_context: int) -> dict[str, Any]:
     """Return a limited context, and an architecture that keeps the positions of --weights."""
-    shape = inherited.shape_of_weights(options, inherited.FREE, max_context)
+    shape = inherited.shape_of_weights(settings, inherited.FREE, max_context)
     return {name: shape[name] for name in ("context", "architecture") if name in shape}
 
 
-def defaults(
-    options: Options, origins: Origins, ranks: int, dataset: Dataset | None = None
-) -> dict[str, Any]:
+def defaults(settings: TrainingSettings, dataset: Dataset | None = None) -> dict[str, Any]:
     """Return the defaults by name; none if the run does not fine-tune. Runs on one rank.
 
     Without the data set the values are good enough to check the options, before the data are read.
     """
-    if not fine_tunes(options):
+    if not fine_tunes(settings):
         return {}
-    known = FINE_TUNING | {"context": options.context}
-    values: dict[str, Any] = {name: known[name] for name in options.auto_options or ()}
-    axes = sizes(options.mesh, ranks)
-    if "lr" in values and options.lora_rank:
+    known = FINE_TUNING | {"context": settings.context}
+    values: dict[str, Any] = {name: known[name] for name in settings.auto_options or ()}
+    axes = settings.axes
+    if "lr" in values and settings.lora_rank:
         values["lr"] = LORA_LR
     if "batch" in values:
         batch = values["batch"]
         while dataset is not None and batch > 1 and dataset.train_samples < EPOCH_STEPS * batch:
             batch //= 2
-        min_batch = axes.dp * options.micro_batches  # a rank needs a sample for each micro-batch
-        if options.micro_batches > 1 or batch < min_batch:
+        min_batch = axes.dp * settings.micro_batches  # a rank needs a sample for each micro-batch
+        if settings.micro_batches > 1 or batch < min_batch:
             batch = round_up(batch, min_batch)
         values["batch"] = batch
-        resumed = origins.readable_resumed_meta()
+        resumed = settings.origins.readable_resumed_meta()
         if "identity" in resumed:
             values["batch"] = resumed["identity"]["batch"]
-    windows_per_rank, remainder = divmod(values.get("batch", options.batch), axes.dp)
+    windows_per_rank, remainder = divmod(values.get("batch", settings.batch), axes.dp)
     if "micro_batches" in values and windows_per_rank and not remainder:
-        max_size = 1 if axes.pp > 1 else max(1, MICRO_BATCH_TOKENS // options.context)
+        max_size = 1 if axes.pp > 1 else max(1, MICRO_BATCH_TOKENS // settings.context)
         divisors = [size for size in range(1, max_size + 1) if windows_per_rank % size == 0]
         values["micro_batches"] = windows_per_rank // max(divisors)
     if "lr_warmup_steps" in values and dataset is not None:
-        steps = from_options.total_steps(dataclasses.replace(options, **values), dataset)
+        steps = settings.replace(**values, train_samples=dataset.train_samples).total_steps
         values["lr_warmup_steps"] = min(values["lr_warmup_steps"], int(WARMUP_FRACTION * steps))
     return values
-
-
-def chosen_flags(options: Options) -> str:
-    """Return the options that were chosen for the user, as on a command line."""
-    return " ".join(
-        format_option(name, getattr(options, name)) for name in options.auto_options or ()
-    )

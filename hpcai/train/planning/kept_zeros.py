@@ -9,30 +9,29 @@ from hpcai.checkpoint import finding
 from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.errors import CheckpointError
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options.options import Options
+from hpcai.train.settings import TrainingSettings
 
 
-def choose(options: Options, origins: Origins, comm: Communicator) -> dict[str, Any]:
+def choose(settings: TrainingSettings, comm: Communicator) -> dict[str, Any]:
     """Choose --prune keep if a pruned run is resumed without a fraction to prune.
 
     With --weights the zeros are trained again, unless --prune is given. Rank 0 prints on stderr
     what happens to the zeros if the user gave no --prune. Collective.
     """
-    if options.prune not in (None, "keep"):
+    if settings.prune not in (None, "keep"):
         return {}
-    resumed_options, notice = comm.on_root(lambda: _inspect_checkpoint(origins))
-    if notice and options.prune is None and comm.rank == 0:
+    resumed_options, notice = comm.on_root(lambda: _inspect_checkpoint(settings))
+    if notice and settings.prune is None and comm.rank == 0:
         log.notice(notice)
     if resumed_options.get("prune") is None:
         return {}
-    arrays = options.prune_arrays or tuple(resumed_options.get("prune_arrays") or ())
+    arrays = settings.prune_arrays or tuple(resumed_options.get("prune_arrays") or ())
     return {"prune": "keep", "prune_arrays": arrays}
 
 
-def _inspect_checkpoint(origins: Origins) -> tuple[dict[str, Any], str]:
+def _inspect_checkpoint(settings: TrainingSettings) -> tuple[dict[str, Any], str]:
     """Return the options of the resumed run, and a notice about zeros; either may be empty."""
-    meta = origins.resumed_meta
+    meta = settings.origins.resumed_meta
     if meta:
         resumed_options = meta.get("options") or {}
         if resumed_options.get("prune") is None:
@@ -42,13 +41,13 @@ def _inspect_checkpoint(origins: Origins) -> tuple[dict[str, Any], str]:
             "are 0 stay 0, as with --prune keep; to train them too, begin a run with --weights"
         )
     fraction = 0.0
-    if origins.weights is not None:
+    if settings.weights is not None:
         with contextlib.suppress(CheckpointError, OSError):  # the start of the run reports these
-            fraction = _zero_fraction(origins.weights)
+            fraction = _zero_fraction(settings.weights)
     if not fraction:
         return {}, ""
     return {}, (
-        f"{fraction:.0%} of the weights in {origins.weights} are 0 and learn again; "
+        f"{fraction:.0%} of the weights in {settings.weights} are 0 and learn again; "
         "--prune keep keeps them 0"
     )
 

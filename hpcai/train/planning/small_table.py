@@ -14,12 +14,12 @@ from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.errors import CheckpointError
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options.options import SMALL_TABLE, Options
-from hpcai.train.planning.fine_tuning import chosen_flags
+from hpcai.train.options.compatibility import chosen_flags
+from hpcai.train.options.options import SMALL_TABLE
+from hpcai.train.settings import TrainingSettings
 
 
-def inherited(options: Options, origins: Origins) -> dict[str, Any]:
+def inherited(settings: TrainingSettings) -> dict[str, Any]:
     """Return the values that an earlier run on a table chose, if this run continues it.
 
     Runs on one rank.
@@ -28,9 +28,9 @@ def inherited(options: Options, origins: Origins) -> dict[str, Any]:
     rows.
     """
     values: dict[str, Any] = {}
-    auto_options = options.auto_options or ()
+    auto_options = settings.auto_options or ()
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-        resumed = origins.resumed_meta
+        resumed = settings.origins.resumed_meta
         if resumed:
             stored = (resumed.get("provenance") or {}).get("options", {})
             values = {
@@ -39,34 +39,34 @@ def inherited(options: Options, origins: Origins) -> dict[str, Any]:
                 if name in SMALL_TABLE and (name in auto_options or name == "validation")
             }
             values["auto_options"] = tuple(values)
-        elif options.weights or options.teacher:
+        elif settings.weights or settings.teacher:
             values = {"auto_options": ()}
-            for source, name in ((options.weights, "hidden"), (options.teacher, "validation")):
+            for source, name in ((settings.weights, "hidden"), (settings.teacher, "validation")):
                 meta = finding.newest(source).meta if source else {}
                 trained_on_table = "columns" in (meta.get("encoding") or {})
                 if trained_on_table and (name in auto_options or name == "validation"):
                     values[name] = meta["identity"].get(name)
-    if options.validation is not None:
+    if settings.validation is not None:
         values.pop("validation", None)
     return {
         name: tuple(value) if isinstance(value, list) else value for name, value in values.items()
     }
 
 
-def choose(options: Options, origins: Origins, dataset: Dataset) -> dict[str, Any]:
+def choose(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
     """Return the values for this data; `auto_options` among them lists those that were chosen.
 
     Runs on one rank.
     """
-    inherited_values = inherited(options, origins)
+    inherited_values = inherited(settings)
     splits = (dataset.y_train, dataset.y_test, dataset.y_validation)
     rows = sum(len(y) for y in splits if y is not None)
     if "columns" not in (dataset.encoding or {}) or dataset.features or rows > SMALL_TABLE_ROWS:
         return inherited_values | {"auto_options": ()}
-    if origins.readable_resumed_meta():
+    if settings.origins.readable_resumed_meta():
         return inherited_values
     skipped = () if dataset.validates else ("validation", "patience")
-    names = inherited_values.get("auto_options", options.auto_options) or ()
+    names = inherited_values.get("auto_options", settings.auto_options) or ()
     values = {name: SMALL_TABLE[name] for name in names if name in SMALL_TABLE.keys() - skipped}
     if "weight_decay" in values:
         per_sample = values["weight_decay"] / dataset.train_samples
@@ -74,12 +74,12 @@ def choose(options: Options, origins: Origins, dataset: Dataset) -> dict[str, An
     return inherited_values | values | {"auto_options": tuple(values)}
 
 
-def note(options: Options, dataset: Dataset) -> str:
+def note(settings: TrainingSettings, dataset: Dataset) -> str:
     """Describe the options that were chosen for a small table; empty if there are none."""
-    chosen = chosen_flags(options)
+    chosen = chosen_flags(settings)
     if not chosen:
         return ""
-    if options.model == "fcn":
+    if settings.model == "fcn":
         return f"from field to field the defaults are {chosen}"
     rows = counted(dataset.train_samples, "training row")
     return f"for a table of only {rows} the defaults are {chosen}"

@@ -18,24 +18,25 @@ from hpcai.core import log
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, duration
 from hpcai.core.xp import Array, namespace
-from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.nn.shapes import forward_with_zeros
+from hpcai.nn.table import LANGUAGE
 from hpcai.ops.gpu import device
+from hpcai.strategies.named import synchronous_equivalent
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.builders import device as placement
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import initial_weights, resume
-from hpcai.train.groups import Batching
 from hpcai.train.options.options import Options
-from hpcai.train.plan import TrainingPlan
-from hpcai.train.planning import files, from_options, resolve
+from hpcai.train.planning import files, resolve
 from hpcai.train.rehearsal import lr_finder
-from hpcai.train.replica import Replica, new_replica
+from hpcai.train.replica import Replica
 from hpcai.train.reporting import outputs
+from hpcai.train.reporting.reporter import remarks_on
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_check
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
@@ -71,47 +72,45 @@ def run(options: Options, comm: Communicator) -> None:
 
     Raises: UsageError, DataError, CheckpointError.
     """
-    options = files.complete_on_root(options, comm)
+    settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
     try:
-        _rehearse(options, comm)
+        _rehearse(settings, comm)
     except MemoryError as error:
-        raise memory_check.out_of_memory(from_options.model(options), 0, error) from None
+        raise memory_check.out_of_memory(settings, 0, error) from None
 
 
-def _rehearse(options: Options, comm: Communicator) -> None:
+def _rehearse(settings: TrainingSettings, comm: Communicator) -> None:
     """Plan the run and build its replica; then search for a learning rate, or describe the run.
 
     Collective.
     """
-    plan, dataset = resolve.draft(options, comm, comm.size)
-    origins = plan.origins
-    finds_lr = plan.outputs.is_range_test
-    comm.on_root(origins.folder.require_checkpoint)
+    settings, dataset = resolve.draft(settings, comm)
+    finds_lr = settings.find_lr
+    comm.on_root(settings.origins.folder.require_checkpoint)
     if finds_lr:
-        comm.on_root(lambda: outputs.require_writable(plan.outputs, origins))
-    plan = resolve.with_kept_zeros(plan, dataset, comm)
+        comm.on_root(lambda: outputs.require_writable(settings))
+    settings = resolve.with_kept_zeros(settings, comm)
     layers = list[LayerSummary]()
     activation_bytes = 0
     if finds_lr:
-        memory_check.require(plan, dataset, comm)
+        memory_check.require(settings, dataset, comm)
     else:
-        layers, activation_bytes = _layers_if_memory_suffices(plan, dataset, comm)
-    plan = resolve.with_synchronous_steps(resolve.with_codec(plan, dataset, comm), dataset)
-    cut = resume.cut(origins, plan.parallelism, comm)
-    replica = new_replica(plan, dataset, comm, cut, bucket_bytes=resume.bucket_bytes(origins, comm))
+        layers, activation_bytes = _layers_if_memory_suffices(settings, dataset, comm)
+    settings = resolve.with_codec(settings, dataset, comm)
+    # Ranks must be synchronous to have one step time.
+    settings = settings.replace(strategy=synchronous_equivalent(settings.strategy), pulls="exact")
+    replica = resume.replica_for(settings, dataset, comm)
     if finds_lr:
-        if origins.weights:
-            initial_weights.initialize(origins.weights, replica, comm)
-        tried = _range_test(plan.batching, dataset, replica)
-        comm.on_root(
-            lambda: lr_finder.report(tried, plan.optimizer.name, plan.batching.size, plan.outputs)
-        )
+        if settings.weights:
+            initial_weights.initialize(settings.weights, replica, comm)
+        tried = _range_test(replica)
+        comm.on_root(lambda: lr_finder.report(tried, settings))
     else:
-        _describe(plan, dataset, replica, comm, layers, activation_bytes)
+        _describe(replica, layers, activation_bytes)
 
 
 def _layers_if_memory_suffices(
-    plan: TrainingPlan, dataset: Dataset, comm: Communicator
+    settings: TrainingSettings, dataset: Dataset, comm: Communicator
 ) -> tuple[list[LayerSummary], int]:
     """Return the model's layers and the estimated bytes of a rank's activations.
 
@@ -120,61 +119,57 @@ def _layers_if_memory_suffices(
     Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints
         the prediction first.
     """
-    need = memory_check.predict_with_samples(plan, dataset, comm)
-    problem = memory_check.shortage(plan, need, comm)
+    need = memory_check.predict_with_samples(settings, dataset, comm)
+    problem = memory_check.shortage(settings, need, comm)
     if not problem:
         # Listing the layers allocates one layer's parameters, so check first that they fit.
         layers = comm.on_root(
-            lambda: layer_summaries(parts.build_model(plan.model, dataset), dataset)
+            lambda: layer_summaries(parts.build_model(settings, dataset), dataset)
         )
-        activation_bytes = estimate_activation_bytes(plan, dataset, layers)
+        activation_bytes = estimate_activation_bytes(settings, dataset, layers)
         need = need._replace(by_use=need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
-        problem = memory_check.shortage(plan, need, comm)
+        problem = memory_check.shortage(settings, need, comm)
         if not problem:
             return layers, activation_bytes
-    comm.on_root(lambda: _print_prediction(plan.model.name, plan.compute.dtype, need))
+    comm.on_root(lambda: _print_prediction(settings.model, settings.dtype, need))
     raise UsageError(problem)
 
 
 def estimate_activation_bytes(
-    plan: TrainingPlan, dataset: Dataset, layers: list[LayerSummary]
+    settings: TrainingSettings, dataset: Dataset, layers: list[LayerSummary]
 ) -> int:
     """Return an estimate of the activations that a rank holds at once.
 
     It errs on the low side, since it can refuse a run.
     """
-    axes = plan.parallelism.axes
-    batch = min(plan.batching.size, dataset.train_samples)
-    samples = ceil_div(batch, axes.dp * plan.parallelism.micro_batches)
-    if plan.compression.fixed_micro_batch:
-        samples = min(samples, plan.compression.fixed_micro_batch)
+    axes = settings.axes
+    batch = settings.full_batch
+    samples = ceil_div(batch, axes.dp * settings.micro_batches)
+    if settings.exact_micro_batch:
+        samples = min(samples, settings.exact_micro_batch)
     layer_elements = [layer.elements for layer in layers]
-    elements = max(layer_elements) if plan.parallelism.recompute else sum(layer_elements) // axes.pp
-    splits_rows = plan.model.builtin is not None and plan.model.builtin.is_language
-    nbytes = samples * elements * plan.compute.compute_dtype.itemsize
+    elements = max(layer_elements) if settings.recompute else sum(layer_elements) // axes.pp
+    splits_rows = settings.model in LANGUAGE
+    nbytes = samples * elements * settings.compute_dtype.itemsize
     return nbytes // axes.tp if splits_rows else nbytes
 
 
-def _steps(
-    batching: Batching, dataset: Dataset, replica: Replica
-) -> Iterator[tuple[Array, Array, int, int]]:
+def _steps(replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
     """Yield (x, target, global batch size, step) for each step, without end."""
-    max_samples = min(batching.size, dataset.train_samples)
-    dataset = placement.to_device(dataset, namespace(replica.params))
+    max_samples = replica.settings.full_batch
+    dataset = placement.to_device(replica.dataset, namespace(replica.params))
     buffer = sample_buffer(dataset, max_samples, replica)
     for step in itertools.count():
-        yield *load_batch(dataset, batching, replica, step, buffer), step
+        yield *load_batch(dataset, replica, step, buffer), step
 
 
-def _range_test(
-    batching: Batching, dataset: Dataset, replica: Replica
-) -> list[lr_finder.RateTrial]:
+def _range_test(replica: Replica) -> list[lr_finder.RateTrial]:
     """Train fresh parameters while the learning rate grows; return the loss at each rate.
 
     Collective.
     """
     finder = lr_finder.RangeTest()
-    for x, target, samples, step in _steps(batching, dataset, replica):
+    for x, target, samples, step in _steps(replica):
         try:
             report = train_step(replica, x, target, samples, step, finder.lr)
         except NonFiniteError:
@@ -184,33 +179,27 @@ def _range_test(
     return finder.tried
 
 
-def _describe(
-    plan: TrainingPlan,
-    dataset: Dataset,
-    replica: Replica,
-    comm: Communicator,
-    layers: list[LayerSummary],
-    activation_bytes: int,
-) -> None:
+def _describe(replica: Replica, layers: list[LayerSummary], activation_bytes: int) -> None:
     """Print what would be trained, then time some steps. Collective.
 
     Raises: the errors of a run before its first step.
     """
-    progress = resume.restored(plan.origins, plan.record, replica)
+    settings = replica.settings
+    comm = replica.mesh.world
+    progress = resume.restored(replica)
     if progress is None:
-        comm.on_root(plan.origins.folder.require_free)
+        comm.on_root(settings.origins.folder.require_free)
         replica.strategy.restored(replica.state)
     steps_done = 0 if progress is None else progress.step
     bytes_by_use = comm.allreduce_object(persistent_bytes(replica), _max_by_use)
     bytes_by_use[memory_check.ACTIVATIONS] = activation_bytes
-    comm.on_root(lambda: _print_plan(plan, dataset, replica, layers, bytes_by_use, steps_done))
+    comm.on_root(lambda: _print_plan(replica, layers, bytes_by_use, steps_done))
     step_times_s = [
-        _step_seconds(replica, *inputs)
-        for inputs in itertools.islice(_steps(plan.batching, dataset, replica), TIMED_STEPS)
+        _step_seconds(replica, *inputs) for inputs in itertools.islice(_steps(replica), TIMED_STEPS)
     ]
     with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(step_times_s[1:])]), "max")[0])
-        comm.on_root(lambda: _print_time(step_s, max(0, plan.total_steps - steps_done)))
+        comm.on_root(lambda: _print_time(step_s, max(0, settings.total_steps - steps_done)))
 
 
 def _max_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
@@ -246,28 +235,21 @@ def persistent_bytes(replica: Replica) -> dict[str, int]:
 
 
 def _print_plan(
-    plan: TrainingPlan,
-    dataset: Dataset,
-    replica: Replica,
-    layers: list[LayerSummary],
-    bytes_by_use: dict[str, int],
-    steps_done: int,
+    replica: Replica, layers: list[LayerSummary], bytes_by_use: dict[str, int], steps_done: int
 ) -> None:
     """Print the remarks on options, the layers, the memory and the steps. Call it on rank 0."""
-    per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
-    for remark in plan.record.remarks(
-        replica.mesh.sizes, replica.full_model, dataset, plan.total_steps
-    ):
+    settings = replica.settings
+    for remark in remarks_on(replica):
         log.notice(remark)
     print("\n".join(_table(layers)))
-    for name, text in _facts(plan, dataset, replica, bytes_by_use):
+    for name, text in _facts(replica, bytes_by_use):
         _print_fact(name, text)
-    folder = plan.origins.folder
+    folder = settings.origins.folder
     resumed = ""
     if steps_done:
         source = folder.run_dir if folder.resume == "auto" else folder.resume
         resumed = f", {steps_done:,} of them done, by {source}"
-    _print_fact("steps", f"{plan.total_steps:,} ({per_epoch:,} an epoch{resumed})")
+    _print_fact("steps", f"{settings.total_steps:,} ({settings.per_epoch:,} an epoch{resumed})")
 
 
 def _print_prediction(model: str, dtype: str, need: memory_check.MemoryNeed) -> None:
@@ -350,14 +332,14 @@ def _table(layers: list[LayerSummary]) -> list[str]:
     ]
 
 
-def _facts(
-    plan: TrainingPlan, dataset: Dataset, replica: Replica, by_use: dict[str, int]
-) -> Iterator[tuple[str, str]]:
+def _facts(replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]]:
     """Yield the names and texts of the facts about model, data and ranks."""
+    settings = replica.settings
+    dataset = replica.dataset
     model = f"{replica.full_model.name}, {parts.count_parameters(replica.full_model):,} parameters"
     if replica.base is not None:
         model += f" in adapters and {replica.base.elements:,} frozen ones"
-    yield "model", f"{model}, {plan.compute.dtype}"
+    yield "model", f"{model}, {settings.dtype}"
     yield "memory of a rank", _memory_text(by_use)
 
     shape = " x ".join(map(str, dataset.shape))
@@ -374,7 +356,7 @@ def _facts(
     device_description = device.describe(namespace(replica.params))
     if device_description:
         yield "device", device_description
-    yield "gradients", _gradient_exchange(plan.strategy.name, plan.compression.codec, replica)
+    yield "gradients", _gradient_exchange(settings.strategy, settings.compress, replica)
 
 
 def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
@@ -385,9 +367,9 @@ def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
     if not replica.role.lockstep:
         size = f"{replica.params.nbytes / 2**20:,.1f} MiB"
         return f"not sent: with --strategy {strategy} replicas exchange {size} of parameters"
-    shards = f", --zero {replica.zero}" if replica.zero else ""
+    shards = f", --zero {replica.settings.zero}" if replica.settings.zero else ""
     compression = f", --compress {codec}" if codec != "none" else ""
-    if replica.zero > 1:
+    if replica.settings.zero > 1:
         return f"reduce-scatter while backward computes them{shards}{compression}"
     size = f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB"
     if replica.role.servers:
@@ -395,11 +377,11 @@ def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
 
     if codec != "none":
         collective = f"--compress {codec}"
-    elif replica.zero:
+    elif replica.settings.zero:
         collective = "reduce-scatter"
     else:
         collective = "all-reduce"
-    in_shared_memory = dp.shares_memory and replica.algorithm in ("auto", "node")
+    in_shared_memory = dp.shares_memory and replica.settings.allreduce_algorithm in ("auto", "node")
     transport = "through shared memory" if in_shared_memory else "by messages"
     text = f"{collective} {transport}, {size} in {counted(len(replica.buckets), 'bucket')}"
     if isinstance(replica.executor, Background) and replica.mesh.only_dp:

@@ -14,8 +14,8 @@ import numpy as np
 
 from hpcai.core import strict_json
 from hpcai.errors import UsageError
-from hpcai.train.groups import Outputs
 from hpcai.train.reporting import curve
+from hpcai.train.settings import TrainingSettings
 
 MIN_LR = 1e-7
 MAX_LR = 10.0
@@ -96,13 +96,13 @@ def suggested(tried: list[RateTrial]) -> float | None:
     return None
 
 
-def report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs) -> None:
+def report(tried: list[RateTrial], settings: TrainingSettings) -> None:
     """Print the rates and the suggestion; write find-lr.json, and any plot. On rank 0.
 
     Raises: UsageError if not even the first step had a finite loss.
     """
     rate = suggested(tried)
-    folder = outputs.folder
+    folder = settings.folder
     if not tried:
         raise UsageError(
             f"the loss is not finite even at --lr {MIN_LR:g}; check the data, or begin with other "
@@ -114,18 +114,18 @@ def report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs)
     folder.mkdir(parents=True, exist_ok=True)
     record = {
         "suggestion": rate,
-        "optimizer": optimizer,
-        "batch": batch,
+        "optimizer": settings.optimizer,
+        "batch": settings.batch,
         "tried": [trial._asdict() for trial in tried],
     }
     (folder / "find-lr.json").write_text(
         strict_json.dumps(record, indent=1) + "\n", encoding="utf-8"
     )
     written = [folder / "find-lr.json"]
-    if outputs.plot:
+    if settings.plot:
         written.append(folder / "find-lr.png")
         rates, losses, smoothed = (list(column) for column in zip(*tried, strict=True))
-        title = f"{optimizer}, batch {batch}"
+        title = f"{settings.optimizer}, batch {settings.batch}"
         curve.range_test(rates, losses, smoothed, rate, folder / "find-lr.png", title)
     if rate is None:
         verdict = "no suggestion: the loss does not fall at any rate"

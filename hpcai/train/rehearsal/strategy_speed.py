@@ -15,9 +15,8 @@ from hpcai.reduce import Prediction, best, measure_seconds
 from hpcai.run import signals
 from hpcai.strategies.decentralized.gossip import mix_into, peers
 from hpcai.strategies.decentralized.topology import TOPOLOGIES
-from hpcai.train.groups import StrategySettings
-from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import new_replica
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import auto_compress, memory_check
 
 ROUNDS = {"local:8": 8, "diloco:32": 32}
@@ -55,37 +54,33 @@ class StepTimes(NamedTuple):
     scalar_allreduce_s: float = 0.0
 
 
-def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
+def table(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> str:
     """Return a Markdown table with a step's predicted time for each strategy. Collective.
 
     `python -m hpcai.doctor --strategy` prints it.
 
     Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
-    plan = plan._replace(strategy=StrategySettings("sync", {}))
-    auto_compress.require_plain(plan.compute.dtype, plan.parallelism)
-    memory_check.require(auto_compress.uncompressed(plan), dataset, comm)
-    replica = new_replica(auto_compress.uncompressed(plan), dataset, comm)
+    settings = settings.replace(strategy="sync")
+    auto_compress.require_plain(settings)
+    memory_check.require(settings.with_codec("none"), dataset, comm)
+    replica = new_replica(settings.with_codec("none"), dataset, comm)
     compute_s_by_rank = np.zeros(comm.size)
-    compute_s_by_rank[comm.rank] = auto_compress.local_compute_s(
-        replica, plan.batching.size, dataset, comm
-    )
+    compute_s_by_rank[comm.rank] = auto_compress.local_compute_s(replica)
     compute_s = comm.allgather(compute_s_by_rank).tolist()
-    codec_costs = auto_compress.predicted(
-        plan, replica, dataset, comm, auto_compress.candidates(plan)
-    )
+    codec_costs = auto_compress.predicted(settings, replica, auto_compress.candidates(settings))
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
-    first_round = TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed)
+    first_round = TOPOLOGIES["exp"].round(comm.size, 0, settings.seed)
     neighbors = peers(first_round, comm.rank)
     averaging_s = measure_seconds(
-        comm, partial(comm.allreduce, params, "mean", algorithm=plan.reduction.algorithm)
+        comm, partial(comm.allreduce, params, "mean", algorithm=settings.allreduce_algorithm)
     )
     gossip_s = measure_seconds(comm, partial(mix_into, params, comm, neighbors))
     scalars = np.zeros(2 + signals.COUNT)  # the loss, the targets' weight, and the votes
     scalar_allreduce_s = measure_seconds(comm, partial(comm.allreduce, scalars))
     step_s = predicted(StepTimes(compute_s, codec_costs, averaging_s, gossip_s, scalar_allreduce_s))
     lines = [
-        f"{replica.model.name} on {dataset.name}, batch {plan.batching.size} on "
+        f"{replica.model.name} on {dataset.name}, batch {settings.batch} on "
         f"{counted(comm.size, 'rank')}: {params.nbytes:,} bytes of parameters; a rank computes "
         f"for {1e3 * min(compute_s):.2f} to {1e3 * max(compute_s):.2f} ms",
         "",

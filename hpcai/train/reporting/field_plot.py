@@ -10,8 +10,8 @@ import numpy as np
 
 from hpcai.core import files
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import decode_labels
-from hpcai.data.spec import DataSpec
+from hpcai.data.encoding.preprocessing import decode_labels
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.nn.metrics import escape_mathtext
 from hpcai.parallel.predictor import Predictor
 

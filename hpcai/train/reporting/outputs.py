@@ -5,59 +5,60 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.arguments import require_file
-from hpcai.data.chat import ChatTemplate
-from hpcai.data.text import FILE
-from hpcai.data.tokenizer import folder as tokenizer_folder
+from hpcai.data.language.text import FILE
 from hpcai.errors import UsageError
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.groups import Outputs
+from hpcai.train.settings import TrainingSettings
+
+if TYPE_CHECKING:
+    from hpcai.data.language.chat import ChatTemplate
 
 
-def metrics_path(outputs: Outputs) -> Path:
+def metrics_path(settings: TrainingSettings) -> Path:
     """Return the path of the metrics file."""
-    metrics_file = outputs.monitoring.metrics_file
-    return Path(metrics_file) if metrics_file else outputs.folder / "metrics.jsonl"
+    metrics_file = settings.metrics_file
+    return Path(metrics_file) if metrics_file else settings.folder / "metrics.jsonl"
 
 
-def files(outputs: Outputs) -> list[Path]:
+def files(settings: TrainingSettings) -> list[Path]:
     """Return all files that a run writes, except checkpoints."""
-    folder = outputs.folder
-    if outputs.is_range_test:
+    folder = settings.folder
+    if settings.find_lr:
         paths = [folder / "find-lr.json"]
-        if outputs.plot:
+        if settings.plot:
             paths.append(folder / "find-lr.png")
         return paths
-    paths = [folder / "summary.json", folder / "events.jsonl", metrics_path(outputs)]
-    if outputs.monitoring.textfile:
-        paths.append(Path(outputs.monitoring.textfile))
-    if outputs.trace_file:
-        paths.append(outputs.trace_file)
-    if outputs.plot:
+    paths = [folder / "summary.json", folder / "events.jsonl", metrics_path(settings)]
+    if settings.metrics_textfile:
+        paths.append(Path(settings.metrics_textfile))
+    if settings.trace_file:
+        paths.append(Path(settings.trace_file))
+    if settings.plot:
         paths.append(folder / "loss.png")
-        if outputs.trace_file:
-            paths.append(outputs.trace_file.with_suffix(".png"))
+        if settings.trace_file:
+            paths.append(Path(settings.trace_file).with_suffix(".png"))
     return paths
 
 
-def tensorboard_folder(outputs: Outputs) -> Path:
+def tensorboard_folder(settings: TrainingSettings) -> Path:
     """Return the folder of TensorBoard's event files."""
-    return outputs.folder / "tensorboard"
+    return settings.folder / "tensorboard"
 
 
-def require_packages(outputs: Outputs) -> None:
+def require_packages(settings: TrainingSettings) -> None:
     """Raise UsageError if a package that an option needs is not installed."""
-    outputs.monitoring.require_packages()
+    settings.monitoring.require_packages()
 
 
-def require_writable(outputs: Outputs, origins: Origins) -> None:
+def require_writable(settings: TrainingSettings) -> None:
     """Raise UsageError now for a file that the run could not write later. Call it on rank 0."""
-    weights_folder = hub.folder_of(origins.weights) if origins.weights else None
+    weights_folder = hub.folder_of(settings.weights) if settings.weights else None
     folders = {
-        "--run-dir": origins.folder.run_dir,
-        "--checkpoint-dir": origins.folder.checkpoint_dir,
+        "--run-dir": settings.run_dir,
+        "--checkpoint-dir": settings.checkpoint_dir,
     }
     for name, folder in folders.items():
         if weights_folder and folder and Path(folder).resolve() == weights_folder.resolve():
@@ -65,7 +66,7 @@ def require_writable(outputs: Outputs, origins: Origins) -> None:
                 f"{name} {folder} is the folder of --weights, whose files the run would replace; "
                 "give another one"
             )
-    paths = [Path(os.path.realpath(path)) for path in files(outputs)]
+    paths = [Path(os.path.realpath(path)) for path in files(settings)]
     for i, path in enumerate(paths):
         if path in paths[:i]:
             raise UsageError(
@@ -81,6 +82,8 @@ def tokenizer_files(path: Path | None, template: ChatTemplate | None = None) -> 
     if path is None:
         contents = {}
     elif path.name == FILE:
+        from hpcai.data.tokenizer import folder as tokenizer_folder
+
         contents = tokenizer_folder.read(path.parent)
     else:
         contents = {FILE: path.read_bytes()}

@@ -16,7 +16,7 @@ from hpcai.core import strict_json
 from hpcai.core.version import __version__
 from hpcai.ops import native
 from hpcai.ops.gpu import device
-from hpcai.train.options.record import OptionsRecord
+from hpcai.train.settings import TrainingSettings
 
 PACKAGES = ("numpy", "mpi4py", "numba", "ml_dtypes", "threadpoolctl", "cupy", "torch")
 
@@ -25,12 +25,12 @@ GIT_S = 5.0
 
 
 @functools.lru_cache(maxsize=1)
-def for_options(record: OptionsRecord) -> dict[str, Any]:
+def for_options(settings: TrainingSettings) -> dict[str, Any]:
     """Return the provenance of a run with these options, as JSON.
 
     Only a run's first call takes time.
     """
-    option_values = json.loads(strict_json.dumps(record.by_name()))
+    option_values = json.loads(strict_json.dumps(settings.by_name()))
     recorded = {"options": option_values} | surroundings()
     if option_values["device"] == "cuda":
         recorded["machine"] = recorded["machine"] | {"gpu": _gpu()}

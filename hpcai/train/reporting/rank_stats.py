@@ -20,9 +20,9 @@ import numpy as np
 from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.core.xp import namespace
-from hpcai.monitor import energy, nvidia
+from hpcai.monitor import energy
+from hpcai.strategies import wrappers
 from hpcai.strategies.strategy import find_state
-from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
 
@@ -85,7 +85,11 @@ class RankStats:
         self.folder = folder
         self.due = perf_counter() + INTERVAL_S
         xp = namespace(replica.params)
-        gpus = [] if xp.__name__ != "cupy" else [lambda: nvidia.gpu(xp.cuda.Device().pci_bus_id)]
+        gpus = []
+        if xp is not np:
+            from hpcai.monitor import nvidia
+
+            gpus.append(lambda: nvidia.gpu(xp.cuda.Device().pci_bus_id))
         self.meter = energy.Meter(energy.rapl, *gpus)
         self.energy = dict[str, Any]()
         self.machine = host.boot_id() or os.uname().nodename
@@ -143,7 +147,9 @@ class RankStats:
 
 def residual_norm(replica: Replica) -> float | None:
     """Return the norm of this rank's residual over all buckets; None without error feedback."""
-    compression = find_state(replica.state, CompressionState)
+    if replica.settings.compress == "none":
+        return None
+    compression = find_state(replica.state, wrappers.compressed.CompressionState)
     if compression is None:
         return None
     norms = [reducer.residual_norm(replica.mesh.dp) for reducer in compression.reducers]

@@ -18,7 +18,7 @@ from hpcai.core import strict_json
 from hpcai.core.integers import ceil_div
 from hpcai.core.log import notice
 from hpcai.core.text import counted
-from hpcai.data.dataset import Dataset, constant_score
+from hpcai.data.dataset import constant_score
 from hpcai.monitor import energy
 from hpcai.monitor.event import Kind
 from hpcai.monitor.steps import KEPT_STEPS
@@ -26,19 +26,20 @@ from hpcai.nn import metrics
 from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.step_log import common_fields, read_summary, write_summary
+from hpcai.strategies import wrappers
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
-from hpcai.strategies.wrappers.compressed import CompressionState
+from hpcai.train import reporting
 from hpcai.train.builders.parts import count_parameters
-from hpcai.train.groups import Outputs, ReportSettings
 from hpcai.train.history import Progress
-from hpcai.train.options.record import OptionsRecord
-from hpcai.train.private import accounting, ledger
+from hpcai.train.options import remarks
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import curve, outputs, trace
+from hpcai.train.reporting import outputs, trace
 from hpcai.train.reporting import summary as summaries
+from hpcai.train.reporting.overfitting import describe_overfitting
 from hpcai.train.reporting.rank_stats import RankStats
 from hpcai.train.reporting.stragglers import WaitTimer
+from hpcai.train.settings import TrainingSettings
 
 RECENT_STEPS = 10
 """A run from --weights watches the mean loss of this many steps."""
@@ -59,42 +60,26 @@ class Reporter:
     Every rank makes the same calls; only rank 0 prints and writes.
     """
 
-    def __init__(
-        self,
-        job: Job,
-        settings: ReportSettings,
-        files: Outputs,
-        record: OptionsRecord,
-        dataset: Dataset,
-        replica: Replica,
-        progress: Progress,
-        total: int,
-        per_epoch: int,
-    ):
+    def __init__(self, job: Job, settings: TrainingSettings, replica: Replica, progress: Progress):
         self.job = job
         self.settings = settings
-        self.files = files
-        self.record = record
-        self.dataset = dataset
+        self.dataset = replica.dataset
         self.replica = replica
         self.progress = progress
-        self.total = total
-        self.per_epoch = per_epoch
-        self.folder = files.folder
-        self.metrics_path = outputs.metrics_path(files)
+        self.metrics_path = outputs.metrics_path(settings)
         self.first_step = progress.step
         self.started = perf_counter()
         self.epoch_started = self.started
         self.reports: list[StepReport] = []
         # The last reports of a rank that prints nothing, in case it becomes rank 0.
         self.standby_reports: deque[StepReport] = deque(maxlen=KEPT_STEPS)
-        self.corruptions: list[dict[str, Any]] = []
-        self.checked_steps = 0
         self.waiting = WaitTimer(job.comm, replica.role.servers)
-        self.rank_stats = RankStats(replica, self.folder)
+        self.rank_stats = RankStats(replica, self.settings.folder)
         self.has_warned = False
-        job.options = record.by_name()
-        job.new_line = partial(ProgressLine, total, per_epoch, unit=dataset.unit)
+        job.options = settings.by_name()
+        job.new_line = partial(
+            ProgressLine, settings.total_steps, settings.per_epoch, unit=self.dataset.unit
+        )
 
     @property
     def comm(self) -> Communicator:
@@ -109,10 +94,7 @@ class Reporter:
         Raises: OSError.
         """
         self.job.open_events(changes)
-        remarks = self.record.remarks(
-            self.replica.mesh.sizes, self.replica.full_model, self.dataset, self.total
-        )
-        for remark in remarks:
+        for remark in remarks_on(self.replica):
             self.advise(remark)
 
     def _emit(self, kind: Kind, values: dict[str, Any]) -> None:
@@ -142,12 +124,6 @@ class Reporter:
         if self.comm.rank == 0:
             self.reports += self.standby_reports
             self.standby_reports.clear()
-
-    def corrupted(self, record: dict[str, Any], consequence: str) -> None:
-        """Report silent corruption after which the run goes on."""
-        self.corruptions.append(record)
-        self._emit("corruption", record)
-        self.job.events.warn(f"{record['message']}; {consequence}")
 
     def say(self, text: str) -> None:
         """Print a permanent line on stderr, on rank 0."""
@@ -214,7 +190,7 @@ class Reporter:
         """Return a step as a line of the metrics."""
         return {
             "step": number,
-            "epoch": (number - 1) // self.per_epoch + 1,
+            "epoch": (number - 1) // self.settings.per_epoch + 1,
             "loss": None if self.progress.privacy else report.loss_sum / report.targets,
             "lr": lr,
             # The norm is not finite in a step that f16's loss scaling skipped.
@@ -229,7 +205,8 @@ class Reporter:
         if self.comm.rank != 0:
             return
         number = self.progress.epochs
-        if number == 1 or number % PRINTED_EPOCH_INTERVAL == 0 or self.settings.prints_each_epoch:
+        has_many = "epochs" in (self.settings.auto_options or ())  # as for a small table
+        if number == 1 or number % PRINTED_EPOCH_INTERVAL == 0 or not has_many:
             self.say(self._epoch_line(number, record))
         self.epoch_started = perf_counter()
         self._emit("epoch", record | {"epoch": number})
@@ -239,8 +216,12 @@ class Reporter:
 
     def _epoch_line(self, number: int, record: dict[str, Any]) -> str:
         """Return the line that is printed after an epoch."""
-        fields = [f"epoch {number:>3}/{ceil_div(self.total, self.per_epoch)}"]
+        fields = [
+            f"epoch {number:>3}/{ceil_div(self.settings.total_steps, self.settings.per_epoch)}"
+        ]
         if self.progress.privacy:
+            from hpcai.train.optional.private import accounting
+
             fields.append(f"epsilon {accounting.rounded_up(record['epsilon']):.3f}")
         else:
             fields.append(f"loss {record['loss']:.4f}")
@@ -269,7 +250,7 @@ class Reporter:
             extras: the summary's entries about classes, outputs and the best epoch.
         """
         self.job.events.close_metrics()
-        path = self.folder / "summary.json"
+        path = self.settings.folder / "summary.json"
         made_steps = bool(self.reports) or self.progress.step != self.first_step
         existing = {} if made_steps else read_summary(path)
         if existing.get("steps", -1) >= self.progress.step:
@@ -290,12 +271,12 @@ class Reporter:
         summary = json.loads(strict_json.dumps(self._summary(timelines) | extras))
         write_summary(path, summary)
         self._emit("end", summary)
-        written = [path, self.metrics_path, self.folder / "checkpoints"]
-        if self.files.plot:
+        written = [path, self.metrics_path, self.settings.folder / "checkpoints"]
+        if self.settings.plot:
             written.append(self._plot_losses())
-        if self.files.trace_file:
+        if self.settings.trace_file:
             written += trace.write_outputs(
-                self.files.trace_file, timelines, self.replica, self.files.plot
+                Path(self.settings.trace_file), timelines, self.replica, self.settings.plot
             )
             if not any(timelines.values()):
                 self.say("no step was made, so there is no trace")
@@ -308,11 +289,11 @@ class Reporter:
 
     def _plot_losses(self) -> Path:
         """Write loss.png, and return its path."""
-        path = self.folder / "loss.png"
+        path = self.settings.folder / "loss.png"
         title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
-        unit = curve.loss_unit(self.replica.full_model.loss.name, self.dataset)
+        unit = reporting.curve.loss_unit(self.replica.full_model.loss.name, self.dataset)
         target = self.dataset.target_name
-        curve.plot(self.metrics_path, self.progress.history, path, title, unit, target)
+        reporting.curve.plot(self.metrics_path, self.progress.history, path, title, unit, target)
         return path
 
     @contextlib.contextmanager
@@ -346,20 +327,16 @@ class Reporter:
             "step_ms": 1e3 * self._median("step_s"),
             "comm_ms": 1e3 * self._median("comm_s"),
             "wall_s": perf_counter() - self.started,
-            "options": summaries.options_by_name(self.record),
+            "options": summaries.options_by_name(self.settings),
         }
         samples = sum(report.targets for report in self.reports)
         summary["energy"] = energy.with_rates(
             self.rank_stats.energy, len(self.reports), samples, self.settings.carbon_intensity
         )
-        if self.progress.privacy is not None:
-            summary["privacy"] = ledger.statement(self.progress.privacy)
         if self.replica.base is not None:
             summary["frozen_parameters"] = self.replica.base.elements
         if self.progress.initial_loss is not None:
             summary["initial_test_loss"] = self.progress.initial_loss
-        if self.replica.balance is not None:
-            summary["shares"] = list(self.replica.shares)
         if self.dataset.encoding is not None:
             summary["encoding"] = self.dataset.encoding
         if self.waiting.summary is not None:
@@ -368,15 +345,15 @@ class Reporter:
             summary["bits_per_byte"] = last_epoch["test_loss"] / log(2) / self.dataset.bytes_a_token
         if self.replica.mesh.pp.size > 1 and timelines[0]:
             summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.replica, timelines)
-        if self.settings.is_guarded:
-            summary["guard"] = {
-                "checked_steps": self.checked_steps,
-                "corruptions": self.corruptions,
-            }
         if self.job.recoveries:
             summary["recoveries"] = self.job.recoveries
-        if find_state(self.replica.state, CompressionState) is not None:
-            summary["compression"] = summaries.compression(self.replica)
+        if self.settings.compress != "none":
+            state = find_state(self.replica.state, wrappers.compressed.CompressionState)
+            if state is not None:
+                summary["compression"] = summaries.compression(self.replica)
+        overfitting = describe_overfitting(self.progress.history, self.progress.omitted_epochs + 1)
+        if overfitting and not self.settings.keep_best:
+            summary["overfitting"] = overfitting
         for key in ("weight_norm", "test_mae", "test_rmse", "test_r2"):
             if key in last_epoch:
                 summary[key] = last_epoch[key]
@@ -396,6 +373,20 @@ class Reporter:
             return 0.0
         values: list[float] = [getattr(report, field) for report in self.reports]
         return statistics.median(values)
+
+
+def remarks_on(replica: Replica) -> list[str]:
+    """Return a line for each option that has no effect in this run, or a surprising one."""
+    settings = replica.settings
+    return remarks.at_start(
+        settings,
+        settings.axes,
+        settings.train_samples,
+        settings.per_epoch,
+        settings.total_steps,
+        replica.dataset.validates,
+        [slot.name for slot in replica.full_model.layout.slots],
+    )
 
 
 def _print_sample(text: str) -> None:

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpcai.comm import has_two_levels
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression
-from hpcai.parallel import matrices
-from hpcai.reduce import Sent, node_bytes, sent_bytes
+from hpcai.strategies import wrappers
 from hpcai.strategies.strategy import find_state
-from hpcai.strategies.wrappers.compressed import CompressionState
-from hpcai.strategies.wrappers.redundant import Redundant
 from hpcai.train.options.options import RENAMED
-from hpcai.train.options.record import OptionsRecord
-from hpcai.train.private.accounting import rounded_up
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
+from hpcai.train.settings import TrainingSettings
+
+if TYPE_CHECKING:
+    from hpcai.reduce import Sent
 
 SHOWN_BUCKETS = 8
 """The table lists the compression of at most this many buckets."""
@@ -28,9 +27,9 @@ Row = tuple[str, str]
 """A row of the final table: its name, and its text."""
 
 
-def options_by_name(record: OptionsRecord) -> dict[str, Any]:
+def options_by_name(settings: TrainingSettings) -> dict[str, Any]:
     """Return the options by name, and also by their old names, which programs may still read."""
-    by_name = record.by_name()
+    by_name = settings.by_name()
     return by_name | {old_name: by_name[name] for old_name, name in RENAMED.items()}
 
 
@@ -127,6 +126,8 @@ def _parallelism_rows(summary: dict[str, Any]) -> list[Row]:
 
 def _privacy_row(privacy: dict[str, Any]) -> Row:
     """Return the row of the guarantee, with epsilon rounded up."""
+    from hpcai.train.optional.private.accounting import rounded_up
+
     spent = f"{counted(privacy['steps'], 'step')}, noise multiplier {privacy['noise_multiplier']:g}"
     epsilon = rounded_up(privacy["epsilon"])
     return "privacy", f"epsilon {epsilon:g} at delta {privacy['delta']:g}   ({spent})"
@@ -238,17 +239,20 @@ def compression(replica: Replica) -> dict[str, Any]:
         error feedback, and with ZeRO.
     exact_bytes: what the update sends, such as ZeRO's parameters. Both totals include it.
     """
+    from hpcai.parallel import matrices
+    from hpcai.reduce import Sent, node_bytes, sent_bytes
+
     buckets: list[dict[str, Any]] = []
     dp = replica.mesh.dp
     by_node = has_two_levels(dp.layout)
-    state = find_state(replica.state, CompressionState)
+    state = find_state(replica.state, wrappers.compressed.CompressionState)
     assert state is not None
     buffers = replica.buffers
 
     def sent(call: Sent) -> float:
         return node_bytes(call, dp.layout) if by_node else sent_bytes(call, dp.size)
 
-    collective = "reduce_scatter" if replica.zero else "allreduce"
+    collective = "reduce_scatter" if replica.settings.zero else "allreduce"
     itemsize = buffers.stored.itemsize if replica.role.groups == 1 else 4  # replicas exchange f32
     for i, (span, reducer) in enumerate(zip(state.buckets, state.reducers, strict=True)):
         elements = span.stop - span.start
@@ -258,7 +262,7 @@ def compression(replica: Replica) -> dict[str, Any]:
         else:
             nbytes = sum(map(sent, reducer.cost.calls))
         error = None
-        if not replica.zero and (residual_norm := reducer.residual_norm(dp)) is not None:
+        if not replica.settings.zero and (residual_norm := reducer.residual_norm(dp)) is not None:
             gradient_norm = reducer.encoded_norm(buffers.gradients.flat[span], dp)
             error = residual_norm * state.loss_scale / gradient_norm if gradient_norm else None
         buckets.append(
@@ -271,14 +275,14 @@ def compression(replica: Replica) -> dict[str, Any]:
             }
         )
 
-    gathered_bytes = state.gathered_bytes if replica.zero else 0
+    gathered_bytes = state.gathered_bytes if replica.settings.zero else 0
     if replica.optimizer_name == "muon":  # owners gather momentum shards, and broadcast updates
         hidden = matrices.hidden(replica.model, replica.full_model)
         matrix_bytes = buffers.params.itemsize * sum(math.prod(matrix.shape) for matrix in hidden)
         senders = len(dp.layout.nodes) if by_node else dp.size
-        gathered_bytes += matrix_bytes + (matrix_bytes // senders if replica.zero else 0)
+        gathered_bytes += matrix_bytes + (matrix_bytes // senders if replica.settings.zero else 0)
     exact_bytes = sent(Sent("allgather", gathered_bytes))
-    if mirror := find_state(replica.state, Redundant):
+    if mirror := find_state(replica.state, wrappers.redundant.Redundant):
         exact_bytes += mirror.backup.grads.nbytes
     names = dict.fromkeys(reducer.name for reducer in state.reducers)
     total = {

@@ -14,8 +14,8 @@ from hpcai.core import strict_json
 from hpcai.core.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
+from hpcai.train import reporting
 from hpcai.train.replica import Replica
-from hpcai.train.reporting.curve import set_title
 
 COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
 NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward, weights"}
@@ -97,7 +97,7 @@ def write_outputs(path: Path, timelines: Timelines, replica: Replica, plots: boo
     write(path, timelines, replica)
     if not plots:
         return [path]
-    title = f"{replica.model.name}, {replica.pipeline_schedule}, one step"
+    title = f"{replica.model.name}, {replica.settings.pipeline_schedule}, one step"
     if len(timelines) > MAX_PLOTTED_RANKS:
         title += f", the first {MAX_PLOTTED_RANKS} of {counted(len(timelines), 'rank')}"
     plot(path.with_suffix(".png"), list(timelines.values())[:MAX_PLOTTED_RANKS], title)
@@ -127,7 +127,7 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
         fontsize=8,
     )
     axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)))
-    set_title(axes, title)
+    reporting.curve.set_title(axes, title)
     figure.savefig(path, dpi=130)
     pyplot.close(figure)
 
@@ -175,10 +175,10 @@ def bubbles(replica: Replica, timelines: Timelines) -> tuple[float, float]:
         "W": mean_s["W"] + mean_s["B"] / 2,
     }
     theory = schedules.bubble_in_theory(
-        replica.pipeline_schedule,
+        replica.settings.pipeline_schedule,
         replica.mesh.pp.size,
-        replica.micro_batches,
+        replica.settings.micro_batches,
         seconds,
-        replica.chunks,
+        replica.settings.pipeline_chunks,
     )
     return schedules.bubble(pipeline), theory

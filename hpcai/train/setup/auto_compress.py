@@ -20,10 +20,9 @@ from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state
 from hpcai.train.builders import device
 from hpcai.train.builders.parts import build_model, build_reducers
-from hpcai.train.groups import Parallelism
 from hpcai.train.options.own_name import is_own_codec
-from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Replica, new_replica
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_check
 from hpcai.train.step import cut_micro_batches
 
@@ -56,39 +55,39 @@ TABLE_CODECS = (
 )
 
 
-def candidates(plan: TrainingPlan) -> tuple[str, ...]:
-    """Return the codecs that keep the accuracy under the plan's optimizer."""
-    is_sgd = plan.optimizer.name in ("sgd", "momentum", "nesterov")
+def candidates(settings: TrainingSettings) -> tuple[str, ...]:
+    """Return the codecs that keep the accuracy under the run's optimizer."""
+    is_sgd = settings.optimizer in ("sgd", "momentum", "nesterov")
     return CANDIDATES if is_sgd else advice.SAFE_CODECS
 
 
-def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
+def choose(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> str:
     """Return the codec for --compress auto: the resumed run's, else the best prediction.
 
     Collective.
 
     Rank 0 prints the codec and the reason on stderr.
     """
-    resumed = comm.on_root(lambda: plan.origins.resumed_meta.get("compress"))
+    resumed = comm.on_root(lambda: settings.origins.resumed_meta.get("compress"))
     if resumed is not None and is_own_codec(resumed):  # a checkpoint must not choose code to run
         raise UsageError(
             f"--compress auto: the resumed run had a codec of its own; give --compress {resumed}, "
             "or another codec"
         )
-    if resumed is not None and (plan.parallelism.zero < 2 or resumed in FOR_SHARDS):
+    if resumed is not None and (settings.zero < 2 or resumed in FOR_SHARDS):
         reason = "as in the run that is resumed"
         name = resumed
     elif len(comm.layout.nodes) == 1:
         reason = "there is only one " + ("rank" if comm.size == 1 else "node")
         name = "none"
-    elif plan.parallelism.zero or plan.compute.is_half or plan.compute.device != "cpu":
+    elif settings.zero or settings.is_half or settings.device != "cpu":
         reason = "the fastest in a trial"
-        elements = build_model(plan.model, dataset).layout.size
-        xp = device.library(plan.compute, comm)
-        name = advice.fastest_format(comm, elements, xp, plan.compute.storage_dtype)
+        elements = build_model(settings, dataset).layout.size
+        xp = device.library(settings, comm)
+        name = advice.fastest_format(comm, elements, xp, settings.storage_dtype)
     else:
-        replica = new_replica(uncompressed(plan), dataset, comm)
-        predictions = predicted(plan, replica, dataset, comm, candidates(plan))
+        replica = new_replica(settings.with_codec("none"), dataset, comm)
+        predictions = predicted(settings, replica, candidates(settings))
         del replica  # frees its memory
         best = advice.best(predictions)
         reason = "; ".join(
@@ -101,11 +100,7 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
 
 
 def predicted(
-    plan: TrainingPlan,
-    baseline: Replica,
-    dataset: Dataset,
-    comm: Communicator,
-    names: tuple[str, ...],
+    settings: TrainingSettings, baseline: Replica, names: tuple[str, ...]
 ) -> list[Prediction]:
     """Predict, for each codec, how much longer the exchange of gradients makes a step.
 
@@ -118,44 +113,37 @@ def predicted(
         baseline: a replica without compression.
         names: the codecs.
     """
+    comm = baseline.mesh.world
     largest_bytes = max(F32_BYTES * (bucket.stop - bucket.start) for bucket in baseline.buckets)
-    link = advice.measure_link(comm, largest_bytes, plan.reduction.algorithm)
-    compression = plan.compression._replace(warmup_steps=0)
+    link = advice.measure_link(comm, largest_bytes, settings.allreduce_algorithm)
+    compression = settings.replace(compress_warmup_steps=0)
     sizes = [bucket.stop - bucket.start for bucket in baseline.buckets]
     exact_sums: Sequence[Any] = [exact()] * len(sizes)
     predictions = []
     for name in names:
-        reducers = build_reducers(
-            compression.with_codec(name), baseline.model, baseline.buckets, comm.size
-        )
+        reducers = build_reducers(compression.with_codec(name), baseline.model, baseline.buckets)
         buckets = list(zip(sizes, reducers or exact_sums, strict=True))
         predictions.append(advice.predict(buckets, comm, link)._replace(name=name))
     if not isinstance(baseline.executor, Background) or len(sizes) == 1:
         return predictions
-    backward_s = BACKWARD_FRACTION * computing_s(
-        baseline, plan.batching.size, dataset, comm, steps=5
-    )
+    backward_s = BACKWARD_FRACTION * computing_s(baseline, steps=5)
     return advice.with_overlap(predictions, advice.measure_overlap(comm, largest_bytes), backward_s)
 
 
-def computing_s(
-    replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12
-) -> float:
+def computing_s(replica: Replica, steps: int = 12) -> float:
     """Return the largest `local_compute_s` of all ranks. Collective."""
-    return comm.allreduce_object(local_compute_s(replica, batch, dataset, comm, steps), max)
+    return replica.mesh.world.allreduce_object(local_compute_s(replica, steps), max)
 
 
-def local_compute_s(
-    replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12
-) -> float:
+def local_compute_s(replica: Replica, steps: int = 12) -> float:
     """Return the median seconds of forward, backward and optimizer on this rank's samples.
 
     Changes the replica's parameters and optimizer state. Collective.
     """
-    sample_indices = sharding.shard(
-        np.arange(min(batch, dataset.train_samples)), comm.rank, comm.size
-    )
-    x, target = dataset.source().gather(sample_indices, replica.params.dtype)
+    comm = replica.mesh.world
+    batch = replica.settings.full_batch
+    sample_indices = sharding.shard(np.arange(batch), comm.rank, comm.size)
+    x, target = replica.dataset.source().gather(sample_indices, replica.params.dtype)
     times_s = []
     tiny_lr = 1e-6  # only the update's time matters
     base = find_state(replica.state, Sharded)
@@ -165,7 +153,7 @@ def local_compute_s(
         started = perf_counter()
         replica.pipeline.run(
             replica.plan,
-            cut_micro_batches(x, target, 0, replica.micro_batches),
+            cut_micro_batches(x, target, 0, replica.settings.micro_batches),
             replica.weights,
             replica.gradients,
             1.0 / batch,
@@ -178,21 +166,21 @@ def local_compute_s(
     return statistics.median(times_s[WARMUP_STEPS:])
 
 
-def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
+def table(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> str:
     """Return a Markdown table with the predicted cost of each codec. Collective.
 
     `python -m hpcai.doctor --compress` prints it.
 
     Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
-    require_plain(plan.compute.dtype, plan.parallelism)
-    memory_check.require(plan, dataset, comm)
-    baseline = new_replica(uncompressed(plan), dataset, comm)
-    compute_s = computing_s(baseline, plan.batching.size, dataset, comm)
-    predictions = predicted(plan, baseline, dataset, comm, TABLE_CODECS)
+    require_plain(settings)
+    memory_check.require(settings, dataset, comm)
+    baseline = new_replica(settings.with_codec("none"), dataset, comm)
+    compute_s = computing_s(baseline)
+    predictions = predicted(settings, baseline, TABLE_CODECS)
     sender = "node" if has_two_levels(comm.layout) else "rank"
     lines = [
-        f"{baseline.model.name} on {dataset.name}, batch {plan.batching.size} on "
+        f"{baseline.model.name} on {dataset.name}, batch {settings.batch} on "
         f"{counted(comm.size, 'rank')}: {baseline.buffers.grads.nbytes:,} bytes of gradient in "
         f"{counted(len(baseline.buckets), 'bucket')}; forward, backward and optimizer take "
         f"{1e3 * compute_s:.2f} ms",
@@ -210,7 +198,7 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
             f"{1e3 * step_s:.2f} ms | {baseline_step_s / step_s:.2f}x |"
         )
     best = advice.best(
-        [candidate for candidate in predictions if candidate.name in candidates(plan)]
+        [candidate for candidate in predictions if candidate.name in candidates(settings)]
     )
     if best.name == "none":
         recommendation = "do not compress: no codec that keeps the accuracy is faster"
@@ -219,14 +207,9 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     return "\n".join([*lines, "", f"advice: {recommendation}"])
 
 
-def require_plain(dtype: str, parallelism: Parallelism) -> None:
+def require_plain(settings: TrainingSettings) -> None:
     """Raise UsageError for settings that the predictions do not cover."""
-    if dtype != "f32":
-        raise UsageError(f"predictions are only for f32; leave --dtype {dtype} out")
-    if parallelism.axes.tp * parallelism.axes.pp > 1 or parallelism.zero:
+    if settings.dtype != "f32":
+        raise UsageError(f"predictions are only for f32; leave --dtype {settings.dtype} out")
+    if settings.axes.tp * settings.axes.pp > 1 or settings.zero:
         raise UsageError("predictions are only for data parallelism; leave --mesh and --zero out")
-
-
-def uncompressed(plan: TrainingPlan) -> TrainingPlan:
-    """Return the plan without compression."""
-    return plan._replace(compression=plan.compression.with_codec("none"))

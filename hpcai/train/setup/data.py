@@ -15,22 +15,23 @@ from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm import SHARED_BYTES, Communicator, WorkGroup, broadcast_to_nodes, liveness, votes
 from hpcai.core import progress
-from hpcai.data import arrays, chat, conversations, old_checkpoints, scaled_samples, sources
+from hpcai.core.options import flag
+from hpcai.data import in_memory, language, sources
 from hpcai.data.dataset import Dataset
+from hpcai.data.encoding import old_checkpoints, scaled_samples
+from hpcai.data.encoding.adapting import load_like
 from hpcai.data.fingerprint import Contents, contents, describe_change, with_old_class_numbers
-from hpcai.data.like import load_like
+from hpcai.data.in_memory import arrays
+from hpcai.data.language.text import BYTES, FILE, Tokens, read_tokenizer
 from hpcai.data.options import DataOptions
-from hpcai.data.sparse import SparseRows
-from hpcai.data.stored_tokenizer import load_tokenizer
-from hpcai.data.text import BYTES, FILE, Tokens, read_tokenizer
-from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.train.builders import user_objects
+from hpcai.nn.table import SPARSE
+from hpcai.train import builders
 from hpcai.train.builders.device import arrays_of
 from hpcai.train.checkpoints.identity import TEMPLATE_TIME
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.groups import DataSettings
-from hpcai.train.private import data as private_data
+from hpcai.train.options import own_name
+from hpcai.train.reporting import outputs
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data_files
 
 MAX_RUN_DAYS = 7
@@ -55,29 +56,29 @@ class _Reading(NamedTuple):
     with_settings: bool = False
 
 
-def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Dataset:
+def load(settings: TrainingSettings, comm: Communicator) -> Dataset:
     """Return the data set on all ranks. Collective."""
     if data_files.is_read_together(settings):
-        return data_files.dataset(settings, origins, comm, lambda: load_tokens(settings, origins))
+        return data_files.dataset(settings, comm, lambda: load_tokens(settings))
     return broadcast_dataset(
-        comm, lambda: load_local(settings, origins, comm.rank == 0), function=function_of(settings)
+        comm, lambda: load_local(settings, comm.rank == 0), function=function_of(settings)
     )
 
 
-def function_of(settings: DataSettings) -> str:
+def function_of(settings: TrainingSettings) -> str:
     """Return the name in messages of the user's data function or objects; else empty."""
-    return "" if settings.own is None else f"--data {settings.own}"
+    return f"--data {settings.data}" if own_name.is_own(settings.data) else ""
 
 
-def load_local(settings: DataSettings, origins: Origins, fits_scales: bool = True) -> Dataset:
+def load_local(settings: TrainingSettings, fits_scales: bool = True) -> Dataset:
     """Return the data set on this rank only. A resumed run reads it as it did before.
 
     fits_scales: false on a rank that gets rank 0's scales from `broadcast_dataset`.
     """
-    parent = origins.readable_parent_meta()
-    resumed = origins.readable_resumed_meta()
+    parent = settings.origins.readable_parent_meta()
+    resumed = settings.origins.readable_resumed_meta()
     previous_meta = resumed or parent
-    template = chat_template(settings, origins)
+    template = chat_template(settings)
     template_time = ""
     if template and template.reads_clock:
         template_time = resumed.get(TEMPLATE_TIME) or datetime.now().isoformat(timespec="seconds")
@@ -86,22 +87,22 @@ def load_local(settings: DataSettings, origins: Origins, fits_scales: bool = Tru
         """Return the data set, with its text tokenized in this way."""
         data_options = settings.reading._replace(
             like=old_checkpoints.encoding_of(previous_meta),
-            tokens=load_tokens(settings, origins, reading.with_settings, reading.as_released),
+            tokens=load_tokens(settings, reading.with_settings, reading.as_released),
             template=template and template._replace(now=reading.time),
             as_released=reading.as_released,
         )
         waiting: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
-        if settings.own:
+        if own_name.is_own(settings.data):
             waiting = progress.waiting_for(function_of(settings))
         with waiting:
             dataset = load_like(lambda options: _load(settings, options, fits_scales), data_options)
         return arrays.as_f32(dataset)
 
     reading = _Reading(template_time)
-    if resumed.get("data") and (template or tokenizer(settings, origins)):
-        candidates = [reading, *_legacy_readings(settings, origins, resumed, template_time)]
+    if resumed.get("data") and (template or tokenizer(settings)):
+        candidates = [reading, *_legacy_readings(settings, resumed, template_time)]
         reading, dataset = _match_fingerprint(resumed["data"], read, candidates)
-    elif resumed.get("data") and settings.source.startswith("csv:"):
+    elif resumed.get("data") and settings.data.startswith("csv:"):
         _, dataset = _match_fingerprint(
             resumed["data"], read, [reading, _Reading(as_released=True)]
         )
@@ -115,14 +116,14 @@ def load_local(settings: DataSettings, origins: Origins, fits_scales: bool = Tru
 
 
 def _legacy_readings(
-    settings: DataSettings, origins: Origins, resumed: dict[str, Any], time: str
+    settings: TrainingSettings, resumed: dict[str, Any], time: str
 ) -> Iterator[_Reading]:
     """Yield the ways in which the version that wrote an old checkpoint may have read its data."""
     yield _Reading(time, as_released=True)
-    if not sources.is_chat(settings.source):
+    if not sources.is_chat(settings.data):
         yield _Reading(as_released=True, with_settings=True)
     elif time and TEMPLATE_TIME not in resumed:
-        manifest = Path(origins.resumed_path) / naming.MANIFEST
+        manifest = Path(settings.origins.resumed_path) / naming.MANIFEST
         if manifest.is_file():
             written = datetime.fromtimestamp(manifest.stat().st_mtime)
         else:
@@ -146,38 +147,41 @@ def _match_fingerprint(
     return readings[0], read(readings[0])
 
 
-def _load(settings: DataSettings, reading: DataOptions, fits_scales: bool) -> Dataset:
+def _load(settings: TrainingSettings, reading: DataOptions, fits_scales: bool) -> Dataset:
     """Read the data set.
 
     reading: that of `settings`, with the tokenizer and an earlier run's encoding.
     """
-    if settings.is_private:
+    if settings.private:
+        from hpcai.train.optional.private import data as private_data
+
         return private_data.load(settings, reading)
-    if settings.own is not None:
-        dataset = user_objects.data(settings.own, reading.validation, reading)
-        flags = [flag for flag in settings.table_flags if flag != "--impute"]
+    if own_name.is_own(settings.data):
+        dataset = builders.user_objects.data(settings.data, reading.validation, reading)
+        given = [name for name in sources.TABLE_OPTIONS if getattr(settings, name)]
+        flags = [flag(name) for name in given if name != "impute"]
+        if settings.model in SPARSE:
+            flags.append(f"--model {settings.model}")
         if flags and "columns" not in (dataset.encoding or {}):
             raise UsageError(
-                f"{flags[0]} is for tables, but --data {settings.source} gave "
+                f"{flags[0]} is for tables, but --data {settings.data} gave "
                 "arrays or samples; give (DataFrame, LABEL)"
             )
     else:
-        folder = Path(settings.folder) if settings.folder else None
-        dataset = sources.load_dataset(settings.source, folder, reading)
+        folder = Path(settings.data_dir) if settings.data_dir else None
+        dataset = sources.load_dataset(settings.data, folder, reading)
     if not fits_scales:
         return dataset
-    if settings.for_own_model and not reading.impute and "sampled" not in (reading.like or {}):
+    if settings.own_model and not reading.impute and "sampled" not in (reading.like or {}):
         return dataset
     dataset = scaled_samples.fit_encoding(arrays.with_flat_labels(dataset), reading)
-    return (
-        dataset
-        if reading.like
-        else arrays.standardize_if_needed(dataset, reading.impute, reading.convolves)
-    )
+    if reading.like:
+        return dataset
+    return arrays.standardize_if_needed(dataset, reading.impute, reading.convolves)
 
 
 def load_tokens(
-    settings: DataSettings, origins: Origins, with_settings: bool = False, as_released: bool = False
+    settings: TrainingSettings, with_settings: bool = False, as_released: bool = False
 ) -> Tokens:
     """Return the run's tokenizer: that of --tokenizer, else of the resumed run, else of --weights.
 
@@ -185,17 +189,17 @@ def load_tokens(
         with_settings, as_released: see data.text.of_file.
     Raises: CheckpointError, UsageError.
     """
-    path = tokenizer(settings, origins)
+    path = tokenizer(settings)
     if path is None:
-        data = settings.source
+        data = settings.data
         is_text_file = sources.form_of(data) == "text" and not sources.uses_loader(data)
-        if is_text_file and origins.weights and hub.folder_of(origins.weights):
-            vocab_size = finding.newest(origins.weights).described.inputs.classes
-            return load_tokenizer(origins.weights, vocab_size)
+        if is_text_file and settings.weights and hub.folder_of(settings.weights):
+            vocab_size = finding.newest(settings.weights).described.inputs.classes
+            return language.stored_tokenizer.load_tokenizer(settings.weights, vocab_size)
         return BYTES
 
     # The checkpoint that the tokenizer belongs to, if any, knows the model's vocabulary.
-    source = origins.weights or ("" if settings.tokenizer else str(path.parent))
+    source = settings.weights or ("" if settings.tokenizer else str(path.parent))
     vocab_size = 0
     stored = None
     with contextlib.suppress(CheckpointError):  # a new run has no checkpoint yet
@@ -213,6 +217,8 @@ def load_tokens(
 
 def _is_copy(copy: Path, original: Path) -> bool:
     """Return whether a tokenizer.json equals another, verbatim or with its settings resolved."""
+    from hpcai.data.tokenizer import folder as tokenizer_folder
+
     content = copy.read_bytes()
     if content == original.read_bytes():
         return True
@@ -220,14 +226,14 @@ def _is_copy(copy: Path, original: Path) -> bool:
     return content == resolved.get(original.name)
 
 
-def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
+def tokenizer(settings: TrainingSettings) -> Path | None:
     """Return the path of the run's tokenizer.json; None if tokens are bytes.
 
     Raises: UsageError if --tokenizer has none.
     """
-    if sources.form_of(settings.source) != "text":
+    if sources.form_of(settings.data) != "text":
         return None
-    stored = _resumed_file(origins, FILE)
+    stored = _resumed_file(settings, FILE)
     if settings.tokenizer is not None:
         named = Path(settings.tokenizer)
         for path in (named, named / FILE):
@@ -236,66 +242,75 @@ def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
         raise UsageError(f"--tokenizer {named} is not a file, nor a folder with a {FILE}")
     if stored:
         return stored
-    if sources.uses_loader(settings.source):
-        beside_data = Path(sources.place_of(settings.source, settings.folder)) / FILE
+    if sources.uses_loader(settings.data):
+        beside_data = Path(sources.place_of(settings.data, settings.data_dir)) / FILE
         if beside_data.is_file():
             return beside_data
-    if origins.weights:
-        return finding.find_file(finding.newest(origins.weights).path, FILE)
+    if settings.weights:
+        return finding.find_file(finding.newest(settings.weights).path, FILE)
     return None
 
 
-def _resumed_file(origins: Origins, name: str) -> Path | None:
+def tokenizer_files(settings: TrainingSettings) -> dict[str, bytes]:
+    """Return the files of the run's tokenizer and chat template, by name."""
+    return outputs.tokenizer_files(tokenizer(settings), chat_template(settings))
+
+
+def _resumed_file(settings: TrainingSettings, name: str) -> Path | None:
     """Return a file that the resumed run keeps in its folder or beside its checkpoints, or None."""
-    if origins.folder.resume == "never":
+    if settings.resume == "never":
         return None
-    if origins.folder.resume == "auto":
-        in_run_dir = Path(origins.folder.run_dir) / name
+    if settings.resume == "auto":
+        in_run_dir = settings.folder / name
         if in_run_dir.is_file():
             return in_run_dir
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
         # A run on bytes has no tokenizer, even if one happens to lie in a folder above it.
-        trained_on_bytes = origins.resumed_meta.get("inputs", {}).get("classes") == BYTES.size
-        resumed = origins.resumed_path
+        trained_on_bytes = (
+            settings.origins.resumed_meta.get("inputs", {}).get("classes") == BYTES.size
+        )
+        resumed = settings.origins.resumed_path
         if resumed and not trained_on_bytes:
             return finding.find_file(resumed, name)
     return None
 
 
-def chat_template(settings: DataSettings, origins: Origins) -> chat.ChatTemplate | None:
+def chat_template(settings: TrainingSettings) -> language.chat.ChatTemplate | None:
     """Return the chat template of a run on conversations; None for other data.
 
     It is the resumed run's, else that of --tokenizer or --weights, else a plain one.
 
     Raises: CheckpointError, UsageError.
     """
-    if not sources.is_chat(settings.source):
+    if not sources.is_chat(settings.data):
         return None
-    resumed = origins.resumed_path
+    resumed = settings.origins.resumed_path
     if resumed:
-        stored = _resumed_file(origins, chat.TEMPLATE_FILE)
+        stored = _resumed_file(settings, language.chat.TEMPLATE_FILE)
         if not stored:
-            stored = _resumed_file(origins, chat.CONFIG_FILE)
-        template = chat.find(resumed)
+            stored = _resumed_file(settings, language.chat.CONFIG_FILE)
+        template = language.chat.find(resumed)
         if not template and stored:
-            template = chat.in_folder(stored.parent)
+            template = language.chat.in_folder(stored.parent)
         if template:
             return template
     if settings.tokenizer:
-        path = tokenizer(settings, origins)
+        path = tokenizer(settings)
         if path and path.name == FILE:
-            template = chat.in_folder(path.parent)
+            template = language.chat.in_folder(path.parent)
             if template:
                 return template
     eos_ids: list[int] = []
-    if origins.weights:
-        source = finding.newest(origins.weights)
-        template = chat.find(source.path)
+    if settings.weights:
+        source = finding.newest(settings.weights)
+        template = language.chat.find(source.path)
         if template:
             return template
         eos_ids = list(source.described.inputs.eos_token_ids)
-    tokens = load_tokens(settings, origins)
-    return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(eos_ids[:1]))
+    tokens = load_tokens(settings)
+    return language.conversations.plain_template(
+        tokens.decode(tokens.begin), tokens.decode(eos_ids[:1])
+    )
 
 
 def broadcast_dataset(
@@ -332,7 +347,7 @@ def broadcast_dataset(
             name: (array.shape, array.dtype) for name, array in arrays_of(dataset).items()
         }
         is_sparse = dataset.samples is not None and all(
-            isinstance(part, SparseRows) for part in dataset.samples
+            isinstance(part, in_memory.sparse.SparseRows) for part in dataset.samples
         )
         return dataset._replace(samples=None, **specs), dataset.samples is not None, is_sparse
 

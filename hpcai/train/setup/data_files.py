@@ -17,16 +17,16 @@ from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.core.options import flag
 from hpcai.core.text import name_list
-from hpcai.data import old_checkpoints, sources
+from hpcai.data import sources
 from hpcai.data.dataset import Dataset
+from hpcai.data.encoding import old_checkpoints
+from hpcai.data.encoding.spec import NEXT
 from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents
+from hpcai.data.language.text import BYTES, FILE, Tokens, require_one_vocabulary
 from hpcai.data.options import DataOptions
-from hpcai.data.spec import NEXT
-from hpcai.data.text import BYTES, FILE, Tokens, require_one_vocabulary
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.groups import DataSettings
 from hpcai.train.options import own_name
+from hpcai.train.settings import TrainingSettings
 
 if TYPE_CHECKING:
     from hpcai.data.loading.file_source import FileSource
@@ -77,14 +77,14 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
     return options | loader_options
 
 
-def is_read_together(settings: DataSettings) -> bool:
+def is_read_together(settings: TrainingSettings) -> bool:
     """Return whether the data are read through loaders. Raises: UsageError, as `loaders_in`."""
-    loaders = loaders_in(own_name.value_of(settings.own))
-    return bool(loaders) or sources.uses_loader(settings.source)
+    loaders = loaders_in(own_name.value_of(settings.data))
+    return bool(loaders) or sources.uses_loader(settings.data)
 
 
 def dataset(
-    settings: DataSettings, origins: Origins, comm: Communicator, tokens: Callable[[], Tokens]
+    settings: TrainingSettings, comm: Communicator, tokens: Callable[[], Tokens]
 ) -> Dataset:
     """Return a data set that the ranks read together. Collective.
 
@@ -96,13 +96,13 @@ def dataset(
     from hpcai.data.loading import fitting, listing, training
     from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
 
-    loaders = loaders_in(own_name.value_of(settings.own))
-    tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
+    loaders = loaders_in(own_name.value_of(settings.data))
+    tokenizer = functools.cache(tokens) if sources.form_of(settings.data) == "text" else None
     vocabulary = 0
     if tokenizer:
-        vocabulary = comm.on_root(lambda: _vocabulary(settings, origins.weights, tokenizer()))
+        vocabulary = comm.on_root(lambda: _vocabulary(settings, tokenizer()))
     resumed, parent = comm.on_root(
-        lambda: (origins.readable_resumed_meta(), origins.readable_parent_meta())
+        lambda: (settings.origins.readable_resumed_meta(), settings.origins.readable_parent_meta())
     )
     warnings: list[str] = []
 
@@ -137,10 +137,10 @@ def dataset(
             label=",".join(name + NEXT for name in axes["targets"]), task="regression"
         )
     options = fitting.FileOptions(
-        name=own_name.short_name(settings.source),
-        dtype=settings.loader.dtype,
+        name=own_name.short_name(settings.data),
+        dtype=settings.compute_dtype.type,
         reading=reading,
-        for_own_model=settings.for_own_model,
+        for_own_model=settings.own_model,
         numbers_only=bool(loaders),
     )
     result = training.dataset_of(parts, options, tokenizer)
@@ -191,30 +191,30 @@ def _with_stored_files(
     return open_splits(rule)
 
 
-def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> int:
+def _vocabulary(settings: TrainingSettings, tokens: Tokens) -> int:
     """Return the number of tokens that token files may use.
 
     Raises: UsageError without their tokenizer.
     """
     if tokens is BYTES:
         raise UsageError(
-            f"--data {settings.source}: expected the tokenizer that made the files; give "
+            f"--data {settings.data}: expected the tokenizer that made the files; give "
             "--tokenizer FILE"
         )
     # The token files, --tokenizer and --weights must share a vocabulary.
-    paths: list[Path | None] = [Path(sources.place_of(settings.source, settings.folder)) / FILE]
+    paths: list[Path | None] = [Path(sources.place_of(settings.data, settings.data_dir)) / FILE]
     if settings.tokenizer:
         named = Path(settings.tokenizer)
         paths.append(named / FILE if named.is_dir() else named)
-    if weights:
+    if settings.weights:
         with contextlib.suppress(CheckpointError):
-            paths.append(finding.find_file(finding.newest(weights).path, FILE))
+            paths.append(finding.find_file(finding.newest(settings.weights).path, FILE))
     require_one_vocabulary(paths)
     return tokens.size
 
 
 def _open(
-    settings: DataSettings,
+    settings: TrainingSettings,
     comm: Communicator,
     vocabulary: int,
     rule: str,
@@ -243,11 +243,11 @@ def _open(
     from hpcai.data.loading.storage import Storage
 
     ranks = WorkGroup(comm)
-    memory_bytes = loader.memory_limit(settings.loader.memory, ranks)
-    ignored = tuple(settings.reading.ignore)
+    memory_bytes = loader.memory_limit(settings.data_memory, ranks)
+    ignored = tuple(settings.ignore_columns)
     reading = ReadOptions(
         memory_bytes // 2,
-        skip_broken=settings.loader.skip_broken,
+        skip_broken=settings.skip_broken,
         ignore=ignored,
         as_table=True,
         listing=rule,
@@ -255,13 +255,13 @@ def _open(
     )
     if vocabulary:
         reading = reading._replace(
-            context=settings.reading.context, token_dtype=encoders.token_dtype(vocabulary)
+            context=settings.context, token_dtype=encoders.token_dtype(vocabulary)
         )
-    places = listing.source_paths(sources.place_of(settings.source, settings.folder))
+    places = listing.source_paths(sources.place_of(settings.data, settings.data_dir))
     indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
-    holds_out = settings.reading.validation is not None or not held_out.has_test_files(indexes)
+    holds_out = settings.validation is not None or not held_out.has_test_files(indexes)
     divided = ranks.share(divide) if holds_out else divide()
     train, *others = feed.make_feeds(divided, ranks, memory_bytes)
     return [
@@ -272,7 +272,7 @@ def _open(
 
 def _sources_of_loaders(
     loaders: Sequence[Loader],
-    settings: DataSettings,
+    settings: TrainingSettings,
     comm: Communicator,
     rule: str,
     warnings: list[str],
@@ -285,7 +285,7 @@ def _sources_of_loaders(
         raise UsageError(
             "expected loaders of the ranks that train; give fit and the loaders the same comm"
         )
-    if settings.reading.ignore:
+    if settings.ignore_columns:
         raise UsageError("ignore_columns: expected none with loaders; give each loader ignore=")
     if loaders[0].feed.index.format.options.context:
         raise UsageError(
@@ -300,7 +300,7 @@ def _sources_of_loaders(
             listed = listed.replace(index, listed.ranks)
         intact = survey.drop_broken(listed, warnings)
         parts.append(FileSource(intact, loader.decoder.steps, loader.workers, loader.window))
-    if settings.reading.validation is None:
+    if settings.validation is None:
         return parts
     # Hold out the validation samples from the training loader's.
     train, test, *_ = parts

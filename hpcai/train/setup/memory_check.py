@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai import reduce
 from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
@@ -21,16 +22,14 @@ from hpcai.core.choices import unmet_requirements
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.nn import lora
+from hpcai.nn.table import LANGUAGE
 from hpcai.ops.gpu import device
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel import mesh as meshes
-from hpcai.reduce import WITHOUT_RESIDUAL
 from hpcai.strategies import named as strategies
 from hpcai.train.builders import device as placement
 from hpcai.train.builders import parts
-from hpcai.train.groups import Compute, ModelSettings, RobustSettings
-from hpcai.train.plan import TrainingPlan
+from hpcai.train.settings import TrainingSettings
 
 ACTIVATIONS = "activations, about"
 """The key of `MemoryNeed.by_use` under which a dry run adds its estimate."""
@@ -82,42 +81,46 @@ class MemoryNeed(NamedTuple):
     by_use: dict[str, int]
 
 
-def require(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> None:
+def require(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> None:
     """Raise UsageError, on all ranks, if a node's ranks need more than is free. Collective."""
-    problem = shortage(plan, predict_with_samples(plan, dataset, comm), comm)
+    problem = shortage(settings, predict_with_samples(settings, dataset, comm), comm)
     if problem:
         raise UsageError(problem)
 
 
-def predict(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> MemoryNeed:
+def predict(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> MemoryNeed:
     """Return a rank's memory without activations. Allocates no parameters. Collective."""
-    elements, largest, states = comm.on_root(lambda: _count_parameters(plan, dataset))
-    axes = plan.parallelism.axes
+    elements, largest, states = comm.on_root(lambda: _count_parameters(settings, dataset))
+    axes = settings.axes
     # initial values are drawn on the host, so a GPU does not hold them
-    on_host = placement.library(plan.compute, comm) is np
-    by_use = _bytes_by_use(plan, elements, largest if on_host else 0, axes, states)
-    if plan.lora is not None:
-        frozen_elements = comm.on_root(lambda: parts.build_model(plan.model, dataset).layout.size)
+    on_host = placement.library(settings, comm) is np
+    by_use = _bytes_by_use(settings, elements, largest if on_host else 0, axes, states)
+    if settings.lora_rank:
+        frozen_elements = comm.on_root(lambda: parts.build_model(settings, dataset).layout.size)
         by_use["frozen parameters"] = _frozen_bytes(
-            plan.compute, frozen_elements, axes, on_host and plan.lora.shares_base
+            settings, frozen_elements, axes, on_host and not settings.is_elastic
         )
         elements += frozen_elements
     return MemoryNeed(elements, states, by_use)
 
 
-def predict_with_samples(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> MemoryNeed:
+def predict_with_samples(
+    settings: TrainingSettings, dataset: Dataset, comm: Communicator
+) -> MemoryNeed:
     """As `predict`, with the samples that the first step will load beside a model on the host.
 
     Collective.
     """
-    need = predict(plan, dataset, comm)
+    need = predict(settings, dataset, comm)
     pending = dataset.source().pending_bytes()
-    if pending and placement.library(plan.compute, comm) is np:
+    if pending and placement.library(settings, comm) is np:
         need.by_use[SAMPLES] = pending
     return need
 
 
-def _frozen_bytes(compute: Compute, elements: int, axes: meshes.Sizes, shared: bool) -> int:
+def _frozen_bytes(
+    settings: TrainingSettings, elements: int, axes: meshes.Sizes, shared: bool
+) -> int:
     """Return a rank's share of the frozen parameters of a LoRA run.
 
     shared: whether a node holds one copy.
@@ -125,12 +128,12 @@ def _frozen_bytes(compute: Compute, elements: int, axes: meshes.Sizes, shared: b
     sharing_ranks = axes.tp * axes.pp
     if shared:
         sharing_ranks *= axes.dp
-    return elements * compute.storage_dtype.itemsize // sharing_ranks
+    return elements * settings.storage_dtype.itemsize // sharing_ranks
 
 
-def shortage(plan: TrainingPlan, need: MemoryNeed, comm: Communicator) -> str:
+def shortage(settings: TrainingSettings, need: MemoryNeed, comm: Communicator) -> str:
     """Return an error message if a pool is too small for its ranks; else "". Collective."""
-    xp = placement.library(plan.compute, comm)
+    xp = placement.library(settings, comm)
     rank_bytes = sum(need.by_use.values())
     local_pools = pools() if xp is np else [_device_pool(xp)]
     # A process's own limit matters only if it is too low. Leaving it out keeps the table as short
@@ -145,7 +148,7 @@ def shortage(plan: TrainingPlan, need: MemoryNeed, comm: Communicator) -> str:
                 f"{need.elements:,} parameters{activations} do not fit into memory: "
                 f"{counted(ranks, 'rank needs', 'ranks need')} at least {_gb(ranks * rank_bytes)} "
                 f"GB, and {_gb(pool.free)} GB are free in {pool.name}. "
-                f"{_advice(plan, ranks, need)}"
+                f"{_advice(settings, ranks, need)}"
             )
     return ""
 
@@ -161,28 +164,30 @@ def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _Po
     return merged
 
 
-def full_model_fits(plan: TrainingPlan, dataset: Dataset) -> bool:
+def full_model_fits(settings: TrainingSettings, dataset: Dataset) -> bool:
     """Return whether each rank of this node could hold the full model in the free memory."""
-    elements, largest, states = _count_parameters(plan, dataset)
-    frozen_elements = parts.build_model(plan.model, dataset).layout.size if plan.lora else 0
-    rank_bytes = needed(plan, elements, largest, meshes.Sizes(), states)
-    rank_bytes += _frozen_bytes(plan.compute, frozen_elements, meshes.Sizes(), shared=False)
+    elements, largest, states = _count_parameters(settings, dataset)
+    frozen_elements = parts.build_model(settings, dataset).layout.size if settings.lora_rank else 0
+    rank_bytes = needed(settings, elements, largest, meshes.Sizes(), states)
+    rank_bytes += _frozen_bytes(settings, frozen_elements, meshes.Sizes(), shared=False)
     node_bytes = launch().local_size * rank_bytes
     return all(node_bytes <= pool.free for pool in pools())
 
 
-def needed(plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, states: int) -> int:
+def needed(
+    settings: TrainingSettings, elements: int, largest: int, axes: meshes.Sizes, states: int
+) -> int:
     """Return the bytes that a rank needs at least.
 
     Args:
         elements, largest: the sizes of the full model and of its largest array.
         states: the number of arrays of optimizer state.
     """
-    return sum(_bytes_by_use(plan, elements, largest, axes, states).values())
+    return sum(_bytes_by_use(settings, elements, largest, axes, states).values())
 
 
 def _bytes_by_use(
-    plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, states: int
+    settings: TrainingSettings, elements: int, largest: int, axes: meshes.Sizes, states: int
 ) -> dict[str, int]:
     """Return a lower bound of a rank's bytes, by their use.
 
@@ -191,32 +196,40 @@ def _bytes_by_use(
     """
     local_elements = elements / (axes.tp * axes.pp)
     shard_elements = local_elements / axes.dp
-    zero = plan.parallelism.zero
-    codec = plan.compression.codec
-    storage_itemsize = plan.compute.storage_dtype.itemsize
-    compute_itemsize = plan.compute.compute_dtype.itemsize
+    zero = settings.zero
+    codec = settings.compress
+    storage_itemsize = settings.storage_dtype.itemsize
+    compute_itemsize = settings.compute_dtype.itemsize
     strategy_arrays = strategies.extra_arrays(
-        plan.strategy.name, plan.strategy.values, codec, plan.compute.dtype
+        settings.strategy, settings.strategy_values, codec, settings.dtype
     )
 
     # Mixed precision adds f32 master parameters, and f32 copies of unsharded 16-bit arrays.
     optimizer_itemsize = states * compute_itemsize
     f32_copies = 0
-    if plan.compute.is_half:
+    if settings.is_half:
         optimizer_itemsize += F32_BYTES
-        if zero < 3 and plan.compute.device == "cpu":
+        if zero < 3 and settings.device == "cpu":
             f32_copies += 1  # of the parameters
         if zero < 2:
             f32_copies += 1  # of the gradients
 
     if codec == "reproducible":
         compression_itemsize = INT64_BYTES  # the fixed-point sums
-    elif codec not in (*WITHOUT_RESIDUAL, "auto") and plan.compression.error_feedback and zero < 2:
+    elif (
+        codec not in ("none", "auto")
+        and codec not in reduce.WITHOUT_RESIDUAL
+        and not settings.no_error_feedback
+        and zero < 2
+    ):
         compression_itemsize = F32_BYTES  # the residuals
     else:
         compression_itemsize = 0
 
-    has_mirrors = plan.failures.mirrors_shards and zero and axes.dp > 1
+    robust_arrays = 0
+    if settings.robust:  # a center, and a running mean
+        robust_arrays = settings.robust.startswith("centered") + bool(settings.robust_momentum)
+    has_mirrors = settings.redundancy and zero and axes.dp > 1
     initial_bytes = min(largest, local_elements) * F64_BYTES  # drawn in f64, an array at a time
     if zero == 3:
         initial_bytes += local_elements * compute_itemsize
@@ -230,33 +243,24 @@ def _bytes_by_use(
         "buffers": local_elements * F32_BYTES * f32_copies,
         "compression": local_elements * compression_itemsize,
         "strategy": local_elements * compute_itemsize * strategy_arrays,
-        "robust rule": local_elements * compute_itemsize * _robust_arrays(plan.robust),
+        "robust rule": local_elements * compute_itemsize * robust_arrays,
         "copies of shards": shard_elements * (states + 1) * compute_itemsize if has_mirrors else 0,
         "initial values": initial_bytes,
     }
     return {use: int(size) for use, size in by_use.items()}
 
 
-def _robust_arrays(robust: RobustSettings | None) -> int:
-    """Return how many parameter-sized arrays --robust keeps."""
-    if robust is None:
-        return 0
-    has_center = robust.rule.startswith("centered")
-    has_momentum = bool(robust.momentum)
-    return int(has_center) + int(has_momentum)
-
-
-def out_of_memory(model: ModelSettings, steps: int, error: MemoryError) -> UsageError:
+def out_of_memory(settings: TrainingSettings, steps: int, error: MemoryError) -> UsageError:
     """Return the error for a run whose memory ran out after this many steps."""
-    advice = ", ".join([*_fewer_activations(model), "more ranks"])
+    advice = ", ".join([*_fewer_activations(settings), "more ranks"])
     return UsageError(
         f"memory ran out after {counted(steps, 'step')} ({error}). What helps: {advice}"
     )
 
 
-def _fewer_activations(model: ModelSettings) -> list[str]:
+def _fewer_activations(settings: TrainingSettings) -> list[str]:
     remedies = ["a smaller --batch", "more --micro-batches"]
-    if model.is_language:
+    if settings.model in LANGUAGE:
         remedies.append("--recompute")
     return remedies
 
@@ -299,36 +303,38 @@ def _group_key(group: Path) -> str:
     return f"{status.st_dev} {status.st_ino}"
 
 
-def _count_parameters(plan: TrainingPlan, dataset: Dataset) -> tuple[int, int, int]:
+def _count_parameters(settings: TrainingSettings, dataset: Dataset) -> tuple[int, int, int]:
     """Return three counts: trained parameters, the largest array's elements, optimizer arrays."""
-    model = parts.build_model(plan.model, dataset)
-    if plan.lora is not None:
-        model = lora.adapted(model, plan.lora.adapters)
+    model = parts.build_model(settings, dataset)
+    if settings.lora_rank:
+        from hpcai.nn import lora
+
+        model = lora.adapted(model, settings.adapters)
     largest = max((slot.stop - slot.start for slot in model.layout.slots), default=0)
-    xp = placement.library_of(plan.compute.device)
+    xp = placement.library_of(settings.device)
     # The state of a single parameter shows how many arrays the optimizer keeps.
-    state = parts.build_optimizer(plan.optimizer, model, xp).init(xp.zeros(1, np.float32))
+    state = parts.build_optimizer(settings, model, xp).init(xp.zeros(1, np.float32))
     return model.layout.size, largest, len(state)
 
 
-def _advice(plan: TrainingPlan, ranks: int, need: MemoryNeed) -> str:
+def _advice(settings: TrainingSettings, ranks: int, need: MemoryNeed) -> str:
     """Return the advice after a shortage. `ranks` is the number of ranks that share the pool."""
-    remedies = _fewer_activations(plan.model) if ACTIVATIONS in need.by_use else []
+    remedies = _fewer_activations(settings) if ACTIVATIONS in need.by_use else []
     remedies.append("a smaller model")
     if SAMPLES in need.by_use:
         remedies.append(
             f"a smaller --data-memory (a rank caches {_gb(need.by_use[SAMPLES])} GB of samples)"
         )
-    if plan.origins.weights and not plan.lora:
+    if settings.weights and not settings.lora_rank:
         remedies.append("--lora-rank 8")
-    zero = plan.parallelism.zero
-    row = OPTIMIZERS.get(plan.optimizer.name)
+    zero = settings.zero
+    row = OPTIMIZERS.get(settings.optimizer)
     forbids_zero = row is not None and unmet_requirements(row.requires, {"zero": 3})
-    if plan.parallelism.axes.dp > 1 and zero < 3 and not forbids_zero and plan.strategy.is_sync:
+    if settings.axes.dp > 1 and zero < 3 and not forbids_zero and settings.is_sync:
         remedies.append("--zero 3" if zero == 2 else f"--zero {zero + 1} to 3")
     if need.states:
         remedies.append("--optimizer sgd")
-    if plan.model.is_language:
+    if settings.model in LANGUAGE:
         remedies.append("a --mesh with more tp or pp")
     remedies.append("more memory" if ranks == 1 else "fewer ranks on a node")
     return f"What helps: {', '.join(remedies)}"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcai.checkpoint import boxes, bundle
+from hpcai.checkpoint import boxes
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import schedule
@@ -82,6 +82,8 @@ def runs(replica: Replica) -> list[ArrayRun]:
     if dp.rank == 0:
         untrained = replica.untrained.to_save()
         if untrained:
+            from hpcai.checkpoint import bundle
+
             local_runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(untrained)))
     return local_runs
 

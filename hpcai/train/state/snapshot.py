@@ -11,14 +11,16 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from hpcai.comm import Transport, gpu_memory, pinned
+from hpcai.comm import Transport, gpu_memory
 from hpcai.comm import gpu_streams as streams
 from hpcai.core.xp import Array
-from hpcai.run.tracked.arrays import copy_array
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.state.untrained import UntrainedState
+
+if TYPE_CHECKING:
+    from hpcai.comm import pinned
 
 COPIES_LABEL = "the copies for a checkpoint"
 """Names the copies in the error message if a GPU does not finish them."""
@@ -44,6 +46,8 @@ class Snapshot:
 
     def pin(self, buffer: Array | None) -> None:
         """Pin this buffer in place of the previous one, so that a GPU can copy into it directly."""
+        from hpcai.comm import pinned
+
         if buffer is not self._buffer:
             self._buffer = buffer
             self._pinned = None if buffer is None else pinned.Pinned(self._xp.cuda.runtime, buffer)
@@ -95,7 +99,7 @@ def _wait(event: Any, arrays: list[Array], pinning: pinned.Pinned | None) -> Non
 
     `pinning` keeps the buffer pinned until then, even if a recovery replaces the replica.
     """
-    streams.use_as_helper(arrays[0].device)  # type: ignore[attr-defined]
+    streams.use_as_helper(arrays[0].device)
     event.synchronize()
     arrays.clear()
 
@@ -114,6 +118,8 @@ class Undo:
 
     def save(self, step: int, entries: list[PersistentArray]) -> None:
         """Copy the state with which step `step` begins."""
+        from hpcai.run.tracked.arrays import copy_array
+
         early = [entry for entry in entries if entry.early]
         previous_copies = (
             self._before if len(self._before) == len(early) else [(None, None)] * len(early)

@@ -14,12 +14,12 @@ from hpcai.reduce import residuals
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.strategies.wrappers.compressed import residual_spans
 from hpcai.train.builders import device
-from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Decided, Replica, new_replica
+from hpcai.train.settings import TrainingSettings
 
 
 def rebuild_replica(
-    plan: TrainingPlan,
+    settings: TrainingSettings,
     dataset: Dataset,
     comm: Communicator,
     old: Replica | None,
@@ -37,10 +37,10 @@ def rebuild_replica(
     Raises: RankFailed.
     """
     base = None if old is None else old.base
-    gpu = device.gpu_after_failure(plan.compute, comm, joins=old is None)
+    gpu = device.gpu_after_failure(settings, comm, joins=old is None)
     bucket_bytes = _bucket_bytes(old, comm)
     fresh = new_replica(
-        plan.for_ranks(comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu
+        settings.for_ranks(comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu
     )
     carry_over(old, fresh, alive)
     if joined:

@@ -15,11 +15,9 @@ import contextlib
 import operator
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator, Mapping
-from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import bundle
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator
 from hpcai.core import log
@@ -34,16 +32,7 @@ from hpcai.nn.untrained import (
     fits,
     reconfigured_names,
 )
-from hpcai.reduce import digest
-
-
-class UntrainedRules(NamedTuple):
-    """The features of a run that change how ranks share these arrays."""
-
-    is_sync: bool = True
-    is_guarded: bool = False
-    is_robust: bool = False
-    is_private: bool = False
+from hpcai.train.settings import TrainingSettings
 
 
 class UntrainedState:
@@ -60,21 +49,21 @@ class UntrainedState:
         self,
         access: StateAccess,
         constants: Mapping[str, Array],
-        rules: UntrainedRules,
+        settings: TrainingSettings,
         dp: Communicator,
     ):
         self.access = access
         self.constants = constants
         self.source = 0
         self.changing = set[str]()
-        self._rules = rules
+        self._settings = settings
         self._dp = dp
         self._has_stepped = False
         # The values that this rank has seen the model write.
         self._written = set[str]()
         # The digests that the values outside `changing` had when all ranks were given them.
         self._digests = dict[str, str]()
-        self._constant_digests = _digests(constants) if rules.is_guarded else {}
+        self._constant_digests = _digests(constants) if settings.guard else {}
         # For --guard: the (version, digest) of each changing value after the last pass, and the
         # values whose bits have changed since without a write.
         self._after_last_pass = dict[str, tuple[Hashable, str]]()
@@ -95,7 +84,7 @@ class UntrainedState:
 
     def after_step(self) -> None:
         """Synchronize the values that the step has written, with --strategy sync. Collective."""
-        if not self.exists or not self._rules.is_sync:
+        if not self.exists or not self._settings.is_sync:
             return
         if self._has_stepped:
             self._share_changing()
@@ -121,7 +110,7 @@ class UntrainedState:
             name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks)
         )
         newly_found = sorted(found - self.changing)
-        if self._rules.is_private and self._dp.rank == 0 and newly_found:
+        if self._settings.private and self._dp.rank == 0 and newly_found:
             log.warn(
                 f"the model writes {name_list(newly_found)}; no noise protects such values, so "
                 "with --private checkpoints lack them"
@@ -135,7 +124,7 @@ class UntrainedState:
         two ranks.
         """
         return (
-            self._rules.is_guarded
+            self._settings.guard
             and self._has_stepped
             and ranks == 1
             and not name.endswith(SERIALIZED)
@@ -144,7 +133,7 @@ class UntrainedState:
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         """Record the model's writes within this context, so that the guard does not flag them."""
-        if not self._rules.is_guarded:
+        if not self._settings.guard:
             yield
             return
         self._detect_bit_flips()
@@ -175,6 +164,8 @@ class UntrainedState:
 
     def _versions_and_digests(self) -> dict[str, tuple[Hashable, str]]:
         """Return the version and the digest of each changing array."""
+        from hpcai.reduce import digest
+
         versions = self.access.versions()
         arrays = self.access.read(self.changing & versions.keys())
         return {name: (versions[name], digest(array)) for name, array in arrays.items()}
@@ -208,7 +199,7 @@ class UntrainedState:
 
     def to_save(self) -> dict[str, Array]:
         """Return the model's state for a checkpoint."""
-        left_out = self.changing if self._rules.is_private else set()
+        left_out = self.changing if self._settings.private else set()
         return self.access.read(set(self.access.names()) - left_out)
 
     def read(self, checkpoint: CheckpointReader, resumes: bool) -> dict[str, Array]:
@@ -218,6 +209,8 @@ class UntrainedState:
             resumes: False for --weights.
         Raises: CheckpointError if the checkpoint is damaged.
         """
+        from hpcai.checkpoint import bundle
+
         if self._dp.rank:
             return {}
         stored = bundle.untrained_of(checkpoint)
@@ -262,10 +255,10 @@ class UntrainedState:
 
         Collective.
         """
-        if not self.changing or self._dp.size == 1 or self._rules.is_private:
+        if not self.changing or self._dp.size == 1 or self._settings.private:
             return
         local = self.access.read(self.changing)
-        shared = self._medians(local) if self._rules.is_robust else self._from_source(self.changing)
+        shared = self._medians(local) if self._settings.robust else self._from_source(self.changing)
         # A value with the shape of a rank's batch belongs to that rank.
         matching = {
             name: array
@@ -273,11 +266,13 @@ class UntrainedState:
             if name not in local or fits(name, array, local[name])
         }
         self.access.write(matching)
-        if self._rules.is_guarded:
+        if self._settings.guard:
             self._after_last_pass = self._versions_and_digests()
 
     def _from_source(self, names: Collection[str]) -> dict[str, Array]:
         """Return the source's values of these names. Collective."""
+        from hpcai.checkpoint import bundle
+
         dp = self._dp
         if dp.size == 1:
             return {}
@@ -292,6 +287,8 @@ class UntrainedState:
 
         For a serialized value, return the most frequent one.
         """
+        from hpcai.checkpoint import bundle
+
         gathered = [
             bundle.unpack(packed) for packed in self._dp.allgather_object(bundle.pack(local))
         ]
@@ -311,4 +308,6 @@ class UntrainedState:
 
 
 def _digests(arrays: Mapping[str, Array]) -> dict[str, str]:
+    from hpcai.reduce import digest
+
     return {name: digest(array) for name, array in arrays.items()}

@@ -104,7 +104,7 @@ def test_arrays_of_other_libraries_are_compared_by_their_bits(library):
 
 
 def test_slow_work_runs_while_the_ranks_keep_calling(monkeypatch):
-    monkeypatch.setattr("hpcai.comm.watchdog.patience.HEARTBEAT_S", 0.001)
+    monkeypatch.setattr("hpcai.comm.watchdog.heartbeat.HEARTBEAT_S", 0.001)
 
     def program(comm):
         def work():

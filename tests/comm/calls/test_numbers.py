@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.checking import habits
+from hpcai.comm.checking import hints
 from hpcai.errors import RankMismatch
 
 NUMBERS = [
@@ -103,7 +103,7 @@ def test_habits_get_advice():
             AttributeError, match="no bcast, which is mpi4py's name; use comm.broadcast_object"
         ):
             comm.bcast(1)
-        assert not any(hasattr(comm, name) for name in habits.MPI4PY_NAMES)
+        assert not any(hasattr(comm, name) for name in hints.MPI4PY_NAMES)
 
     threads.run(2, program)
 

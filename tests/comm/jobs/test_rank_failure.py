@@ -13,10 +13,9 @@ from hpcai.comm.jobs import job, rank_failure
 from hpcai.comm.jobs.rank_failure import Membership, training_ranks
 from hpcai.comm.watchdog import timeouts, watch
 from hpcai.errors import RankFailed, UsageError
-from hpcai.run.job import Job
-from hpcai.run.settings import RunSettings
-from hpcai.run.signals import no_votes
 from hpcai.train import loop
+from hpcai.train.optional.elastic import recover
+from hpcai.train.options import parser
 from tests.support.clock import Clock
 
 
@@ -24,39 +23,26 @@ class Waited(np.ndarray):
     """An array that tells of its end."""
 
 
-def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
+def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch, tmp_path):
     """The rest of a long message may still arrive in them, after the recovery too."""
     seen = {}
     steps = []
+    original = loop._step
 
-    def after_step(training):
-        run.advance(training.progress.step, no_votes())
-        if training.progress.step == 0 and "array" not in seen:
+    def step(training):
+        if not seen:
             array = np.zeros(1 << 20, np.uint8).view(Waited)
             seen["array"] = weakref.ref(array)
             raise RankFailed("as if")
-
-    def step(training):
         steps.append(seen["array"]() is not None)
-        training.progress.step += 1
+        original(training)
 
-    monkeypatch.setattr(loop, "after_step", after_step)
     monkeypatch.setattr(loop, "_step", step)
-    monkeypatch.setattr(loop, "finish", lambda training: SimpleNamespace(_replace=lambda comm: {}))
-    monkeypatch.setattr(loop.recover, "recover", lambda training: None)
-    monkeypatch.setattr(timeouts, "survive_timeouts", lambda: None)
-    run = Job(threads.alone(), RunSettings(None))
-    training = SimpleNamespace(
-        job=run,
-        in_script=False,
-        failures=SimpleNamespace(elastic="shrink", is_elastic=True),
-        membership=Membership(None, 2),
-        comm=run.comm,
-        progress=SimpleNamespace(step=0, privacy=None),
-        total_steps=2,
-        bind_source=lambda: None,
-    )
-    assert loop._train_with_recovery(training) == {}
+    monkeypatch.setattr(recover, "prepare", lambda settings, comm: Membership(comm.transport, 1))
+    monkeypatch.setattr(recover, "recover", lambda training: None)
+    monkeypatch.setattr(timeouts, "survive_timeouts", lambda *_: None)
+    options = parser.from_values({"elastic": "shrink", "steps": 2, "run_dir": tmp_path})
+    loop.fit(options, threads.alone())
     assert steps == [True, False]
 
 

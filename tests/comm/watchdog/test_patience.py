@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.watchdog import patience
-from hpcai.comm.watchdog.patience import SlowWork
+from hpcai.comm.watchdog import heartbeat
+from hpcai.comm.watchdog.heartbeat import SlowWork
 from hpcai.core import progress
 from hpcai.errors import RankFailed, StallError
 from tests.support.clock import Clock
@@ -19,7 +19,7 @@ from tests.support.clock import Clock
 @pytest.fixture
 def clock(monkeypatch):
     """A clock by which no thread uses the processor."""
-    clock = Clock(monkeypatch, patience, progress)
+    clock = Clock(monkeypatch, heartbeat, progress)
     clock.pthread_getcpuclockid = time.pthread_getcpuclockid
     clock.clock_gettime_ns = lambda clock_id: 7
     return clock
@@ -28,7 +28,7 @@ def clock(monkeypatch):
 @pytest.fixture(params=["here", "on a thread"])
 def run(request, monkeypatch):
     """A function that runs work in one of the two ways, and returns it."""
-    monkeypatch.setattr(patience, "HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(heartbeat, "HEARTBEAT_S", 0.001)
 
     def run(comm, work, activity="loading"):
         slow = SlowWork(comm, work, 300, activity)
@@ -42,7 +42,7 @@ def run(request, monkeypatch):
 
 
 def work_until(condition):
-    assert patience.is_working()
+    assert heartbeat.is_working()
     while not condition():
         progress.advance()
         time.sleep(0.001)
@@ -57,13 +57,13 @@ def test_an_error_cancels_only_named_work_of_other_ranks(run, activity):
 
         slow = run(comm, work, activity)
         assert slow.failure[0] == 1
-        assert not patience.is_working()
+        assert not heartbeat.is_working()
         with contextlib.suppress(ZeroDivisionError):
             return slow.result()
 
     assert threads.run(3, program) == [None if activity else "finished", None, None]
     assert not progress.canceled
-    assert not patience._scheduler.running
+    assert not heartbeat._scheduler.running
 
 
 def test_a_failed_meeting_cancels_the_work(run):
@@ -151,6 +151,6 @@ def test_short_work_costs_one_vote_and_no_heartbeat(clock):
 @pytest.mark.parametrize("rank, until_s, warnings", [(0, 59, 0), (0, 61, 1), (1, 61, 0)])
 def test_a_wait_pauses_ever_longer_and_warns_once(clock, capsys, rank, until_s, warnings):
     comm = SimpleNamespace(rank=rank, allreduce_object=lambda *vote: sum(clock.naps) > until_s)
-    patience.wait(comm, lambda seconds: bool(rank) or clock.sleep(seconds), "still writing")
+    heartbeat.wait(comm, lambda seconds: bool(rank) or clock.sleep(seconds), "still writing")
     assert clock.naps[:9] == [0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.05, 0.05]
     assert capsys.readouterr().err.count("still writing, 60 s later") == warnings

@@ -335,12 +335,12 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
     """Not a second time while it tells the others that it ends."""
     program = tmp_path / "program.py"
     program.write_text(
-        "import os, sys, time\nimport hpcai\nfrom hpcai.train import __main__, step_functions\n"
-        "inner = step_functions.train_step\n"
+        "import os, sys, time\nimport hpcai\nfrom hpcai.train import __main__, loop\n"
+        "inner = loop.train_step\n"
         "def late(*arguments):\n"
         "    if hpcai.init().rank == 1: time.sleep(1000)\n"
         "    return inner(*arguments)\n"
-        "step_functions.train_step = late\nsys.exit(__main__.main())\n"
+        "train_step = late\nsys.exit(__main__.main())\n"
     )
     process = start(
         2,

@@ -10,8 +10,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from hpcai.data.dataset import hold_out
+from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import decode_labels
 from hpcai.data.table import formats, reader
 from hpcai.errors import DataError
 from tests.data.frame import Frame

@@ -10,8 +10,8 @@ import pytest
 
 from hpcai.data import sources
 from hpcai.data.dataset import hold_out
+from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.options import ADVICE
-from hpcai.data.preprocessing import decode_labels
 from hpcai.data.table import columns, csv_text, featurize
 from hpcai.errors import DataError
 from hpcai.train.options import parser

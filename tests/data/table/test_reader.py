@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.data import dataset, files, sources
-from hpcai.data.preprocessing import MAX_CLASSES, fit_scale
+from hpcai.data.encoding.preprocessing import MAX_CLASSES, fit_scale
 from hpcai.data.table import columns, csv_text, featurize, reader
 from hpcai.errors import DataError
 

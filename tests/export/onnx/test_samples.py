@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.data.preprocessing import fit_scale
+from hpcai.data.encoding.preprocessing import fit_scale
 
 pytest.importorskip("onnx")
 from hpcai.export.onnx import graph, samples

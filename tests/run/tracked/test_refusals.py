@@ -75,7 +75,7 @@ def test_state_that_one_rank_cannot_save_is_refused_by_its_path(tmp_path, value,
         (lambda comm: hpcai.sharded(3), "got a single value"),
         (
             lambda comm: hpcai.sharded([random.Random(0)]),
-            "x[0]: sharded expected arrays or nests of them, got Random",
+            "x[0]: sharded expected arrays or pytrees of them, got Random",
         ),
         (
             lambda comm: hpcai.per_rank(1) if comm.rank else 1,
@@ -109,7 +109,7 @@ class Record:
         (lambda comm: print, "x[1]: expected state that can be saved"),
         (
             lambda comm: Record(1.0),
-            "x[1]: expected only arrays, plain values and nests of them to be added",
+            "x[1]: expected only arrays, plain values and pytrees of them to be added",
         ),
     ],
 )

@@ -11,7 +11,6 @@ from hpcai.data import sharding
 from hpcai.strategies.decentralized.local_sgd import fragment_layout
 from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state
-from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch
 from tests.train.planned import load, new_replica
@@ -157,7 +156,6 @@ def test_streaming_matches_a_single_process_reference(tmp_path, every, count, de
         for step in range(steps):
             x, target, batch = load_batch(
                 dataset,
-                from_options.batching(chosen),
                 replica,
                 step,
                 np.empty((30, dataset.x_train.shape[-1])),

@@ -20,8 +20,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.data import idx, sources
+from hpcai.data import sources
 from hpcai.data.dataset import Dataset
+from hpcai.data.in_memory import idx
 from hpcai.data.table import reader
 from tests.support.fuzz_inputs import damage
 from tests.support.fuzz_inputs.kind import Kind

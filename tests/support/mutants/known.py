@@ -43,7 +43,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "BITS = 47",
     ): "one bit more than is promised; sums stay below 2**63",
     (
-        "hpcai/data/preprocessing.py",
+        "hpcai/data/encoding/preprocessing.py",
         "_GROUP = 1 << 20",
         "_GROUP = 1 << 21",
     ): "how much is done at a time",
@@ -157,7 +157,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "self.look: Callable[[], float] = lambda: 0.4",
     ): "how often it looks whether it is told what to look at, in the first instants",
     (
-        "hpcai/data/preprocessing.py",
+        "hpcai/data/encoding/preprocessing.py",
         "MAX_DEVIATIONS = 1e15",
         "MAX_DEVIATIONS = 2000000000000000.0",
     ): "a bound between what is odd and what is not, of which no digit is promised",

@@ -14,7 +14,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.remote import RemoteStore
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.comm import threads
-from hpcai.comm.watchdog import patience
+from hpcai.comm.watchdog import heartbeat
 from hpcai.errors import CheckpointError, Preempted
 from hpcai.run import saving, signals
 from hpcai.run.job import Job
@@ -368,7 +368,7 @@ def test_a_signal_during_the_start_ends_the_run_after_a_step(tmp_path, monkeypat
 
 
 def test_a_slow_disk_gets_one_warning(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(patience, "WARN_AFTER_S", 0.0)
+    monkeypatch.setattr(heartbeat, "WARN_AFTER_S", 0.0)
     lines = []
 
     def slow():

@@ -6,8 +6,9 @@ import pytest
 
 import hpcai
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
-from hpcai.train import loop, step_functions
+from hpcai.train import loop
 from hpcai.train.checkpoints import undo
+from hpcai.train.optional.private import budget
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -48,13 +49,13 @@ def earlier(tmp_path_factory):
 
 
 STAGES = {
-    "tokenizer": ("outputs.write_tokenizer", UsageError("refused")),
-    "schedule": ("parts.build_schedule", UsageError("refused")),
-    "reports": ("Reporter.open", UsageError("refused")),
-    "later checkpoints": ("Job.leave_branch", CheckpointError("refused")),
-    "first evaluation": ("before_first_step", DataError("refused")),
-    "first batch": ("step_functions.load_batch", DataError("refused")),
-    "memory": ("step_functions.train_step", MemoryError()),
+    "tokenizer": ("start.outputs.write_tokenizer", UsageError("refused")),
+    "buffer": ("Training.allocate", UsageError("refused")),
+    "reports": ("resume.changed", UsageError("refused")),
+    "later checkpoints": ("start.Job.leave_branch", CheckpointError("refused")),
+    "first evaluation": ("start.before_first_step", DataError("refused")),
+    "first batch": ("load_batch", DataError("refused")),
+    "memory": ("train_step", MemoryError()),
 }
 """What a run does between moving an earlier run aside and the end of its first step, and how each
 part can refuse.
@@ -63,7 +64,7 @@ part can refuse.
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.long_except("schedule", "reports")
+@pytest.mark.long_except("buffer", "reports")
 def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monkeypatch, stage):
     folder = shutil.copytree(earlier, tmp_path / "run")
     before = contents(tmp_path)
@@ -95,8 +96,8 @@ def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
     if layout != "new folder":
         fit(folder, **({} if layout == "first tensorboard" else options))
     before = contents(tmp_path)
-    monkeypatch.setattr(step_functions, "train_step", raising(MemoryError()))
-    monkeypatch.setattr(loop.budget, "private_step", raising(MemoryError()))
+    monkeypatch.setattr(loop, "train_step", raising(MemoryError()))
+    monkeypatch.setattr(budget, "private_step", raising(MemoryError()))
     with pytest.raises(UsageError, match="memory"):
         fit(folder, 1, **options)
     assert contents(tmp_path) == before
@@ -143,7 +144,7 @@ def test_a_run_that_fails_keeps_its_files(earlier, tmp_path, monkeypatch, name, 
 
 
 def test_the_refusal_is_shown_even_if_the_folder_cannot_be_restored(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(step_functions, "load_batch", raising(DataError("broken sample")))
+    monkeypatch.setattr(loop, "load_batch", raising(DataError("broken sample")))
     monkeypatch.setattr(undo, "_moves_back", raising(OSError("no space")))
     with pytest.raises(DataError, match="broken sample"):
         fit(tmp_path, 1)
@@ -171,7 +172,7 @@ def test_a_refused_run_leaves_a_metrics_file_of_another_name_as_it_was(tmp_path,
     metrics = tmp_path / "losses.jsonl"
     fit(tmp_path / "run", metrics_file=str(metrics))
     before = metrics.read_bytes()
-    monkeypatch.setattr(step_functions, "load_batch", raising(DataError("refused")))
+    monkeypatch.setattr(loop, "load_batch", raising(DataError("refused")))
     with pytest.raises(DataError):
         fit(tmp_path / "run", metrics_file=str(metrics))
     assert metrics.read_bytes() == before != b""

@@ -11,7 +11,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.train.builders.device import gpu_after_failure
-from hpcai.train.planning import from_options
+from hpcai.train.settings import TrainingSettings
 from tests.support import device
 from tests.support.command import ulfm
 from tests.train.elastic.runs import FLAGS, parameters, struck
@@ -42,7 +42,7 @@ def test_survivors_keep_their_gpus_and_replacements_take_free_ones(
     def program(comm):
         with cupy.cuda.Device(current[comm.rank]):
             return gpu_after_failure(
-                from_options.compute(chosen), comm, joins=comm.rank >= len(survivors)
+                TrainingSettings.of(chosen), comm, joins=comm.rank >= len(survivors)
             )
 
     assert threads.run(len(current), program) == expected

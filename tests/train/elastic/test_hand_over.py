@@ -24,8 +24,8 @@ from hpcai.strategies.decentralized import local_sgd
 from hpcai.strategies.parameter_server.asynchronous import AsyncServerState
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.train.builders import parts
-from hpcai.train.elastic import recover
 from hpcai.train.loop import fit
+from hpcai.train.optional.elastic import recover
 from tests.train.elastic.test_diverged_replicas import SOFTMAX, reference
 from tests.train.test_loop import final, options
 

@@ -9,13 +9,13 @@ import subprocess
 import pytest
 
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
-from hpcai.train.private import ledger
+from hpcai.train.optional.private import ledger
 from tests.support.command import end, start, ulfm
 
 PROGRAM = """
 import os, sys
 from hpcai.train.__main__ import main
-from hpcai.train.private import step
+from hpcai.train.optional.private import step
 
 mean, calls = step.noisy_mean_into, []
 

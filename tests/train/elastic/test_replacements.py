@@ -14,7 +14,7 @@ from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.core import handlers
 from hpcai.ops import native
 from hpcai.train.checkpoints import resume
-from hpcai.train.elastic import join
+from hpcai.train.optional.elastic import join
 from tests.support.command import children, console_script, end, start, trains, ulfm, wait_for
 from tests.test_main import MODEL, PACKAGE, add_checkout
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck

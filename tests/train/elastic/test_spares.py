@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from hpcai.train.elastic import spares
+from hpcai.train.optional.elastic import spares
 from hpcai.train.setup import memory_check
 from tests.support.command import environment
 from tests.train import planned
@@ -16,7 +16,7 @@ import sys
 from hpcai.comm import threads
 from hpcai.train import epoch
 from tests.train import planned
-from hpcai.train.elastic import spares
+from hpcai.train.optional.elastic import spares
 from hpcai.train.options.parser import parse
 from tests.train.planned import new_replica
 chosen = parse(["--hidden", "24", "--batch", "64", "--elastic", "shrink", "--strategy", sys.argv[1]])

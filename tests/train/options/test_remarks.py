@@ -505,7 +505,9 @@ def test_unused_patterns_are_named():
 
 
 def test_steps_that_f16_skips_are_counted(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("hpcai.data.array_scales.input_scales", lambda x, impute: {})
+    monkeypatch.setattr(
+        "hpcai.data.encoding.array_scales.input_scales", lambda x, impute, is_forced: {}
+    )
     x = np.random.default_rng(0).normal(size=(40, 2, 1)) * 1e4
     chosen = {"steps": 3, "dtype": "f16", "hidden": (8,), "run_dir": tmp_path}
     threads.run(1, lambda comm: hpcai.fit("mlp", (x, x[:, 0, 0] > 0), comm, **chosen))

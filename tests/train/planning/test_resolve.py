@@ -16,7 +16,8 @@ from hpcai.parallel.mesh import Sizes
 from hpcai.train import loop
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
-from hpcai.train.planning import files, from_options
+from hpcai.train.planning import files
+from hpcai.train.settings import TrainingSettings
 from tests.train import planned
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -123,7 +124,9 @@ def test_a_resumed_run_searches_its_checkpoint_once_to_plan_and_once_to_restore(
 
 
 def test_a_checkpoint_that_was_written_before_the_lock_was_taken_is_seen(tmp_path):
-    origins = from_options.origins(parser.parse(["--run-dir", str(tmp_path), "--resume", "auto"]))
+    origins = TrainingSettings.of(
+        parser.parse(["--run-dir", str(tmp_path), "--resume", "auto"])
+    ).origins
     assert origins.resumed is None
     for steps in (1, 2):
         fit(tmp_path, "--steps", str(steps), "--resume", "auto")
@@ -150,9 +153,9 @@ def test_a_plan_has_resolved_values_and_reaches_a_new_rank_unchanged():
         ]
     )
     plan = planned.plan_of(options, sources.digits(), ranks=4)
-    assert (plan.total_steps, plan.lr.peak, plan.parallelism.axes) == (30, 1e-3, Sizes(dp=4))
+    assert (plan.total_steps, plan.lr, plan.axes) == (30, 1e-3, Sizes(dp=4))
     assert pickle.loads(pickle.dumps(plan)) == plan
-    assert plan.for_ranks(2).strategy.values["servers"] == 1
-    assert plan.for_ranks(1).strategy.is_sync
-    assert plan.failures.mirrors_shards
-    assert not plan.for_ranks(1).failures.mirrors_shards
+    assert plan.for_ranks(2).servers == 1
+    assert plan.for_ranks(1).is_sync
+    assert plan.redundancy
+    assert not plan.for_ranks(1).redundancy

@@ -5,7 +5,7 @@ import threading
 import numpy as np
 import pytest
 
-from hpcai.train.private import randomness
+from hpcai.train.optional.private import randomness
 
 
 @pytest.fixture

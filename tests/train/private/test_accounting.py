@@ -3,7 +3,7 @@
 import pytest
 
 from hpcai.errors import UsageError
-from hpcai.train.private import accounting
+from hpcai.train.optional.private import accounting
 
 dp = pytest.importorskip("dp_accounting")
 

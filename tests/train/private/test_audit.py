@@ -16,9 +16,9 @@ from hpcai.comm import threads
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.nn import clipping
+from hpcai.train.optional.private import accounting, randomness, step
+from hpcai.train.optional.private.step import Mechanism
 from hpcai.train.options import parser
-from hpcai.train.private import accounting, randomness, step
-from hpcai.train.private.step import Mechanism
 from tests.train.planned import new_replica
 
 pytest.importorskip("dp_accounting")

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.data import text
 from hpcai.data.dataset import take
+from hpcai.data.language import text
 from hpcai.data.options import DataOptions
 from hpcai.errors import DataError
+from hpcai.train.optional.private import data
 from hpcai.train.options import parser
-from hpcai.train.planning import from_options
-from hpcai.train.private import data
+from hpcai.train.settings import TrainingSettings
 
 WORDS = ["?", "a", "b", "c", "d", "healthy", "very", "ill", "é"]
 LINE = "a b c d\n"
@@ -26,7 +26,7 @@ def load(folder, content):
     (folder / "text.txt").write_text(content)
     options = parser.from_values({"model": "gpt", "data": f"text:{folder}/text.txt", "context": 4})
     return data.load(
-        from_options.data(options),
+        TrainingSettings.of(options),
         DataOptions(context=4, tokens=text.BYTES._replace(encode=encode, size=len(WORDS))),
     )
 

@@ -16,7 +16,7 @@ from hpcai.export.__main__ import main as export
 from hpcai.registry import copying
 from hpcai.shrink.methods import METHODS
 from hpcai.shrink.smaller import smaller
-from hpcai.train.private import accounting
+from hpcai.train.optional.private import accounting
 from tests.train.private.test_models import tiny
 from tests.train.private.test_runs import NOISE, fit
 

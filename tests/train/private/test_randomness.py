@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.train.private import randomness
+from hpcai.train.optional.private import randomness
 
 stats = pytest.importorskip("scipy.stats")
 pytestmark = pytest.mark.slow

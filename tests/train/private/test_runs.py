@@ -15,10 +15,10 @@ import hpcai
 from hpcai.checkpoint import finding
 from hpcai.errors import CheckpointError, DataError, Preempted, UsageError
 from hpcai.nn import clipping
+from hpcai.train.optional.private import accounting, budget, ledger, step
 from hpcai.train.options import parser, privacy
 from hpcai.train.options.options import Options
 from hpcai.train.planning.files import read_options
-from hpcai.train.private import accounting, budget, ledger, step
 from tests.support.pages import with_this_python
 from tests.train.elastic.test_hand_over import train_and_lose
 

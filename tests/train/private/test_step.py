@@ -9,9 +9,9 @@ from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.nn import models
+from hpcai.train.optional.private import step
+from hpcai.train.optional.private.step import Mechanism
 from hpcai.train.options import parser
-from hpcai.train.private import step
-from hpcai.train.private.step import Mechanism
 from hpcai.train.state.arrays import full_layout
 from tests.nn.test_per_sample import ALL_SETTINGS, clipped, one_by_one
 from tests.train import planned

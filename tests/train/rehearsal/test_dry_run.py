@@ -13,11 +13,11 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.__main__ import main
-from hpcai.train.planning import from_options
 from hpcai.train.planning.files import read_options
 from hpcai.train.rehearsal import dry_run, lr_finder
 from hpcai.train.rehearsal.lr_finder import RangeTest, RateTrial, suggested
 from hpcai.train.reporting import curve
+from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_check
 from tests.train import mine, planned
 from tests.train.test_loop import options, train
@@ -371,7 +371,7 @@ def test_the_range_test_begins_with_the_given_weights(tmp_path, monkeypatch):
 
 def test_a_range_test_without_a_finite_loss_is_refused(tmp_path):
     with pytest.raises(UsageError, match="the loss is not finite even at --lr"):
-        lr_finder.report([], "adam", 8, from_options.outputs(options(tmp_path, "--find-lr")))
+        lr_finder.report([], "adam", 8, TrainingSettings.of(options(tmp_path, "--find-lr")))
 
 
 def test_a_range_test_is_plotted_without_a_suggestion(tmp_path):

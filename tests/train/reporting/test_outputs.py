@@ -8,17 +8,17 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.train import step_functions
+from hpcai.train import loop
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.planning import from_options
 from hpcai.train.reporting import outputs
+from hpcai.train.settings import TrainingSettings
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
 def require_writable(options):
-    outputs.require_writable(from_options.outputs(options), from_options.origins(options))
+    outputs.require_writable(TrainingSettings.of(options))
 
 
 def folder(path):
@@ -107,7 +107,7 @@ def test_unwritable_outputs_are_refused_before_the_first_step(tmp_path, monkeypa
     if "--plot" in flags:
         pytest.importorskip("matplotlib")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(step_functions, "train_step", lambda *a: pytest.fail("a step was made"))
+    monkeypatch.setattr(loop, "train_step", lambda *a: pytest.fail("a step was made"))
     make(tmp_path / name)
     before = {path: content for path, content in contents(tmp_path).items() if content is not None}
     options = parser.parse(["--run-dir", "run", "--hidden", "8", "--steps", "2", *flags])

@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.train import step_functions
+from hpcai.train import loop
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.reporting import stragglers, summary
@@ -27,7 +27,7 @@ class Counted(threading.local):
 @pytest.fixture
 def late(monkeypatch):
     """By a made-up clock each step takes STEP_S, of which the other ranks wait LATE_S for rank 1."""
-    inner = step_functions.train_step
+    inner = loop.train_step
     counted = Counted()
     waited_s = property(lambda comm: counted.steps * LATE_S * (comm.rank != 1 and not comm.path))
     monkeypatch.setattr(Communicator, "waited_s", waited_s)
@@ -37,7 +37,7 @@ def late(monkeypatch):
         counted.steps += 1
         return inner(replica, *arguments)
 
-    monkeypatch.setattr(step_functions, "train_step", train_step)
+    monkeypatch.setattr(loop, "train_step", train_step)
 
 
 @pytest.mark.slow

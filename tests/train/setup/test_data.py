@@ -169,7 +169,7 @@ def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monke
     ):
         more = more | {"run_dir": str(tmp_path / name), "resume": "auto"}
         with monkeypatch.context() as then:
-            then.setattr("hpcai.data.arrays._largest_byte", lambda x: 255)
+            then.setattr("hpcai.data.in_memory.arrays._largest_byte", lambda x: 255)
             then.setattr("hpcai.data.table.labels.CODE", re.compile("never"))
             before = hpcai.fit("softmax", source, steps=3, **more)
         after = hpcai.fit("softmax", source, steps=6, **more)

@@ -12,7 +12,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import finding, weights
-from hpcai.data import chat
+from hpcai.data.language import chat
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.train.checkpoints import identity

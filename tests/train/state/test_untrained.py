@@ -16,9 +16,12 @@ from hpcai.nn.untrained import SERIALIZED, StateAccess
 from hpcai.optim import Optimizer
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.verify import Fault
-from hpcai.train import guard, loop, step_functions
+from hpcai.train import loop
+from hpcai.train.optional import guard
 from hpcai.train.options import parser, remarks
-from hpcai.train.state.untrained import UntrainedRules, UntrainedState
+from hpcai.train.options.options import Options
+from hpcai.train.settings import TrainingSettings
+from hpcai.train.state.untrained import UntrainedState
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
@@ -109,14 +112,14 @@ def test_a_random_optimizer_is_no_corruption():
 
 def spoil_rank_1(monkeypatch, change):
     """Change rank 1's samples and targets, also where the guard replays them."""
-    load_batch = step_functions.load_batch
+    load_batch = loop.load_batch
 
     def spoiled(dataset, options, replica, step, rows, part=None):
         x, target, samples = load_batch(dataset, options, replica, step, rows, part)
         is_wrong = (replica.mesh.dp.rank if part is None else part) == 1
         return (*change(x, target), samples) if is_wrong else (x, target, samples)
 
-    monkeypatch.setattr(step_functions, "load_batch", spoiled)
+    monkeypatch.setattr(loop, "load_batch", spoiled)
     monkeypatch.setattr(guard, "load_batch", spoiled)
 
 
@@ -255,13 +258,13 @@ def state_of(values, comm, **rules):
         write=lambda arrays: values.update({name: array.copy() for name, array in arrays.items()}),
         versions=lambda: dict.fromkeys(values, 0),
     )
-    return UntrainedState(access, {}, UntrainedRules(**rules), comm)
+    return UntrainedState(access, {}, TrainingSettings.of(Options(**rules)), comm)
 
 
 def test_robust_ranks_take_the_median_of_arrays_and_the_most_frequent_serialized_value():
     def program(comm):
         values = {"mean": np.zeros(2), f"extra{SERIALIZED}": np.zeros(1, np.uint8)}
-        state = state_of(values, comm, is_robust=True)
+        state = state_of(values, comm, robust=True)
         values["mean"] = np.array([[1e9, 1], [2, 5], [3, 4]][comm.rank], np.float64)
         values[f"extra{SERIALIZED}"] = np.frombuffer(b"right" if comm.rank else b"odd", np.uint8)
         state.after_step()
@@ -273,7 +276,7 @@ def test_robust_ranks_take_the_median_of_arrays_and_the_most_frequent_serialized
 def test_a_changing_value_is_rank_0s_and_a_flip_between_steps_is_damage():
     def program(comm):
         values = {"mean": np.zeros(2), "fixed": np.zeros(2)}
-        state = state_of(values, comm, is_guarded=True)
+        state = state_of(values, comm, guard=True)
         values["mean"] += comm.rank + 1
         state.after_step()
         shared = values["mean"].tolist()
@@ -286,7 +289,7 @@ def test_a_changing_value_is_rank_0s_and_a_flip_between_steps_is_damage():
 def test_a_private_run_saves_no_value_that_the_model_writes(capsys):
     def program(comm):
         values = {"mean": np.zeros(2), "fixed": np.zeros(2)}
-        state = state_of(values, comm, is_private=True)
+        state = state_of(values, comm, private=True)
         values["mean"] += 1
         state.after_step()
         return list(state.to_save())

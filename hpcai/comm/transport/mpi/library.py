@@ -11,7 +11,7 @@ import time
 import warnings
 from typing import Any, NoReturn
 
-from hpcai.comm.launch import launcher, library_search, mismatch, pmi
+from hpcai.comm.launch import launcher, mismatch, pmi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
@@ -61,6 +61,8 @@ def load() -> Any:
     except LaunchError:
         raise
     except (ImportError, RuntimeError) as error:
+        from hpcai.comm.launch import library_search
+
         raise LaunchError(library_search.absent(str(error))) from None
 
 

@@ -18,7 +18,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -28,8 +28,6 @@ from hpcai.comm.checking import checks
 from hpcai.comm.launch import host, identity, keyed
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT
-from hpcai.comm.transport.tls.matching import Transfer
-from hpcai.comm.transport.tls.network import STRANGERS, PeerAddress, TlsNetwork
 from hpcai.comm.watchdog import background, stacks, timeouts
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
@@ -41,6 +39,9 @@ from hpcai.errors import (
     RankMismatch,
     UsageError,
 )
+
+if TYPE_CHECKING:
+    from hpcai.comm.transport.tls.network import TlsNetwork
 
 RECORD_BYTES = 2048
 """The length of a process's record."""
@@ -113,6 +114,8 @@ class TlsRequest:
             transport: an MpiTransport with a route.
             peer: a rank of the transport; None receives from any rank.
         """
+        from hpcai.comm.transport.tls.matching import Transfer
+
         self.transport = transport
         self.activity = activity
         self._ended = False
@@ -276,6 +279,8 @@ def meet(comm: Any) -> Route:
 
     Raises: on all ranks, UsageError if a key is missing or differs, or if a process cannot listen.
     """
+    from hpcai.comm.transport.tls.network import STRANGERS, PeerAddress
+
     try:
         network = _network()
         process = host.this_process(network.port)
@@ -341,6 +346,8 @@ def _on_all_ranks(error: HpcaiError) -> HpcaiError:
 @functools.cache
 def _network() -> TlsNetwork:
     """Return this process's network. Raises: UsageError, LaunchError."""
+    from hpcai.comm.transport.tls.network import TlsNetwork
+
     own = identity.own()
     listener = keyed.listener(BACKLOG)
     if listener is None:

@@ -20,9 +20,9 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
+from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.storage import DataFile
-from hpcai.data.spec import NEXT
 from hpcai.errors import DataError
 
 SNAPSHOTS = "file"

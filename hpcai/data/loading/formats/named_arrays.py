@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.text import name_list
+from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn, MissingValues, common_column
 from hpcai.data.loading.formats import axes as named
 from hpcai.data.loading.formats.axes import NamedArray
@@ -28,7 +29,6 @@ from hpcai.data.loading.order import run_bounds
 from hpcai.data.loading.partitions import folder_values
 from hpcai.data.loading.splits import NAMED, SPLITS
 from hpcai.data.loading.storage import ZARR, DataFile
-from hpcai.data.spec import NEXT
 from hpcai.errors import DataError, UsageError
 
 _SPLIT_MARK = re.compile(r"^(train|test|val|validation)[/_]|_(train|test|val|validation)$")
@@ -363,7 +363,7 @@ class NamedArrays(FileFormat):
         step = math.ceil(self.part_bytes(columns) / sum(column.width for column in columns))
         for first in range(start, stop, step):
             last = min(first + step, stop)
-            part = {}
+            part: dict[str, Any] = {}
             for name, *_ in columns:
                 if isinstance(shard.layout, JoinedBlock):
                     pieces = _slice_of(shard.layout.pieces[name], first, last)

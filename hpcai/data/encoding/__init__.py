@@ -1,0 +1,1 @@
+"""How samples become a model's inputs: its spec, scales and labels."""

@@ -1,0 +1,261 @@
+"""Whether and how arrays are standardized: one rule for inputs and targets, in every container.
+
+An encoding, or its label, stores the result as "scales" and "scale_shape"; see `array_scale`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from math import ceil, prod
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.data.encoding.preprocessing import (
+    MAX_ENCODED_COLUMNS,
+    UNSCALED,
+    Scale,
+    array_scale,
+    column_groups,
+    encoded,
+    fit_scale,
+    label_scale,
+    packed,
+    require_finite,
+)
+
+LARGE = 10
+"""A feature is hard to learn from if its mean magnitude is above this, or this many deviations."""
+
+SMALL = 0.01
+"""A feature is hard to learn from if its values differ by less than this."""
+
+TARGET_FACTOR = 4
+"""Targets stay unscaled if their deviations are within this factor of 1, and their means below it.
+
+They need closer limits than inputs, since their sizes are their weights in the loss.
+"""
+
+FAR_TARGETS = 100
+"""Targets that lie further from a model's mean, in its deviations, get a warning."""
+
+MAX_CHANNELS = 256
+MIN_GRID = 8
+"""A shorter dim of a field holds channels."""
+
+UNIT_FACTOR = 30
+"""Slices of a field whose deviations differ by more than this factor may have different units."""
+
+INSPECTED_ROWS = 1024
+"""The most samples that decide whether to standardize, or on which a field's scales are fitted."""
+
+CHANCE_FACTOR = 4
+"""Means that vary by less than this many times their squared standard error count as equal."""
+
+INSPECTED_CELLS = 1 << 21
+MIN_INSPECTED_FIELDS = 16
+
+STANDARDIZED = "x: each feature is standardized by the training rows, in predictions too"
+
+
+def stride(samples: int, shape: tuple[int, ...]) -> int:
+    """Return the distance between the samples that are inspected."""
+    count = INSPECTED_ROWS
+    if grid_axes(shape):
+        count = min(count, max(MIN_INSPECTED_FIELDS, INSPECTED_CELLS // prod(shape)))
+    return ceil(samples / count)
+
+
+def grid_axes(shape: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the axes of a batch along which a sample of this shape has one quantity.
+
+    The other axes hold channels, each with a unit of its own. They are short, or less than half
+    as long as all others.
+
+    >>> grid_axes((100,)), grid_axes((32, 64)), grid_axes((32, 64, 3)), grid_axes((12, 500))
+    ((), (1, 2), (1, 2), (2,))
+    """
+    lengths = sorted(length for length in shape if length > 1)
+    second_shortest = min(lengths[1:], default=np.inf)
+    return tuple(
+        axis
+        for axis, length in enumerate(shape, 1)
+        if length > MAX_ENCODED_COLUMNS or length >= max(MIN_GRID, second_shortest / 2)
+    )
+
+
+def _spread(x: Array, axes: tuple[int, ...]) -> tuple[Array, Array]:
+    """Return the deviation from the mean sample along these axes, and where most values vary."""
+    with np.errstate(all="ignore"):
+        distance = np.abs(x - x.mean(0, np.float64))
+        distance[np.isnan(distance)] = 0
+        deviation = np.sqrt(np.square(distance).mean(axes))
+        return deviation, distance.mean(axes) > deviation / 2
+
+
+def _shared_axes(x: Array) -> tuple[int, ...]:
+    """Return the `grid_axes` of samples, except a first or last one along which the unit changes.
+
+    A field may also fade at its boundary, or toward cells that few samples reach.
+    """
+    axes = grid_axes(x.shape[1:])
+    for axis in sorted({1, x.ndim - 1} & {*axes}, reverse=True):
+        deviation, varies_often = _spread(x, (*range(axis), *range(axis + 1, x.ndim)))
+        inner = deviation[1:-1]
+        has_units = deviation.max() > UNIT_FACTOR * inner[inner > 0].min(initial=np.inf)
+        if has_units and varies_often[deviation > 0].all() and len(inner) < MAX_CHANNELS:
+            return tuple(other for other in axes if other != axis)
+    return axes
+
+
+def far_features(x: Array) -> Array:
+    """Return for each feature or channel of samples whether it is far from 1 in size or spread."""
+    x = x[:: stride(len(x), x.shape[1:])].astype(np.float64)
+    axes = (0, *_shared_axes(x))
+    with np.errstate(all="ignore"):
+        size = np.abs(x).mean(axes)
+        extent = np.ptp(x, axes)
+    # A pixel that is rarely set has a small deviation too, and is learned well.
+    deviation, varies_often = _spread(x, axes)
+    # Many small features, as those of an embedding, add up to enough.
+    is_narrow = LARGE * deviation < np.maximum(size, size.size**-0.5)
+    return (size > LARGE) | ((extent > 0) & ((extent < 2 * SMALL) | (is_narrow & varies_often)))
+
+
+def fit_scales(x: Array) -> dict[str, Any]:
+    """Return the fields of an encoding that standardize samples, (n, ...). NaN is left out.
+
+    The cells of a channel share their deviation, since some hardly vary, as at a boundary. They
+    share their mean too, unless their means differ by more than chance.
+    """
+    shape = x.shape[1:]
+    inspected = x[:: stride(len(x), shape)]
+    axes = _shared_axes(inspected)
+    scale = _fit_along(inspected, axes) if axes else _fit_along(x)
+    fields = {}
+    if axes:
+        means = _fit_along(x).restore(0)
+        anomalies = _fit_along(inspected - means, axes)
+        if (scale.unit > anomalies.unit * np.sqrt(1 + CHANCE_FACTOR / len(inspected))).any():
+            unit = np.where(anomalies.unit > scale.unit / 1e6, anomalies.unit, scale.unit)
+            scale = scale._replace(deviation=np.ldexp(unit, -scale.exponent))
+            offsets = scale.apply(np.where(np.isnan(x).all(0), np.nan, means))
+            fields["cell_means"] = packed(offsets.astype("<f4"))
+    flat = scale.flat(scale.mean.shape)
+    return fields | {
+        "scales": [flat.described(i) for i in range(scale.mean.size)],
+        "scale_shape": [*scale.mean.shape],
+    }
+
+
+def _fit_along(x: Array, axes: tuple[int, ...] = ()) -> Scale:
+    """Fit a scale over the samples and these axes, in a shape that broadcasts to a sample's."""
+    shape = [1 if axis in axes else length for axis, length in enumerate(x.shape[1:], 1)]
+    rows = np.moveaxis(x, axes, range(len(axes))).reshape(-1, prod(shape))
+    parts = [fit_scale(rows[:, group]) for group in column_groups(*rows.shape)]
+    return Scale(*(np.concatenate(field).reshape(shape) for field in zip(*parts, strict=True)))
+
+
+def input_scales(
+    x: Array, impute: str | None, is_complete: bool = True, is_forced: bool = False
+) -> dict[str, Any]:
+    """Return the fields of an encoding that standardize inputs; none if they need no scales.
+
+    is_complete: whether x are all training samples.
+    is_forced: whether numbers near 1 get scales too. A convolution cannot learn the cells' means,
+        so its inputs and targets must both lose them.
+    """
+    if not (impute or is_forced or far_features(x).any()):
+        return {}
+    fields = fit_scales(x)
+    if not is_complete or grid_axes(x.shape[1:]):
+        fields["scales"] = without_zero_deviation(fields["scales"])
+    return fields | ({"impute": impute} if impute else {})
+
+
+def without_zero_deviation(scales: list[Any], default: float = 1.0) -> list[dict[str, Any]]:
+    """Replace each deviation of 0, which would silence a number that varies in other samples."""
+    return [
+        scale | {"deviation": default} if scale.get("deviation") == 0 else scale for scale in scales
+    ]
+
+
+def array_label(y: Array, impute: str | None = None, is_forced: bool = False) -> dict[str, Any]:
+    """Return the encoding of regression targets, (n, ...), that are predicted in their shape.
+
+    is_forced: as for `input_scales`.
+    """
+    label = unscaled_label(y.shape[1:])
+    fields = fit_scales(y)
+    scale = array_scale(label | fields)
+    units = scale.unit[scale.unit > 0]
+    sizes = np.concatenate([units, np.abs(scale.restore(0)).ravel()])
+    are_near_one = sizes.max() < TARGET_FACTOR and units.min(initial=1) > 1 / TARGET_FACTOR
+    if impute:
+        label["masked"] = int(np.isnan(y).all(0).sum())
+        label["mask"] = packed(np.asarray(np.isnan(y).all(0)))
+    elif (are_near_one and not is_forced) or ((y == 0) | (y == 1)).all():
+        return label
+    fields["scales"] = without_zero_deviation(fields["scales"], float(units.min(initial=1)))
+    return label | fields
+
+
+def far_target_warning(z: Array) -> tuple[str, ...]:
+    """Return a warning if targets, in the scales of a checkpoint, seem to have another unit."""
+    distance = np.median(np.abs(np.nan_to_num(z)), 0).max()
+    warning = (
+        f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; give "
+        "y in their unit"
+    )
+    return (warning,) if distance > FAR_TARGETS else ()
+
+
+def unscaled_label(shape: tuple[int, ...]) -> dict[str, Any]:
+    """Return the encoding of targets of this shape that a model predicts as they are."""
+    return {"kind": "array", "shape": [*shape], "scales": [UNSCALED], "scale_shape": []}
+
+
+class Scaler:
+    """Applies the scales of an encoding to batches.
+
+    encoding: with the fields of Dataset.inputs.
+    """
+
+    def __init__(self, encoding: Mapping[str, Any]):
+        self.encoding = encoding
+
+    @cached_property
+    def _input_scale(self) -> Scale:
+        return array_scale(self.encoding)
+
+    @cached_property
+    def _target_scale(self) -> Scale:
+        return label_scale(self.encoding["label"])
+
+    def inputs(self, where: str, x: Array) -> Array:
+        """Return samples, flat or not, in their shape; as f32 if there are scales.
+
+        Raises: DataError for numbers that are not finite.
+        """
+        encoding = self.encoding
+        require_finite(where, x, "impute" in encoding)
+        if "scales" not in encoding:
+            return x
+        scale = self._input_scale
+        shape = scale.mean.shape if scale.mean.size == prod(x.shape[1:]) else encoding["shape"]
+        z = np.empty((len(x), *shape), np.float32)
+        # Released versions rounded arrays to f32 first, and their runs resume with the same bits.
+        is_exact = "scale_shape" in encoding or "input_columns" in encoding
+        with np.errstate(over="ignore"):
+            for rows in column_groups(prod(shape), len(z)):
+                samples = x[rows].reshape(-1, *shape)
+                z[rows] = scale.apply(samples if is_exact else samples.astype(np.float32))
+        return z.reshape(x.shape)
+
+    def targets(self, where: str, y: Array) -> Array:
+        """Return regression targets as (n, outputs) f64. Raises: DataError."""
+        label = self.encoding["label"]
+        require_finite(where, y, "masked" in label, can_impute=label["kind"] == "array")
+        return encoded(y, label, self._target_scale)

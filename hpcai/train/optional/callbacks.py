@@ -1,0 +1,40 @@
+"""Which options ask for which `Callback`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hpcai.train.settings import TrainingSettings
+from hpcai.train.training import Callback
+
+
+def asked_for(settings: TrainingSettings) -> Iterator[type[Callback]]:
+    """Import and yield the callbacks of a run, in the order in which their hooks are called."""
+    if settings.device == "cuda":
+        from hpcai.train.optional.queued import GpuQueue
+
+        yield GpuQueue
+    if settings.is_elastic:
+        from hpcai.train.optional.elastic.state import StepUndo
+
+        yield StepUndo
+    if settings.private:
+        from hpcai.train.optional.private.budget import PrivateSteps
+
+        yield PrivateSteps
+    if settings.guard:
+        from hpcai.train.optional.guard import StepGuard
+
+        yield StepGuard
+    if settings.balance == "auto":
+        from hpcai.train.optional.balancing import Balancing
+
+        yield Balancing
+    if settings.keep_best or settings.patience:
+        from hpcai.train.optional.early_stopping import EarlyStopping
+
+        yield EarlyStopping
+    if settings.sample_bytes:
+        from hpcai.train.optional.sampling import TextSampler
+
+        yield TextSampler

@@ -1,0 +1,143 @@
+"""The start of a run: its job, its checkpoint or fresh folder, and what is undone on errors."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+
+from hpcai.comm import Communicator, timeouts
+from hpcai.core.output import ignoring_write_errors
+from hpcai.errors import (
+    NonFiniteError,
+    RankFailed,
+    SilentCorruption,
+)
+from hpcai.monitor import Sink
+from hpcai.run import signals
+from hpcai.run.job import Job
+from hpcai.run.settings import RunSettings
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.undo import FolderUndo
+from hpcai.train.epoch import before_first_step
+from hpcai.train.history import Progress
+from hpcai.train.optional import callbacks
+from hpcai.train.options import rank_limits
+from hpcai.train.options.options import Options
+from hpcai.train.planning import files
+from hpcai.train.replica import Replica
+from hpcai.train.reporting import outputs
+from hpcai.train.settings import TrainingSettings
+from hpcai.train.setup import data, memory_check
+from hpcai.train.training import Training
+
+
+@contextlib.contextmanager
+def checked_settings(options: Options, comm: Communicator) -> Iterator[TrainingSettings]:
+    """Yield the settings, with their signals and their timeout in force. Collective."""
+    with signals.recording(options.signals), ignoring_write_errors("stdout", "stderr"):
+        settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
+        if settings.stall_timeout is not None:
+            comm.set_timeout(settings.stall_timeout)
+        timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
+        yield settings
+
+
+def new_job(settings: TrainingSettings, comm: Communicator, sinks: Sequence[Sink]) -> Job:
+    """Return the job of the run's folder, checkpoints and monitoring, not yet opened."""
+    of_job = RunSettings(
+        **settings.origins.folder._asdict(),
+        keep_checkpoints=settings.keep_checkpoints,
+        signals=settings.signals,
+        monitoring=settings.monitoring._replace(sinks=sinks, quiet=False),
+        as_command=True,
+    )
+    return Job(comm, of_job)
+
+
+@contextlib.contextmanager
+def resumed_or_fresh(
+    job: Job, replica: Replica, new_training: Callable[..., Training] = Training
+) -> Iterator[Training]:
+    """Yield the training, from the resumed checkpoint, from --weights, or from scratch.
+
+    A fresh run moves an earlier run's files aside, and back if it is refused before its first step.
+    Collective.
+    """
+    comm = job.comm
+    settings = replica.settings
+    if comm.rank == 0:
+        rank_limits.warn(settings, replica.mesh.dp.size)
+    undo = FolderUndo(settings)
+    comm.on_root(undo.record)
+    tokenizer_files: dict[str, bytes] = {}  # filled in place, since on_root broadcasts a result
+    comm.on_root(lambda: tokenizer_files.update(data.tokenizer_files(settings)))
+
+    resumed = resume.restored(replica, job)
+    progress = resumed or Progress()
+    training = new_training(job, settings, replica, progress, callbacks.asked_for(settings))
+    for callback in training.callbacks:
+        callback.start(resumes=resumed is not None)
+    if resumed is None:
+        progress.parents = resume.start_afresh(replica)
+
+    with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
+        folders = settings.origins.folder.local_folders()
+        comm.on_root(lambda: outputs.write_tokenizer(tokenizer_files, folders))
+        _begin(training)
+        with explaining_errors(training), job.voting():
+            yield training
+
+
+def _begin(training: Training) -> None:
+    """Check that checkpoints fit, open the reports, and evaluate --weights. Collective."""
+    job = training.job
+    settings = training.settings
+    training.allocate()
+    steps_are_left = job.step < training.total_steps
+    if job.comm.on_root(lambda: resume.is_outdated(settings, training.saver.store, job.step)):
+        job.saved_step = -1  # so that this step is saved again
+    if steps_are_left:
+        job.prepare_checkpoints(training.checkpoints_to_fit())
+    job.comm.on_root(lambda: training.reporter.open(resume.changed(settings, job.step)))
+    if steps_are_left:
+        job.leave_branch()
+    before_first_step(training)
+
+
+@contextlib.contextmanager
+def stepping(training: Training) -> Iterator[None]:
+    """Let the present ranks share the samples, within the callbacks' contexts. Collective."""
+    try:
+        with contextlib.ExitStack() as contexts:
+            for callback in training.callbacks:
+                contexts.enter_context(callback.stepping())
+            with training.replica.together():
+                training.dataset.source().bind(training.comm, training.replica.role.asynchronous)
+            yield
+    except MemoryError as error:
+        raise memory_check.out_of_memory(training.settings, training.progress.step, error) from None
+
+
+@contextlib.contextmanager
+def explaining_errors(training: Training) -> Iterator[None]:
+    """Add the last good checkpoint and advice to a NonFiniteError or SilentCorruption."""
+    try:
+        yield
+    except (NonFiniteError, SilentCorruption) as error:
+        with contextlib.suppress(RankFailed):
+            training.saver.finish()
+        store = training.saver.store
+        names = store.names()
+        if names:
+            checkpoint = f"the last good checkpoint is {store.path(names[-1])}"
+        else:
+            checkpoint = "no checkpoint was written yet"
+        if isinstance(error, SilentCorruption):
+            error.args = (
+                f"{error}; {checkpoint}. Start again with --resume auto; in Slurm add "
+                f"--exclude={','.join(error.hosts)}",
+            )
+            raise
+        raise NonFiniteError(
+            f"{error}; {checkpoint}. Try a smaller --lr or --clip-norm 1"
+        ) from None
