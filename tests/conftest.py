@@ -26,6 +26,9 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.ops import blas, threads
 from tests.support import levels, owned
 
+for _package in Path(__file__).parent.glob("support/*/__init__.py"):
+    pytest.register_assert_rewrite(f"tests.support.{_package.parent.name}")
+
 LAUNCHED = launch()
 UNDER_LAUNCHER = bool(LAUNCHED.name)
 

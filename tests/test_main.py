@@ -16,9 +16,8 @@ import pytest
 import hpcai
 from hpcai.__main__ import COMMANDS, main
 from hpcai.comm.launch import programs
-from tests.support.command import MPIRUN, console_script, environment, needs_mpirun, run
-
-PACKAGE = Path(hpcai.__file__).parent
+from tests.support.command import MPIRUN, console_script, needs_mpirun, run
+from tests.support.project.main import MODEL, PACKAGE, WAYS, add_checkout, start
 
 
 def python(*arguments, folder=PACKAGE.parent):
@@ -84,36 +83,6 @@ def test_another_project_installed_over_this_one_is_named_once(command, tmp_path
     (message,) = process.stderr.splitlines()
     assert f"{tmp_path}/hpcai/__init__.py belongs to another project" in message
     assert "run `pip install .` in a checkout" in message
-
-
-WAYS = ("hpcai {}", "python -m hpcai {}", "python -m hpcai.{}")
-MODEL = """
-import json, sys
-import hpcai
-
-def make(data):
-    main = sys.modules["__main__"].__spec__.name
-    with open("joined.json" if main.endswith(".join") else "seen.json", "w") as file:
-        json.dump({"argv": sys.argv, "path": sys.path, "main": main, "package": hpcai.__file__}, file)
-    return hpcai.nn.mlp((64,), 10, hpcai.nn.softmax_cross_entropy(), [4])
-"""
-
-
-def start(way, command, *arguments, folder, launcher=(), **variables):
-    """Run a command in one of the WAYS in this folder, with hpcai from outside the folder."""
-    first, *words = way.format(command).split()
-    program = console_script() if first == "hpcai" else sys.executable
-    variables = environment(PYTHONPATH=str(PACKAGE.parent), **variables)
-    line = [*launcher, program, *words, *arguments]
-    return subprocess.run(
-        line, cwd=folder, env=variables, capture_output=True, text=True, timeout=150
-    )
-
-
-def add_checkout(folder):
-    """Put a package hpcai into the folder that must not be imported."""
-    (folder / "hpcai").mkdir()
-    (folder / "hpcai/__init__.py").write_text("raise SystemExit('the checkout was imported')")
 
 
 def test_the_installed_script_runs_a_command(tmp_path):

@@ -10,9 +10,10 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from tests.cuda import emulator, launched
+from tests.cuda import emulator
 from tests.standin.simulated import machine, memory, wheel
 from tests.support import device
+from tests.support.kernels import launched
 
 pytestmark = [pytest.mark.slow, device.only_standin]
 

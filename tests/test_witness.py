@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support import witness
-from tests.train.test_loop import options, train
+from tests.support.train.loop import options, train
 
 SAME = {"1": "step 9: a", "2": "step 9: a"}
 

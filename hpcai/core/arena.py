@@ -18,6 +18,9 @@ from hpcai.core.xp import Array
 ALIGN = 16
 """Every view starts at a multiple of this many elements: 64 bytes of f32, one cache line."""
 
+BUCKET_BYTES = 25 << 20
+"""The size of buckets that are all reduced after backward."""
+
 
 class Slot(NamedTuple):
     """The offset, size and shape of one named array in a flat buffer, in elements."""

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcai import reduce
 from hpcai.comm import Communicator, NodeLayout, votes
 from hpcai.comm.launch import host
+from hpcai.core import arena
 
 if TYPE_CHECKING:
     from hpcai.comm import Constants
 
-BUCKET_BYTES = reduce.BUCKET_BYTES
+BUCKET_BYTES = arena.BUCKET_BYTES
 """The size of buckets that are all reduced after backward, and the largest size that is chosen."""
 
 OVERLAPPED_BUCKET_BYTES = 1 << 20

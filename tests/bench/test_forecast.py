@@ -27,8 +27,8 @@ from hpcai.train.options.parser import parse
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
 from tests.support import command
-from tests.train import planned
-from tests.train.planned import new_replica
+from tests.support.train import planned
+from tests.support.train.planned import new_replica
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "alltoall", "broadcast", "compressed_mean")
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from hpcai.bench import link
-from tests.comm.executors.test_links import links_of
+from tests.support.comm.links import links_of
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.core.xp import bfloat16
 from hpcai.errors import CheckpointError
 from hpcai.train.checkpoints import resume
+from tests.support.train.loop import final, options, train
 from tests.train.mutations import sealed, text_of
-from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -35,29 +35,18 @@ from hpcai.run import saving
 from hpcai.run.folder import RunFolder
 from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
-from hpcai.train.settings import TrainingSettings
 from hpcai.train.state import arrays
 from tests.support import owned
-from tests.train import planned
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
-from tests.train.test_mesh import text  # noqa: F401
+from tests.support.checkpoint.format import SMALL, failing, flipped, started
+from tests.support.train import planned
+from tests.support.train.loop import final, options, train
+from tests.support.train.mesh import text  # noqa: F401
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 KILLS = int(os.environ.get("HPCAI_TORTURE", "25"))
 SEED = int(os.environ.get("HPCAI_TORTURE_SEED", "0"))
-
-SMALL = [
-    "--hidden",
-    "16",
-    "--checkpoint-steps",
-    "3",
-    "--compress",
-    "int8",
-    "--compress-smallest",
-    "1",
-]
 
 
 @pytest.fixture(autouse=True)
@@ -65,28 +54,6 @@ def every_rank_writes(monkeypatch, clean_environment):
     """Each rank is a node, and has a part of the replicated arrays in its shard."""
     monkeypatch.setattr(arrays, "SMALLEST_SHARD_BYTES", 1)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
-
-
-def started(ranks, chosen, folder):
-    """Where a run would begin."""
-
-    def program(comm):
-        mine = new_replica(
-            chosen,
-            load(chosen, comm),
-            comm,
-            resume.cut(TrainingSettings.of(chosen, comm.size), comm),
-        )
-        return (planned.restored(chosen, mine) or Progress()).step
-
-    return threads.run(ranks, program)
-
-
-def flipped(path, at):
-    """One byte of a file, changed."""
-    content = bytearray(path.read_bytes())
-    content[at] ^= 1 << at % 8
-    path.write_bytes(bytes(content))
 
 
 @pytest.mark.slow
@@ -460,20 +427,6 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
         saver.close()
 
     threads.run(2, program)
-
-
-def failing(monkeypatch, number, steps):
-    """The writes of the last node at these steps fail."""
-    real = LocalStore.write
-
-    def write(self, name, file, content):
-        if int(name[5:]) in steps and file in (naming.shard(0, 1), naming.shard(1, 2)):
-            (self.folder / f".writing-{name}").mkdir(parents=True, exist_ok=True)
-            (self.folder / f".writing-{name}" / file).write_bytes(bytes(content[:10]))
-            raise OSError(number, os.strerror(number), file)
-        real(self, name, file, content)
-
-    monkeypatch.setattr(LocalStore, "write", write)
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EROFS, errno.EIO])

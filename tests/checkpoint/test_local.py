@@ -19,10 +19,10 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
-from tests.checkpoint.test_format import SMALL, started
+from tests.support.checkpoint.format import SMALL, started
 from tests.support.nodes import on_nodes
+from tests.support.train.loop import options, train
 from tests.train import mutations
-from tests.train.test_loop import options, train
 
 pytestmark = [pytest.mark.usefixtures("clean_environment"), pytest.mark.timeout(60)]
 

@@ -11,7 +11,7 @@ from hpcai.checkpoint.pretrained import llama, reader
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
-from tests.export import tiny
+from tests.support.export import tiny
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

@@ -32,38 +32,11 @@ from hpcai.export import peft
 from hpcai.inference.engine import Engine
 from hpcai.inference.model import restore
 from hpcai.train.planning.files import read_options
+from tests.support.checkpoint.pretrained_folders import CONFIG, SHARDS, folder_of
 
-SIZES = {
-    "vocab_size": 256,
-    "hidden_size": 16,
-    "intermediate_size": 8,
-    "num_hidden_layers": 1,
-    "num_attention_heads": 4,
-}
-CONFIG = SIZES | {
-    "model_type": "llama",
-    "num_key_value_heads": 2,
-    "max_position_embeddings": 4096,
-    "eos_token_id": [2, 5],
-}
 KEYS = "model.layers.0.self_attn.k_proj.weight"
-SHARDS = ("model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors")
+
 MISSING = {"X-Error-Code": "EntryNotFound"}
-
-
-def folder_of(folder, changed=(), **fields):
-    """Write a Llama in two shards."""
-    pieces = reader.translate(ModelConfig(CONFIG, "")).pieces
-    rng = np.random.default_rng(0)
-    tensors = {
-        piece.theirs: rng.standard_normal(piece.shape).astype(np.float16) for piece in pieces
-    } | dict(changed)
-    files = {name: SHARDS[i % 2] for i, name in enumerate(tensors) if tensors[name] is not None}
-    for shard in SHARDS:
-        save_file({name: tensors[name] for name in files if files[name] == shard}, folder / shard)
-    (folder / hub.INDEX).write_text(json.dumps({"weight_map": files}))
-    (folder / hub.CONFIG).write_text(json.dumps(CONFIG | fields))
-    return str(folder)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError
-from tests.checkpoint.test_writer import LAYOUT, META
+from tests.support.checkpoint.writer import LAYOUT, META
 
 
 def save(retention, step, best):

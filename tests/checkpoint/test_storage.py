@@ -19,8 +19,8 @@ from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import parser
-from tests.registry.checkpoints import checkpoint
-from tests.train.test_loop import final, options, train
+from tests.support.registry.checkpoints import checkpoint
+from tests.support.train.loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -31,28 +31,18 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.core import arena
 from hpcai.errors import CheckpointError
 from hpcai.train.loop import fit
+from tests.support.checkpoint.writer import LAYOUT, META, SIZE
 from tests.support.nodes import LAYOUTS, on_nodes
-from tests.train.state.test_node_residuals import saved_again
-from tests.train.test_loop import final, options, train
+from tests.support.train.loop import final, options, train
+from tests.support.train.node_residuals import saved_again
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-SIZE = 4000
-LAYOUT = format.full_layout(arena.layout({"w": (SIZE,)}))
+
 BITS = np.random.default_rng(0).integers(0, 1 << 32, LAYOUT.size, np.uint32)
 BITS[:3] = 1 << 31, 0x7FA00001, 0  # -0.0, a signaling NaN, 0.0
-META = {
-    "identity": {
-        "model": "tables",
-        "dtype": "f32",
-        "optimizer": "sgd",
-        "parameters": [["w", [SIZE]]],
-    },
-    "embeddings": {},
-}
 
 
 def chunks(comm):

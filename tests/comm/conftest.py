@@ -3,7 +3,7 @@
 import pytest
 
 from hpcai.comm.transport.mpi import deadlines, ulfm
-from tests.comm.ending import Ended
+from tests.support.comm.ending import Ended
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from hpcai import compress
 from hpcai.compress import cast, codec, quantize, random_k, sign, top_k
-from tests.compress.test_codecs import CODECS
+from tests.support.compress.codecs import CODECS
 from tests.support.guarded import assert_checked
 
 N = 700

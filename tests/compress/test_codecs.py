@@ -8,28 +8,13 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
+from hpcai.compress import quantize, random_k, top_k
 from hpcai.compress.codec import Codec, add_decoded, encode_with_feedback, payload_bytes
 from hpcai.ops import native
 from tests.support import device
+from tests.support.compress.codecs import CODECS
 from tests.support.laws import SIZES
 
-CODECS = {
-    "bf16": cast.bf16(),
-    "fp16": cast.fp16(),
-    "int8": quantize.int8(),
-    "int8 stochastic": quantize.int8(stochastic=True, seed=3),
-    "int4": quantize.int4(),
-    "int4 stochastic": quantize.int4(stochastic=True),
-    "fp8": quantize.fp8(),
-    "fp8 stochastic": quantize.fp8(stochastic=True),
-    "sign": sign.sign(),
-    "dynamiq": dynamiq.dynamiq(),
-    "dynamiq:3": dynamiq.dynamiq(3),
-    "top_k": top_k.top_k(0.01),
-    "top_k all": top_k.top_k(1.0),
-    "random_k": random_k.random_k(0.1),
-}
 EVERYWHERE = CODECS | {
     f"{name} on a device": device.across(codec) for name, codec in CODECS.items()
 }

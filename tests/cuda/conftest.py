@@ -3,8 +3,8 @@
 import pytest
 
 from hpcai.ops.gpu import launches
-from tests.cuda import launched
 from tests.support import device as devices
+from tests.support.kernels import launched
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from tests.cuda import pages
+from tests.support.kernels import pages
 
 ROOT = Path(__file__).parents[2]
 CUDA = ROOT / "kernels/cuda"

@@ -11,9 +11,9 @@ import pytest
 from hpcai import ops
 from hpcai.core.xp import DTYPES
 from hpcai.ops.gpu import layer_launches
-from tests.cuda.launched import assert_same, needs_compiler
-from tests.cuda.test_layers import normal
 from tests.support import device as devices
+from tests.support.kernels.launched import assert_same, needs_compiler
+from tests.support.kernels.layers import normal
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 shapes = pytest.mark.parametrize("shape", [(1, 1), (3, 5), (7, 128), (300, 12), (2, 1030)])

@@ -12,8 +12,8 @@ import pytest
 from hpcai.ops import blocks
 from hpcai.ops.reference import codecs
 from tests.cuda.emulator import CUDA, compiled, compiled_text
-from tests.cuda.launched import needs_compiler, placed, shapes
-from tests.ops.test_blocks import KINDS, values
+from tests.support.kernels.launched import needs_compiler, placed, shapes
+from tests.support.ops.blocks import KINDS, values
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

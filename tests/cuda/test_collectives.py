@@ -12,8 +12,8 @@ import pytest
 from hpcai.core.xp import DTYPES, accumulation_dtype
 from hpcai.ops.reference import layers
 from tests.cuda.emulator import CUDA, compiled
-from tests.cuda.launched import needs_compiler, placed, shapes
-from tests.ops.test_native import assert_same, hard
+from tests.support.kernels.launched import needs_compiler, placed, shapes
+from tests.support.ops.native import assert_same, hard
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

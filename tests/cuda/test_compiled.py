@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from hpcai.ops.gpu import compiled
-from tests.cuda.launched import needs_compiler
-from tests.cuda.test_nvidia import FILES
 from tests.standin.simulated import wheel
 from tests.support import device as devices
+from tests.support.kernels.cuda_nvidia import FILES
+from tests.support.kernels.launched import needs_compiler
 
 pytestmark = needs_compiler
 FILE = "sequence.cu"

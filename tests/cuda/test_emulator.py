@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from tests.cuda.emulator import compiled_text
-from tests.cuda.launched import needs_compiler
+from tests.support.kernels.launched import needs_compiler
 
 pytestmark = needs_compiler
 

@@ -11,8 +11,8 @@ import pytest
 from hpcai import ops
 from hpcai.core.xp import DTYPES
 from hpcai.ops.reference import images, layers
-from tests.cuda.launched import needs_compiler
 from tests.support import device as devices
+from tests.support.kernels.launched import needs_compiler
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 F32 = np.dtype(np.float32)

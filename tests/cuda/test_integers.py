@@ -7,8 +7,8 @@ import pytest
 
 from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
-from tests.cuda.launched import assert_same, needs_compiler
-from tests.ops.test_blocks import KINDS, values
+from tests.support.kernels.launched import assert_same, needs_compiler
+from tests.support.ops.blocks import KINDS, values
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

@@ -10,8 +10,8 @@ import pytest
 from hpcai import ops
 from hpcai.core.packing import END, packing_of
 from hpcai.core.xp import DTYPES
-from tests.cuda.launched import assert_same, needs_compiler, on_device
 from tests.support import device as devices
+from tests.support.kernels.launched import assert_same, needs_compiler, on_device
 
 pytestmark = needs_compiler
 HALVES = pytest.mark.parametrize(

@@ -12,14 +12,11 @@ import pytest
 
 from hpcai import ops
 from hpcai.ops.gpu import launches
-from tests.cuda.launched import assert_same, needs_compiler, on_device
+from tests.support.kernels.launched import assert_same, needs_compiler, on_device
+from tests.support.kernels.layers import normal
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 SHAPES = ((1, 1), (3, 5), (7, 128), (300, 12), (2, 1030), (5, 260))
-
-
-def normal(*shape, seed=0):
-    return np.random.default_rng([seed, *shape]).normal(size=shape).astype(np.float32)
 
 
 @pytest.mark.parametrize("n", [0, 1, 16384, 40001])

@@ -9,10 +9,9 @@ import os
 import pytest
 
 from hpcai.ops.blocks import FORMATS
-from tests.cuda import nvidia
-from tests.cuda.emulator import CUDA
+from tests.support.kernels import nvidia
+from tests.support.kernels.cuda_nvidia import FILES
 
-FILES = sorted(path.name for path in CUDA.glob("*.cu"))
 WITH_FALLBACK = ("codecs.cu", "groups.cu", "integers.cu", "low_rank.cu", "wire.cu")
 """Files whose code differs before sm_80, by Warp::max."""
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from tests.cuda.launched import assert_same, needs_compiler, on_device
 from tests.support import device as devices
+from tests.support.kernels.launched import assert_same, needs_compiler, on_device
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

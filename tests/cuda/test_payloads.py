@@ -7,8 +7,8 @@ import pytest
 
 from hpcai.compress import dynamiq
 from hpcai.reduce.reducers import by_node
-from tests.ops.test_blocks import values
 from tests.support import device
+from tests.support.ops.blocks import values
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

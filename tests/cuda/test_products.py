@@ -12,8 +12,8 @@ from hpcai import ops
 from hpcai.core.xp import DTYPES
 from hpcai.ops.gpu import cublas
 from hpcai.ops.products import USE_TF32
-from tests.cuda.launched import needs_compiler
 from tests.support import device as devices
+from tests.support.kernels.launched import needs_compiler
 
 pytestmark = needs_compiler
 

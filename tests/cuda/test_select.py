@@ -7,8 +7,8 @@ import pytest
 
 from hpcai import ops
 from tests.cuda.emulator import CUDA, compiled
-from tests.cuda.launched import assert_same, needs_compiler, placed
-from tests.ops.test_blocks import values
+from tests.support.kernels.launched import assert_same, needs_compiler, placed
+from tests.support.ops.blocks import values
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

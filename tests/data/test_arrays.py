@@ -9,7 +9,7 @@ from hpcai.data.in_memory import arrays
 from hpcai.data.in_memory.arrays import require_scale
 from hpcai.data.options import DataOptions
 from hpcai.errors import DataError
-from tests.data.frame import Frame
+from tests.support.data.frame import Frame
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(12, 2, 3))

@@ -8,7 +8,7 @@ import pytest
 from hpcai.data.language import chat_audit, conversations
 from hpcai.data.language.chat import ChatTemplate
 from hpcai.errors import DataError
-from tests.data.test_conversations import texts, turns, write
+from tests.support.data.conversations import texts, turns, write
 
 pytest.importorskip("jinja2")
 

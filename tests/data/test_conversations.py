@@ -6,7 +6,7 @@ import json
 import numpy as np
 import pytest
 
-from hpcai.core.packing import END, packing_of
+from hpcai.core.packing import END
 from hpcai.data import sources
 from hpcai.data.language import conversations
 from hpcai.data.language.chat import ChatTemplate
@@ -14,33 +14,13 @@ from hpcai.data.language.conversations import Conversation
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 from hpcai.train.options import parser
+from tests.support.data.conversations import texts, turns, write
 
 pytest.importorskip("jinja2")
 
 
-def write(tmp_path, *records):
-    path = tmp_path / "chat.jsonl"
-    path.write_text(
-        "".join(
-            (record if isinstance(record, str) else json.dumps(record)) + "\n" for record in records
-        )
-    )
-    return path
-
-
 def pair(i):
     return {"prompt": f"q{i}", "completion": "a" * (1 + i % 7)}
-
-
-def texts(x, y):
-    """Return each conversation's text, and the text of its targets."""
-    tokens = x.reshape(-1)
-    targets = y.reshape(-1)
-    spans = [rows for rows in packing_of(y).sequences if targets[rows][-1] == END]
-    return [
-        (bytes(tokens[rows].tolist()), bytes(t for t in targets[rows].tolist() if t >= 0))
-        for rows in spans
-    ]
 
 
 def test_each_conversation_is_in_one_part_once(tmp_path):
@@ -101,10 +81,6 @@ def test_all_answers_of_a_conversation_count(tmp_path):
     assert texts(data.x_train, data.y_train) == [
         (b"System:\n0\nUser:\n1\nAssistant:\n2\nUser:\n3\nAssistant:\n4\n", b"2\n4\n")
     ]
-
-
-def turns(*texts):
-    return [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(texts)]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from hpcai.data.dataset import constant_score, take
 from hpcai.data.in_memory.arrays import as_samples
 from hpcai.data.in_memory.rank_rows import require_same
 from hpcai.errors import DataError
-from tests.data.frame import Frame
+from tests.support.data.frame import Frame
 
 X = np.arange(60.0).reshape(20, 3)
 Y = np.arange(20) % 2

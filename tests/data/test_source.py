@@ -3,8 +3,6 @@
 import pickle
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 
 import hpcai
@@ -18,25 +16,13 @@ from hpcai.train.optional.elastic import newcomers
 from hpcai.train.options.parser import parse
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.setup import memory_check
+from tests.support.data.source import COUNT, arrays, write_splits
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-COUNT = 203
+
 DIVISION = BatchDivision(batch=50, seed=3, parts=3)
 STEPS = 5
-
-
-def arrays(count):
-    x = np.random.default_rng(count).uniform(-1, 1, size=(count, 8, 8)).astype(np.float32)
-    return x, (x[:, 0, 0] > 0.3) + 2 * (x[:, 1, 1] > 0)
-
-
-def write_splits(folder, count=COUNT):
-    folder.mkdir(exist_ok=True)
-    for split, (x, y) in (("train", arrays(count)), ("test", arrays(30))):
-        table = pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(x), "label": y})
-        pq.write_table(table, folder / f"{split}-0.parquet", row_group_size=16)
-    return folder
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from hpcai.comm.transport.shared_memory import staging
 from hpcai.doctor import __main__ as doctor
 from hpcai.doctor import tuning
 from hpcai.ops import blas, native
-from tests.comm.ways import made_up_trials
+from tests.support.comm.ways import made_up_trials
 from tests.support.command import needs_mpirun, run
 
 

@@ -17,11 +17,11 @@ from hpcai.comm import threads
 from hpcai.comm.gpu import mpi_aware
 from hpcai.doctor import gpus, trial_job
 from hpcai.ops import native
-from tests.submit import slurm_cluster
-from tests.submit.test_slurm import ROOT
 from tests.support import device, hosts
 from tests.support.command import MPIRUN, OPEN_MPI, environment, needs_mpirun, pretend, run
 from tests.support.hosts import prefix  # noqa: F401
+from tests.support.submit import slurm_cluster
+from tests.support.submit.slurm import ROOT
 
 pytestmark = [
     needs_mpirun,

@@ -15,8 +15,8 @@ from hpcai.export.__main__ import main
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
-from tests.serve.served import serving
 from tests.support.command import needs_mpirun
+from tests.support.serve.served import serving
 
 safetensors = pytest.importorskip("safetensors.numpy")
 WIDTH = 8

@@ -12,7 +12,7 @@ import pytest
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.export.__main__ import main, state_dict
 from hpcai.inference.model import restore
-from tests.serve.trained import GPT, points, text, trained
+from tests.support.serve.trained import GPT, points, text, trained
 
 safetensors = pytest.importorskip("safetensors.numpy")
 

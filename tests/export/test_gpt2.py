@@ -17,7 +17,7 @@ from hpcai.export.__main__ import main
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
-from tests.serve.trained import GPT, text, trained
+from tests.support.serve.trained import GPT, text, trained
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

@@ -6,7 +6,7 @@ import pytest
 from hpcai.export.__main__ import main
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
-from tests.serve.trained import trained
+from tests.support.serve.trained import trained
 
 torch = pytest.importorskip("torch")
 safetensors = pytest.importorskip("safetensors.numpy")

@@ -21,8 +21,8 @@ from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.nn import grouped, models
-from tests.export import tiny
-from tests.serve.trained import on_mesh, text
+from tests.support.export import tiny
+from tests.support.serve.trained import on_mesh, text
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

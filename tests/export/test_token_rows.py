@@ -8,7 +8,7 @@ import hpcai
 from bench.training import fine_tuning
 from hpcai.export.__main__ import main as export
 from hpcai.inference.model import restore
-from tests.train.test_new_tokens import STOP, TURN, write_base
+from tests.support.train.new_tokens import STOP, TURN, write_base
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")

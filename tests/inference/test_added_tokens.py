@@ -17,7 +17,7 @@ from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.grammar import JsonGrammars
 from hpcai.inference.model import restore
 from hpcai.shrink.smaller import smaller
-from tests.checkpoint.test_pretrained_folders import folder_of
+from tests.support.checkpoint.pretrained_folders import folder_of
 
 tokenizers = pytest.importorskip("tokenizers")
 pytestmark = pytest.mark.usefixtures("clean_environment")

@@ -18,7 +18,7 @@ from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.inference.engine import Engine, GenerationRequest, TokenOutput
 from hpcai.inference.grammar import JsonGrammars
 from hpcai.inference.model import restore
-from tests.serve import trained
+from tests.support.serve import trained
 
 pytest.importorskip("jinja2")
 

@@ -7,7 +7,7 @@ import pytest
 import hpcai
 from hpcai import generate
 from hpcai.errors import CheckpointError, UsageError
-from tests.serve import trained
+from tests.support.serve import trained
 
 SHAPE = {
     "layers": 2,

@@ -10,7 +10,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.nn import layers, losses, models
-from tests.serve import trained
+from tests.support.serve import trained
 
 
 def outputs(restored, x):

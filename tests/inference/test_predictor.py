@@ -8,7 +8,7 @@ import pytest
 from hpcai.inference.model import restore
 from hpcai.nn.metrics import MetricAccumulator
 from hpcai.parallel import predictor
-from tests.serve import trained
+from tests.support.serve import trained
 
 X = np.random.default_rng(0).integers(0, 17, (50, 8, 8))
 LABELS = np.arange(50) % 10

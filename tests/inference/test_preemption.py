@@ -15,9 +15,9 @@ from hpcai.inference.grammar import JsonGrammars
 from hpcai.inference.sampling import SamplingParams
 from hpcai.inference.scheduler import Scheduler, Sequence
 from hpcai.ops.packed import PAGE
-from tests.inference.test_engine import CONTEXT
-from tests.inference.test_speed_options import MODELS
-from tests.serve import trained
+from tests.support.inference.engine import CONTEXT
+from tests.support.inference.speed_options import MODELS
+from tests.support.serve import trained
 
 MAX_STEPS = 5000
 SCHEMA = json.dumps({"type": "array", "items": {"enum": ["ash", "elm"]}, "minItems": 4})

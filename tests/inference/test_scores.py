@@ -6,7 +6,7 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.inference.model import restore
 from hpcai.inference.scores import class_names, predictions, scores
-from tests.serve import trained
+from tests.support.serve import trained
 
 
 def table(folder):

@@ -2,8 +2,6 @@
 request changes another.
 """
 
-import json
-
 import numpy as np
 import pytest
 
@@ -13,64 +11,14 @@ from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.inference.decoder import ModelRunner, TokenBatch
 from hpcai.inference.engine import Engine, GenerationRequest
-from hpcai.inference.model import Restored
 from hpcai.inference.sampling import SamplingParams
 from hpcai.inference.scheduler import Sequence
-from hpcai.nn import llama, models
 from hpcai.ops import native
-from hpcai.parallel import mesh as meshes
-from hpcai.parallel import tensor
-from hpcai.parallel.stages import divide
 from hpcai.serve import settings
-from tests.inference.test_engine import CONTEXT, answers, requests, scores
-from tests.serve import trained
+from tests.support.inference.engine import CONTEXT, answers, requests, scores
+from tests.support.inference.speed_options import MODELS, random_llama
+from tests.support.serve import trained
 
-SHAPE = llama.LlamaShape(
-    layers=2, width=72, heads=6, kv_heads=3, context=CONTEXT, tokens=259, hidden_width=101
-)
-ALL_SETTINGS = {
-    "window": 19,
-    "full_blocks": [2],
-    "window_rope": {"rope_theta": 100.0, "partial_rotary_factor": 0.5},
-    "biases": ["qkv", "out", "up", "down"],
-    "head_norm": True,
-    "post_norms": True,
-    "norm_offset": 1.0,
-    "gelu": True,
-    "embedding_scale": 3.0,
-    "score_scale": 0.7,
-    "score_cap": 2.0,
-    "logit_cap": 3.0,
-    "epsilon": 1e-3,
-}
-
-
-def random_llama(mesh=None, **architecture):
-    mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
-    shape = SHAPE._replace(architecture=json.dumps(architecture))
-    whole = llama.llama(shape, split=tensor.split(mesh.tp))
-    stages, _ = divide(whole, mesh, np.zeros((1, CONTEXT), np.int64), np.dtype(np.float32))
-    flat = models.initialize(stages.model, 0) * np.float32(3)
-    for _, lengths, box, start in models.pieces(stages.model, whole):
-        piece = (
-            np.random.default_rng(lengths)
-            .normal(0, 0.02, lengths)[tuple(slice(*bounds) for bounds in box)]
-            .reshape(-1)
-        )
-        flat[start : start + piece.size] += piece
-    parameters = [piece[:2] for piece in models.pieces(whole, whole)]
-    identity = {"model": "llama", "dtype": "f32", **shape._asdict(), "parameters": parameters}
-    params = models.per_layer(stages.model, flat)
-    return Restored(
-        stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages
-    )
-
-
-MODELS = {
-    "gpt": random_gpt.restored,
-    "llama": random_llama,
-    "all settings": lambda mesh=None: random_llama(mesh, **ALL_SETTINGS),
-}
 TOKENS = np.random.default_rng(0).integers(0, 256, CONTEXT)
 
 

@@ -22,9 +22,10 @@ from tests.support.command import wait_for
 pytest.importorskip("prometheus_client")
 from hpcai.monitor import prometheus
 from hpcai.monitor.prometheus import Prometheus
+from tests.support.monitor.prometheus import ABOUT, numbers
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-ABOUT = {"step": 100, "ranks": 4, "options": {"mesh": "dp=4", "zero": 0}}
+
 STEP = {
     "loss": 0.5,
     "lr": 0.1,
@@ -41,27 +42,11 @@ RANKS = {
     "residual": None,
     "free_bytes": 10,
 }
-LINE = re.compile(r"hpcai_train_(\w+)\{(.*)\} (\S+)")
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
     monkeypatch.setattr(prometheus, "WRITE_S", 0.02)
-
-
-def numbers(text):
-    """Numbers by name and the values of labels other than `run`."""
-    samples = {}
-    for name, labels, value in LINE.findall(text):
-        samples[
-            " ".join(
-                [
-                    name,
-                    *(label for key, label in re.findall(r'(\w+)="(.*?)"', labels) if key != "run"),
-                ]
-            )
-        ] = float(value)
-    return samples
 
 
 def written(path):

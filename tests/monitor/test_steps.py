@@ -19,8 +19,8 @@ from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.reporting.reporter import Reporter
 from tests.support import owned
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import options, train
+from tests.support.train.loop import options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

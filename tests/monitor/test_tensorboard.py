@@ -14,6 +14,7 @@ from hpcai.comm import threads
 from hpcai.monitor import tensorboard
 from hpcai.monitor.event import Event
 from hpcai.monitor.tensorboard import TensorBoard
+from tests.support.monitor.tensorboard import records
 
 STEP = {
     "loss": 0.5,
@@ -24,18 +25,6 @@ STEP = {
     "comm_ms": 100.0,
     "epoch": 1,
 }
-
-
-def records(folder):
-    """The events of a folder's files: 8 bytes of length, 4 of its checksum, the event, 4 of its
-    checksum.
-    """
-    for path in sorted(folder.iterdir()):
-        content = path.read_bytes()
-        while content:
-            length = int.from_bytes(content[:8], "little")
-            yield event_pb2.Event.FromString(content[12 : 12 + length])
-            content = content[16 + length :]
 
 
 def test_a_full_disk_does_not_hold_a_run_up(tmp_path, monkeypatch, capsys):

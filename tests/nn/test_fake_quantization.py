@@ -12,8 +12,8 @@ from hpcai.nn import fake_quantization, gpt, models, quantized
 from hpcai.nn.quantized import Form
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import tensor
-from tests.serve.trained import on_mesh
 from tests.support import device
+from tests.support.serve.trained import on_mesh
 
 INT8 = np.dtype(np.int8)
 

@@ -15,9 +15,9 @@ from hpcai.inference.model import restore
 from hpcai.nn import models
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import stages
-from tests.serve.trained import trained
-from tests.train.planned import build_model
-from tests.train.test_loop import final, options, train
+from tests.support.serve.trained import trained
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import build_model
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 LOSS = nn.softmax_cross_entropy()

@@ -15,21 +15,9 @@ from hpcai.inference.scores import scores
 from hpcai.nn import llama, models
 from hpcai.nn.rotary import rotary
 from hpcai.ops.reference import gated as reference
-from tests.serve.trained import text
+from tests.support.nn.llama import EVERYTHING
+from tests.support.serve.trained import text
 
-EVERYTHING = {
-    "rope": {"rope_type": "linear", "factor": 2, "partial_rotary_factor": 0.5},
-    "window": 3,
-    "full_blocks": [2],
-    "window_rope": {"rope_theta": 10},
-    "biases": ["qkv", "out", "up", "down"],
-    "head_norm": True,
-    "post_norms": True,
-    "norm_offset": 1,
-    "embedding_scale": 2,
-    "score_scale": 0.7,
-    "logit_cap": 3,
-}
 SIZES = {
     "layers": 2,
     "width": 12,

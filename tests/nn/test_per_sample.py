@@ -2,7 +2,6 @@
 are refused by name.
 """
 
-import json
 import tracemalloc
 
 import numpy as np
@@ -13,29 +12,11 @@ from hpcai.core import arena
 from hpcai.errors import UsageError
 from hpcai.nn import clipping, gpt, llama, models, per_sample, rounding, sparse
 from hpcai.nn.clipping import OuterProducts
-from hpcai.nn.sequence import BatchPosition
 from hpcai.nn.split import UNSPLIT
-from hpcai.parallel.zero import FullGradients
+from tests.support.nn.per_sample import ALL_SETTINGS, backward, clipped, one_by_one
 
 SAMPLES = 7
 CLASSES = nn.softmax_cross_entropy()
-
-ALL_SETTINGS = json.dumps(
-    {
-        "window": 3,
-        "full_blocks": [2],
-        "biases": ["qkv", "out", "up", "down"],
-        "head_norm": True,
-        "post_norms": True,
-        "norm_offset": 1.0,
-        "gelu": True,
-        "embedding_scale": 3.0,
-        "score_scale": 0.5,
-        "score_cap": 2.0,
-        "logit_cap": 4.0,
-    }
-)
-"""An --architecture with every layer that a llama can have."""
 
 
 def images_net():
@@ -80,29 +61,6 @@ def problem(name, dtype, samples=SAMPLES):
         return model, flat, *rng.integers(0, 11, (2, samples, shape))
     target = rng.normal(size=(samples, 2)) if name == "regression" else rng.integers(0, 3, samples)
     return model, flat, rng.normal(size=(samples, *shape)).astype(dtype), target
-
-
-def backward(model, flat, x, target, first, grads, filled=lambda layer: None, deferred=None):
-    params = models.per_layer(model, flat)
-    caches = models.caches(model)
-    y = models.forward(model, params, caches, x, moment=BatchPosition(3, first))
-    dy = np.empty_like(y)
-    model.loss.evaluate(dy, y, target, len(x) / len(y))
-    models.backward(model, params, grads, caches, dy, filled, deferred=deferred)
-    return caches
-
-
-def one_by_one(model, flat, x, target):
-    """The oracle: the plain gradient of each sample alone, (samples, layout.size)."""
-    rows = np.zeros((len(x), flat.size), flat.dtype)
-    for i, row in enumerate(rows):
-        sink = FullGradients(model, row)
-        backward(model, flat, x[i : i + 1], target[i : i + 1], i, sink, sink.filled)
-    return rows.astype(np.float64)
-
-
-def clipped(rows, limit):
-    return np.minimum(1, limit / np.linalg.norm(rows, axis=1)) @ rows
 
 
 def from_factors(model, flat, x, target, limit):

@@ -14,6 +14,7 @@ from hpcai.ops import foreign
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.policy import by_parts, policy
 from tests.support import device
+from tests.support.ops.foreign import WithDlpack
 
 
 class WithInterface:
@@ -26,28 +27,6 @@ class WithInterface:
             "stream": stream and stream.ptr,
             "data": address,
         }
-
-
-writable_dlpack = pytest.mark.skipif(
-    not np.from_dlpack(np.zeros(1)).flags.writeable, reason="this numpy only reads DLPack"
-)
-
-
-class WithDlpack:
-    """An array that offers DLPack only, and so does not name its stream."""
-
-    def __init__(self, memory, stream=None):
-        self.memory = memory
-        self.stream = stream
-
-    def __dlpack_device__(self):
-        return self.memory.__dlpack_device__()
-
-    def __dlpack__(self, **named):
-        if self.stream is None:
-            return self.memory.__dlpack__(**named)
-        with self.stream:
-            return self.memory.__dlpack__(**named)
 
 
 KINDS = {

@@ -7,8 +7,8 @@ import pytest
 
 from hpcai.compress.dynamiq import dynamiq
 from hpcai.ops import groups, native
-from tests.ops.test_lossless import KINDS, SIZES, values
 from tests.support import device
+from tests.support.ops.lossless import KINDS, SIZES, values
 
 
 def results(codec, x):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.ops import integers, native
-from tests.ops.test_blocks import KINDS, SIZES, values
+from tests.support.ops.blocks import KINDS, SIZES, values
 
 pytestmark = [
     pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),

@@ -11,8 +11,8 @@ from hpcai import ops
 from hpcai.core.xp import DTYPES
 from hpcai.ops import blas, native, threads, wire
 from hpcai.reduce.reducers.reproducible import largest_magnitude
-from tests.comm.calls.test_same_bytes import other_mode
 from tests.support import command
+from tests.support.comm.same_bytes import other_mode
 from tests.support.teams import watched_team, with_threads
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")

@@ -10,8 +10,8 @@ import pytest
 from hpcai.train import loop
 from tests.support import device
 from tests.support.command import needs_mpirun, run
+from tests.support.train.loop import final, options
 from tests.train.golden import TEXT
-from tests.train.test_loop import final, options
 
 pytestmark = [needs_mpirun, device.only_standin, pytest.mark.slow]
 

@@ -10,8 +10,8 @@ from hpcai.comm import threads
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from tests.parallel.test_parity import MODEL
 from tests.support import owned
+from tests.support.parallel.parity import MODEL
 
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("clean_environment")]
 

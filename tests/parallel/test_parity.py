@@ -13,11 +13,12 @@ import numpy as np
 import pytest
 
 from hpcai.parallel import schedules
-from tests.train.test_loop import final, options, train
+from tests.support.parallel.parity import MODEL
+from tests.support.train.loop import final, options, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
-STEPS = "20" if os.environ.get("HPCAI_ALL") else "6"
+
 MESHES = [
     (1, 1, 1),
     (4, 1, 1),
@@ -30,10 +31,8 @@ MESHES = [
     (1, 2, 2),
     (2, 2, 2),
 ]
-MODEL = [
-    *["--layers", "4", "--width", "16", "--heads", "4", "--context", "12"],
-    *["--steps", STEPS, "--batch", "16", "--micro-batches", "4", "--clip-norm", "1"],
-]
+
+
 DTYPES = {"f64": (1e-10, "adamw"), "f32": (1e-5, "momentum")}
 """How near, relative to the largest of an array; Adam in f32 would make rounding of gradients that
 are zero into steps.

@@ -7,9 +7,9 @@ from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.redundant import Redundant
 from hpcai.train.builders import class_weights
 from hpcai.train.step import train_step
+from tests.support.train.loop import options
+from tests.support.train.planned import load, new_replica
 from tests.train.elastic.runs import FLAGS
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import options
 
 
 @pytest.mark.parametrize("more", [(), ("--class-weights", "1,2,3,4,5,6,7,8,9,100")])

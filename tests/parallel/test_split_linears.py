@@ -8,7 +8,7 @@ from hpcai import nn
 from hpcai.errors import UsageError
 from hpcai.nn.split import UNSPLIT
 from hpcai.nn.split_linears import with_split_linears
-from tests.train.test_loop import final, options, train
+from tests.support.train.loop import final, options, train
 
 OWN = f"--model {__name__}:own_model"
 MLP = "--hidden 17,16,17,16"

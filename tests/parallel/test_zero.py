@@ -1,8 +1,8 @@
 """Parameters of which every rank keeps a share, as layers see them."""
 
 from hpcai.comm import threads
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import options
+from tests.support.train.loop import options
+from tests.support.train.planned import load, new_replica
 
 
 def test_gathered_parameters_are_those_of_every_layer(tmp_path):

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from tests.predict.test_predictions import SIZE, table
-from tests.serve.trained import trained
 from tests.support import command
+from tests.support.predict.predictions import SIZE, table
+from tests.support.serve.trained import trained
 
 pytestmark = command.needs_mpirun
 ROWS = int(os.environ.get("HPCAI_PREDICTED_ROWS", "60000"))

@@ -13,9 +13,9 @@ from hpcai.errors import DataError, UsageError
 from hpcai.predict import confusion
 from hpcai.predict.__main__ import main
 from hpcai.predict.predictions import predictions
-from tests.predict.test_predictions import table
-from tests.registry.checkpoints import checkpoint
-from tests.serve.trained import points, trained
+from tests.support.predict.predictions import table
+from tests.support.registry.checkpoints import checkpoint
+from tests.support.serve.trained import points, trained
 
 NEW = 'id,prediction,a,kind\n007,old,0.25,x\n008,"a,b",1.5,y\n'
 

@@ -14,8 +14,8 @@ from hpcai.reduce.buckets.counting import Sent, SilentRank
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.combine import by_gather, error_feedback, exact
 from hpcai.reduce.reducers.reducer import Reduced, Reducer
-from tests.reduce.test_counting import Clock
 from tests.support.nodes import on_nodes
+from tests.support.reduce.counting import Clock
 
 
 @pytest.fixture

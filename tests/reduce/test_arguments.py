@@ -11,8 +11,8 @@ import pytest
 from hpcai.comm import threads
 from hpcai.compress import cast
 from hpcai.reduce.reducers import combine, integer_sum, policy, power_sgd, reproducible
-from tests.reduce.test_reducers import REDUCERS
 from tests.support.guarded import assert_checked
+from tests.support.reduce.reducers import REDUCERS
 
 N = 300
 MORE = {

@@ -7,6 +7,7 @@ from hpcai.reduce.buckets.counting import CostRecord, Sent, SilentRank
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.wire import flat_call
 from tests.support.nodes import on_nodes
+from tests.support.reduce.counting import Clock
 
 
 def test_calls_on_a_node_are_made_and_recorded():
@@ -54,19 +55,6 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
     assert silent.broadcast(whole) is silent.allgather(whole) is whole
     assert silent.reduce_scatter(whole).tolist() == [1.0]
     assert whole.tolist() == [0.0, 1.0, 2.0]
-
-
-class Clock:
-    """Seconds that pass where a test says so."""
-
-    now = 0.0
-
-    def __call__(self):
-        return self.now
-
-    def passes(self, seconds, x):
-        self.now += seconds
-        return x
 
 
 def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):

@@ -25,21 +25,16 @@ from hpcai.ops import wire
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
 from hpcai.reduce.buckets.counting import Counting, SilentRank
 from hpcai.reduce.reducers import by_node, combine
-from hpcai.reduce.reducers.codec_table import CODECS, WITHOUT_RESIDUAL, by_name
+from hpcai.reduce.reducers.codec_table import WITHOUT_RESIDUAL, by_name
 from hpcai.reduce.reducers.combine import by_gather, by_scatter, error_feedback
 from hpcai.reduce.reducers.wire import flat_call
-from tests.ops.test_blocks import KINDS, values
 from tests.support import device
 from tests.support.nodes import on_nodes
+from tests.support.ops.blocks import KINDS, values
+from tests.support.reduce.gpu import NAMES, arrays_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 
-ARGUMENTS = {"BITS": "4", "RATIO": "0.1", "RANK": "2"}
-NAMES = [
-    f"{base}:{ARGUMENTS[argument]}" if argument else base
-    for base, _, argument in (row.partition(":") for row in CODECS)
-]
-"""A value of --compress for every row of the table."""
 
 EXCHANGED = ["bf16", "fp16", "fp8", "int8", "int4", "sign", "dynamiq:4", "topk:0.1"]
 """Those whose payloads are exchanged, not summed."""
@@ -51,12 +46,6 @@ BUCKET = 25 << 18
 @pytest.fixture(autouse=True)
 def cupy():
     return device.library("cupy")
-
-
-def arrays_in(x):
-    if isinstance(x, tuple):
-        return [array for child in x for array in arrays_in(child)]
-    return [np.array(device.off(x))] if x is not None else []
 
 
 def history(hosts, reducer, xp, gradients):

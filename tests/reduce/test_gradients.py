@@ -18,9 +18,9 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import native
 from hpcai.reduce.engine import gradient_means
 from hpcai.reduce.gradients import GradientReducer
-from tests.ops.test_foreign import WithDlpack, writable_dlpack
 from tests.support import device
 from tests.support.nodes import on_nodes
+from tests.support.ops.foreign import WithDlpack, writable_dlpack
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*sends more bytes")
 

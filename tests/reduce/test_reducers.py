@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
-from hpcai.compress.codec import Codec
+from hpcai.compress import cast, dynamiq, quantize, top_k
 from hpcai.ops import blocks
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
 from hpcai.reduce.buckets.counting import Counting, SilentRank, sent_bytes
@@ -22,46 +21,14 @@ from hpcai.reduce.reducers.combine import (
     total_residual,
 )
 from hpcai.reduce.reducers.integer_sum import integer_sum
-from hpcai.reduce.reducers.policy import by_parts, policy
+from hpcai.reduce.reducers.policy import policy
 from hpcai.reduce.reducers.power_sgd import power_sgd
 from hpcai.reduce.reducers.reducer import Reduced, Reducer
 from hpcai.reduce.reducers.reproducible import reproducible
-from tests.ops.test_foreign import WithDlpack, writable_dlpack
 from tests.support import device
+from tests.support.ops.foreign import WithDlpack, writable_dlpack
+from tests.support.reduce.reducers import REDUCERS
 
-OWN = Codec("own", lambda x, state: ((np.round(x, 1),), state), lambda payload, n: payload[0])
-REDUCERS = {
-    "exact": exact(),
-    "by_sum bf16": by_sum(cast.bf16()),
-    "by_sum random_k": by_sum(random_k.random_k(0.2)),
-    **{
-        f"{way.__name__} {codec.name}": way(codec)
-        for way in (by_gather, by_scatter)
-        for codec in (
-            cast.bf16(),
-            cast.fp16(),
-            quantize.int8(),
-            quantize.int4(stochastic=True),
-            quantize.fp8(),
-            sign.sign(),
-            OWN,
-        )
-    },
-    "by_gather dynamiq": by_gather(dynamiq.dynamiq(3)),
-    "by_scatter dynamiq": by_scatter(dynamiq.dynamiq()),
-    "by_gather top_k": by_gather(top_k.top_k(0.05)),
-    "by_scatter top_k": by_scatter(top_k.top_k(0.05)),
-    "power_sgd of no matrix": power_sgd(2, []),
-    "integer_sum": integer_sum(),
-    "reproducible": reproducible(),
-    "by_parts": by_parts(
-        [
-            (slice(0, 3), exact()),
-            (slice(3, 3), exact()),
-            (slice(3, None), by_gather(quantize.int8())),
-        ]
-    ),
-}
 ON_A_DEVICE = (
     "exact",
     "by_sum bf16",

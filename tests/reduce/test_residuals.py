@@ -5,14 +5,11 @@ import numpy as np
 from hpcai.comm import threads
 from hpcai.core import arena
 from hpcai.reduce.buckets import residuals
+from tests.support.reduce.residuals import listed
 
 
 def span(start, values, divisor):
     return residuals.ResidualSpan(start, np.float32(values), divisor)
-
-
-def listed(spans):
-    return [(start, values.tolist(), divisor) for start, values, divisor in spans]
 
 
 def test_holders_share_the_total_and_what_nobody_holds_is_returned(monkeypatch):

@@ -5,7 +5,7 @@ import pytest
 from hpcai.errors import CheckpointError
 from hpcai.reduce.buckets.counting import SilentRank
 from hpcai.reduce.engine import saved
-from tests.reduce.test_residuals import listed
+from tests.support.reduce.residuals import listed
 
 META = {"format": 1, "ranks": 1, "shapes": {"w": [16]}, "settings": {}, "counters": []}
 

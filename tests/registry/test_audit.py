@@ -6,7 +6,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry import changes, verifying
 from hpcai.registry import folder as registry_folder
 from hpcai.registry.folder import Registry
-from tests.registry.checkpoints import checkpoint
+from tests.support.registry.checkpoints import checkpoint
 
 
 @pytest.fixture

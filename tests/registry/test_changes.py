@@ -14,8 +14,8 @@ from hpcai.registry.__main__ import main
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
 from tests.registry import writers
-from tests.registry.checkpoints import checkpoint
-from tests.registry.signing.test_bundle import pair
+from tests.support.registry.bundle import pair
+from tests.support.registry.checkpoints import checkpoint
 
 CALLS = int(os.environ.get("HPCAI_TORTURE", 20))
 """Of each of 8 writers; half as many times one is killed."""

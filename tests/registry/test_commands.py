@@ -9,7 +9,7 @@ from hpcai.errors import UsageError
 from hpcai.registry import changes, commands, verifying
 from hpcai.registry.__main__ import COLLECTIVE_COMMANDS
 from hpcai.registry.folder import Registry
-from tests.registry.checkpoints import checkpoint
+from tests.support.registry.checkpoints import checkpoint
 
 COMMANDS = commands.ROOT_COMMANDS | COLLECTIVE_COMMANDS
 

@@ -19,9 +19,9 @@ from hpcai.registry.folder import Registry
 from hpcai.registry.signing import bundle
 from hpcai.registry.verifying import verified
 from hpcai.train.reporting import provenance
-from tests.registry.checkpoints import checkpoint
-from tests.registry.signing.test_bundle import pair
-from tests.serve.trained import GPT, text, trained
+from tests.support.registry.bundle import pair
+from tests.support.registry.checkpoints import checkpoint
+from tests.support.serve.trained import GPT, text, trained
 
 TINY = {"hidden": "4", "steps": 2}
 

@@ -8,7 +8,7 @@ from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.registry.reproducing import reproduce, require_same
 from hpcai.train.reporting import provenance
-from tests.serve.trained import text
+from tests.support.serve.trained import text
 
 SMALL = {
     "mlp": {"hidden": "8", "steps": 3, "lr_schedule": "cosine"},

@@ -9,16 +9,16 @@ import pytest
 
 from hpcai.registry import changes, verifying
 from hpcai.registry.folder import Registry
-from tests.registry.checkpoints import checkpoint
-from tests.registry.signing.test_bundle import pair
-from tests.serve.served import serving
 from tests.support.command import needs_mpirun, wait_for
+from tests.support.registry.bundle import pair
+from tests.support.registry.checkpoints import checkpoint
+from tests.support.registry.serving import ROW
+from tests.support.serve.served import serving
 
 pytest.importorskip("fastapi")
 pytestmark = needs_mpirun
 REQUESTS = 10 * int(os.environ.get("HPCAI_TORTURE", 50))
 CLIENTS = 4
-ROW = {"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 3], "data": [1.0, 2.0, 3.0]}]}
 
 
 def clients(server, total):

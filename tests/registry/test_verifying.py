@@ -10,8 +10,8 @@ from hpcai.errors import CheckpointError
 from hpcai.registry import changes, pieces
 from hpcai.registry.folder import Registry
 from hpcai.registry.verifying import verified
-from tests.registry.checkpoints import checkpoint
-from tests.registry.signing.test_bundle import pair
+from tests.support.registry.bundle import pair
+from tests.support.registry.checkpoints import checkpoint
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from hpcai.serve import loading
 from hpcai.shrink.smaller import smaller
 from hpcai.train.options import parser
 from tests.released import runs
-from tests.train.test_loop import train
+from tests.support.train.loop import train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -8,7 +8,7 @@ from functools import reduce
 import pytest
 
 from hpcai import released
-from tests.released.test_paths import OPTIONAL, python
+from tests.support.released.paths import OPTIONAL, python
 
 SOURCE = """
 def sample(prompt, max_tokens=4):

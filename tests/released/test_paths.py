@@ -13,30 +13,14 @@ from unittest import mock
 import pytest
 
 from hpcai import released
+from tests.support.released.paths import OPTIONAL, python
 
-OPTIONAL = (
-    "torch",
-    "cupy",
-    "fastapi",
-    "uvicorn",
-    "pydantic",
-    "onnx",
-    "onnxruntime",
-    "matplotlib",
-    "cryptography",
-)
 LINES = [
     line.split()
     for line in Path(__file__).with_name("modules.txt").read_text().splitlines()
     if not line.startswith("#")
 ]
 MODULES = {f"hpcai.{module.rstrip(':')}": names for module, *names in LINES}
-
-
-def python(program, *options):
-    return subprocess.run(
-        [sys.executable, *options, "-c", program], capture_output=True, text=True, timeout=300
-    )
 
 
 def compare_all():

@@ -16,8 +16,8 @@ from hpcai.core import strict_json
 from hpcai.errors import DataError
 from hpcai.report import curve, figures, page, reading
 from hpcai.report.__main__ import main
-from tests.report.test_effects import TRAINING, epoch, of_text, record, step
-from tests.report.test_report import HOSTILE, Page
+from tests.support.report.report import HOSTILE, Page
+from tests.support.report.shown_figures import TRAINING, epoch, of_text, record, step
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 

@@ -4,7 +4,6 @@ import json
 import math
 import os
 import shutil
-from html.parser import HTMLParser
 
 import numpy as np
 import pytest
@@ -15,8 +14,7 @@ from hpcai.report.__main__ import main
 from hpcai.report.chart import downsample
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-
-HOSTILE = "<img src=x onerror=alert(1)> & <script>alert(2)"
+from tests.support.report.report import HOSTILE, Page
 
 
 @pytest.fixture(scope="module")
@@ -28,27 +26,6 @@ def runs(tmp_path_factory):
         chosen = parser.parse([*flags, str(folder / f"lr={rate}")])
         threads.run(2, lambda comm, chosen=chosen: fit(chosen, comm))
     return folder
-
-
-class Page(HTMLParser):
-    """Tags that would load or run something, and those that were not closed."""
-
-    def __init__(self, text):
-        super().__init__()
-        self.open = []
-        self.wrong = []
-        self.feed(text)
-
-    def handle_starttag(self, tag, attributes):
-        names = dict(attributes)
-        if tag in ("script", "img", "link", "iframe") or {"src", "href", "onerror"} & names.keys():
-            self.wrong.append(tag)
-        if tag != "meta":
-            self.open.append(tag)
-
-    def handle_endtag(self, tag):
-        if self.open.pop() != tag:
-            self.wrong.append(f"/{tag}")
 
 
 def test_the_page_needs_nothing_else_and_runs_nothing_of_a_run(runs, tmp_path, capsys):

@@ -12,7 +12,7 @@ from hpcai.checkpoint import format
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
-from tests.rl.test_state import PAIR, Anything, train
+from tests.support.rl.state import PAIR, Anything, train
 
 SPACES = (PAIR, PAIR)
 

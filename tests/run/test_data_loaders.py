@@ -13,7 +13,7 @@ import pytest
 import hpcai
 from hpcai.errors import DataError, Preempted, UsageError
 from hpcai.run import signals
-from tests.run.test_loops import start
+from tests.support.run.loops import start
 
 torch = pytest.importorskip("torch")
 data = torch.utils.data

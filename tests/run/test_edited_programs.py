@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from tests.run.test_loops import start
+from tests.support.run.loops import start
 
 LOOPS = (
     "run.batches([0, 1])",

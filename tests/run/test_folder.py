@@ -9,7 +9,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError
 from hpcai.run.folder import RunFolder
-from tests.run.test_run import count, saved
+from tests.support.run.run import count, saved
 
 
 def test_the_newest_readable_checkpoint_is_found_silently(tmp_path, capsys):

@@ -18,8 +18,8 @@ from hpcai.run.saving import Saver
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.settings import TrainingSettings
-from tests.run.ranks import on_ranks
 from tests.support.command import children, end, start, trains, ulfm, wait_for
+from tests.support.run.ranks import on_ranks
 from tests.train.pairs import attempt_pairs
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

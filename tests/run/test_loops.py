@@ -1,6 +1,5 @@
 """A resumed program passes the loops that have ended, and continues the one of its checkpoint."""
 
-import contextlib
 import itertools
 import random
 import weakref
@@ -13,30 +12,10 @@ from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.retention import Retention
 from hpcai.comm import threads
-from hpcai.errors import CheckpointError, Preempted, RankMismatch, UsageError
-from hpcai.run import signals
-from tests.run.ranks import on_ranks
-from tests.run.test_run import count, once, saved
+from hpcai.errors import CheckpointError, RankMismatch, UsageError
 from tests.support.command import wait_for
-
-
-def start(folder, body, ranks=1, leave_at=None, **settings):
-    """Return rank 0's list `made` after body(run, make); make(item) adds to it in a step."""
-
-    def program(comm):
-        made = []
-
-        def make(item):
-            made.append(item)
-            run.votes[signals.LEAVE] = run.step == leave_at
-
-        with contextlib.suppress(Preempted), hpcai.Run(folder, comm, quiet=True, **settings) as run:
-            run.track(made=made)
-            body(run, make)
-        signals._unanswered.clear()
-        return made
-
-    return on_ranks(ranks, program)[0]
+from tests.support.run.loops import start
+from tests.support.run.run import count, once, saved
 
 
 def phases(run, make):

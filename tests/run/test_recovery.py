@@ -17,8 +17,8 @@ from hpcai.run import recovery
 from hpcai.run import steps as steps_module
 from hpcai.run.exchange import StepExchange
 from hpcai.run.lock import Locks
-from tests.run.ranks import on_ranks
-from tests.run.test_run import lines, saved
+from tests.support.run.ranks import on_ranks
+from tests.support.run.run import lines, saved
 
 
 class Killed(BaseException):

@@ -19,34 +19,9 @@ from hpcai.comm import threads
 from hpcai.errors import CheckpointError, FolderTaken, HpcaiError, Preempted, UsageError
 from hpcai.run import lock, signals
 from hpcai.run import steps as steps_module
-from tests.run.ranks import on_ranks
 from tests.support.command import wait_for
-
-
-def count(folder, ranks, total, each_step=lambda run, step: None, **settings):
-    """Run a loop that counts how often each step was made; return rank 0's counts."""
-
-    def program(comm):
-        with hpcai.Run(folder, comm, **settings) as run:
-            counts = run.track(counts=np.zeros(20, np.int64))
-            for step in run.steps(total):
-                counts[step] += 1
-                each_step(run, step)
-        return counts.tolist()
-
-    return on_ranks(ranks, program)[0]
-
-
-def once(steps):
-    return [1] * steps + [0] * (20 - steps)
-
-
-def saved(folder):
-    return [naming.step_of(name) for name in LocalStore(folder / "checkpoints").names()]
-
-
-def lines(path):
-    return [json.loads(line) for line in path.read_text().splitlines()]
+from tests.support.run.ranks import on_ranks
+from tests.support.run.run import count, lines, once, saved
 
 
 def errors_of(ranks, program):

@@ -13,9 +13,9 @@ from hpcai.errors import CheckpointError
 from hpcai.run import signals
 from hpcai.run.saving import Saver
 from hpcai.run.tracked.state import TrackedState
-from tests.run.ranks import on_ranks
 from tests.support.command import wait_for
 from tests.support.nodes import on_nodes
+from tests.support.run.ranks import on_ranks
 
 
 def state_with(copier, comm):

@@ -8,7 +8,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.run import progress_line, step_log
 from hpcai.run.saving import Saver
-from tests.run.test_run import count, lines
+from tests.support.run.run import count, lines
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from hpcai.train import api, loop
 from hpcai.train.checkpoints import resume
 from hpcai.train.reporting import rank_stats
 from hpcai.train.setup import data as data_setup
-from tests.scale.stub_job import Recording, StubJob, wrapping
+from tests.support.scale.stub_job import Recording, StubJob, wrapping
 
 PACKAGE = str(Path(hpcai.__file__).parent) + os.sep
 

@@ -11,7 +11,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.ops import native
 from hpcai.train import loop
 from tests.scale import costs
-from tests.scale.stub_job import wrapping
+from tests.support.scale.stub_job import wrapping
 
 pytestmark = [
     pytest.mark.slow,

@@ -16,14 +16,13 @@ from hpcai.registry.folder import Registry
 from hpcai.serve import access
 from hpcai.serve.errors import HttpError
 from hpcai.serve.settings import Settings, read
-from tests.registry import test_policy
-from tests.registry.test_policy import MAY, as_user, entries, write_policy
-from tests.registry.test_serving import ROW
-from tests.serve.served import ask_to_end, ended, serving
 from tests.support.command import needs_mpirun, wait_for
-
-original = test_policy.original
-site = test_policy.site
+from tests.support.registry.policy import MAY, as_user, entries, write_policy
+from tests.support.registry.policy import original as original
+from tests.support.registry.policy import site as site
+from tests.support.registry.serving import ROW
+from tests.support.serve.access import decisions, token
+from tests.support.serve.served import ask_to_end, ended, serving
 
 REQUESTS = [
     ("read", "GET", "/v1/models"),
@@ -32,10 +31,6 @@ REQUESTS = [
     ("metrics", "GET", "/metrics"),
     ("metrics", "GET", "/%6Detrics?x"),
 ]
-
-
-def token(site, user):
-    return (site / f"{user}.token").read_text().strip()
 
 
 def status(clients, text, path="/v1/models"):
@@ -48,15 +43,6 @@ def status(clients, text, path="/v1/models"):
 
 def no_space(path, content):
     raise OSError(errno.ENOSPC, "No space left on device")
-
-
-def decisions(folder):
-    counts = Counter()
-    for decision in (
-        decision for entry in entries(folder) for decision in entry.get("decisions", ())
-    ):
-        counts[decision["user"], decision["asked"], decision["allowed"]] += decision["count"]
-    return counts
 
 
 @needs_mpirun

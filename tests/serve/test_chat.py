@@ -10,11 +10,11 @@ from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.registry.signing import keys
 from hpcai.serve.settings import Settings
-from tests.registry.test_policy import MAY, write_policy
-from tests.serve import trained
-from tests.serve.served import ask_to_end, ended, serving
-from tests.serve.test_access import decisions, token
 from tests.support.command import needs_mpirun
+from tests.support.registry.policy import MAY, write_policy
+from tests.support.serve import trained
+from tests.support.serve.access import decisions, token
+from tests.support.serve.served import ask_to_end, ended, serving
 
 loading = pytest.importorskip("hpcai.serve.loading", exc_type=ImportError)
 pytest.importorskip("jinja2")

@@ -25,8 +25,8 @@ from hpcai.parallel import mesh as meshes
 from hpcai.serve import settings
 from hpcai.serve.errors import HttpError
 from hpcai.serve.mailbox import Mailbox
-from tests.serve import trained
-from tests.serve.served import Server
+from tests.support.serve import trained
+from tests.support.serve.served import Server
 
 chat, completions, listener, loading, loop, parsing, tensors, texts, web = (
     pytest.importorskip(f"hpcai.serve.{name}", exc_type=ImportError)

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import yaml
 
-from tests.serve.served import serving
 from tests.support.command import needs_mpirun, wait_for
+from tests.support.serve.served import serving
 
 expected = pytest.importorskip("tests.serve.standin", exc_type=ImportError).expected
 pytestmark = needs_mpirun

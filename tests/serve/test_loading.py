@@ -9,9 +9,9 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.errors import DataError
 from hpcai.parallel import mesh as meshes
-from tests.serve import trained
-from tests.serve.served import serving
 from tests.support.command import needs_mpirun
+from tests.support.serve import trained
+from tests.support.serve.served import serving
 
 loading = pytest.importorskip("hpcai.serve.loading", exc_type=ImportError)
 

@@ -9,8 +9,8 @@ from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.serve import loading
 from hpcai.serve.settings import Settings
-from tests.registry.checkpoints import checkpoint
-from tests.registry.signing.test_bundle import pair
+from tests.support.registry.bundle import pair
+from tests.support.registry.checkpoints import checkpoint
 
 
 def test_versions_of_another_key_or_of_none_are_not_served(tmp_path):

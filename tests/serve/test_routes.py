@@ -21,9 +21,9 @@ from hpcai.predict.predictions import predictions
 from hpcai.serve import __main__ as command
 from hpcai.serve import settings
 from hpcai.serve.errors import HttpError
-from tests.predict.test_predictions import sparse, table
-from tests.serve import trained
 from tests.support.command import wait_for
+from tests.support.predict.predictions import sparse, table
+from tests.support.serve import trained
 
 web = pytest.importorskip("hpcai.serve.web", exc_type=ImportError)
 from hpcai.serve import chat, loading, loop, tensors  # noqa: E402

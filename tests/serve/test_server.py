@@ -21,8 +21,8 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import RanksLost, UsageError
 from hpcai.serve import settings
-from tests.serve.served import STANDIN, ask_to_end, ended, serving
 from tests.support.command import needs_mpirun, run, wait_for
+from tests.support.serve.served import STANDIN, ask_to_end, ended, serving
 
 http_server = pytest.importorskip("hpcai.serve.server", exc_type=ImportError)
 standin = pytest.importorskip("tests.serve.standin", exc_type=ImportError)

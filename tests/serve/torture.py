@@ -16,9 +16,9 @@ import threading
 import time
 from pathlib import Path
 
-from tests.serve.served import ended, serving
 from tests.support import owned
 from tests.support.command import wait_for
+from tests.support.serve.served import ended, serving
 
 ERROR_S = 1.0
 END_S = 10.0

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.serve.trained import points, trained
 from tests.support import command
+from tests.support.serve.trained import points, trained
 
 pytestmark = command.needs_mpirun
 PROGRAM = ("-m", "hpcai.shrink")

@@ -14,7 +14,7 @@ from hpcai.checkpoint import weights
 from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.shrink import distil
 from hpcai.shrink.smaller import smaller
-from tests.serve.trained import trained
+from tests.support.serve.trained import trained
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from hpcai.inference import scores
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.shrink.smaller import smaller
-from tests.serve.trained import GPT, on_mesh, text, trained
+from tests.support.serve.trained import GPT, on_mesh, text, trained
 
 MODELS = {"mlp": {"hidden": (64, 32)}, "cnn": {"channels": (8, 16)}, "softmax": {}}
 

@@ -12,7 +12,7 @@ from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.shrink import refit
 from hpcai.shrink.smaller import smaller
-from tests.serve.trained import trained
+from tests.support.serve.trained import trained
 
 LEFT = np.array([0, 2, 3, 6, 7])
 

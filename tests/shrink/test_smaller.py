@@ -10,7 +10,7 @@ from hpcai import run_threads
 from hpcai.checkpoint import weights
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.shrink.smaller import smaller
-from tests.serve.trained import points, trained
+from tests.support.serve.trained import points, trained
 
 
 @pytest.fixture(scope="module")

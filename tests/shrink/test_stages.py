@@ -12,8 +12,8 @@ from hpcai.predict.predictions import predictions
 from hpcai.shrink import methods, refit
 from hpcai.shrink.__main__ import main
 from hpcai.shrink.smaller import smaller
-from tests.predict.test_predictions import PRICE, sparse, table
-from tests.serve.trained import GPT, points, text, trained
+from tests.support.predict.predictions import PRICE, sparse, table
+from tests.support.serve.trained import GPT, points, text, trained
 
 
 def test_a_language_model_is_reported_in_bits_a_byte(tmp_path, capsys):

@@ -14,7 +14,7 @@ from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.shrink.smaller import smaller
-from tests.serve.trained import GPT, on_mesh, points, text, trained
+from tests.support.serve.trained import GPT, on_mesh, points, text, trained
 
 RNG = np.random.default_rng(0)
 

@@ -12,10 +12,10 @@ import sysconfig
 import pytest
 
 from hpcai.core.version import PACKAGE_DIR
-from tests.stage import small_environment
-from tests.submit.slurm_cluster import Cluster, refused
 from tests.support.command import OPEN_MPI, environment, needs_mpirun, pretend
 from tests.support.file_calls import STRACE, calls_below, require_strace
+from tests.support.stage import small_environment
+from tests.support.submit.slurm_cluster import Cluster, refused
 
 pytestmark = [pytest.mark.slow, needs_mpirun]
 

@@ -13,9 +13,9 @@ from hpcai.core import node_disk
 from hpcai.errors import HpcaiError
 from hpcai.stage import archive, contents, job, node
 from hpcai.stage.__main__ import main
-from tests.stage import small_environment
 from tests.support import owned
 from tests.support.command import MPIRUN, environment, needs_mpirun, pretend
+from tests.support.stage import small_environment
 
 
 @pytest.fixture

@@ -15,31 +15,12 @@ from hpcai.errors import NonFiniteError, UsageError
 from hpcai.ops.reference import sparse
 from hpcai.strategies import hogwild
 from hpcai.train.state import arrays
-from tests.strategies.decentralized.test_replicas import assert_refused
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.strategies.hogwild import clicks as clicks
+from tests.support.strategies.replicas import assert_refused
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
-
-FEATURES = 300
-
-
-@pytest.fixture
-def clicks(tmp_path):
-    """Samples of 12 of 300 features, whose labels depend on the features' weights, and on a pair of
-    them.
-    """
-    rng = np.random.default_rng(0)
-    weights = rng.normal(size=FEATURES)
-    lines = []
-    for _ in range(3000):
-        features = np.sort(rng.choice(FEATURES, 12, replace=False))
-        lines.append(
-            f"{int(weights[features].sum() > 0)} {' '.join(f'{feature}:1' for feature in features)}"
-        )
-    path = tmp_path / "clicks.svm"
-    path.write_text("\n".join(lines))
-    return ["--data", f"svmlight:{path}", "--optimizer", "sgd"]
 
 
 def test_one_rank_makes_a_plain_step_for_each_sample(tmp_path, clicks, monkeypatch):

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from tests.train.test_loop import final, options, train
-from tests.train.test_mesh import TINY
+from tests.support.train.loop import final, options, train
+from tests.support.train.mesh import TINY
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

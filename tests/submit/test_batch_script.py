@@ -2,119 +2,23 @@
 launchers and Python.
 """
 
-import os
 import signal
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from hpcai.submit import script
-from tests.submit.slurm_cluster import wait_for
 from tests.support.command import pretend
+from tests.support.submit.batch_script import CANNOT_SAY, OPEN_MPI, PYTHON_PATH, script_run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-ROOT = Path(__file__).parents[2]
-PYTHON_PATH = sys.executable
 
-LAUNCH = """#!/bin/bash
-case "$*" in
-*--overlap*) echo >> {folder}/pings; {ping} ;;
-*--mpi=list*) echo "MPI plugin types are... {plugins}" ;;
-*) echo "$(basename "$0") $*" >> {folder}/launched; {does} ;;
-esac
-"""
-
-
-PYTHON = """#!/bin/bash
-case "$1 $2" in
-"-m hpcai.submit.job") cat {root}/hpcai/submit/job.sh ;;
-"-m hpcai.submit.plan") PYTHONPATH={root} exec {python} "$@" ;;
-"-m hpcai.doctor.gpus") cat {folder}/stored 2>/dev/null || exit 3 ;;
-"-m hpcai.stage") {stage} ;;
-*hpcai.submit.finished*) echo "$*" > {folder}/judged; exit {finished} ;;
-*) {probe}; echo "{library}" ;;
-esac
-"""
-
-ANSWER = """#!/bin/bash
-if [[ $1 == show ]]; then echo "MpiDefault              = $default_plugin"; exit; fi
-echo >> {folder}/{name}-asked
-(($(wc -l < {folder}/{name}-asked) > {fails})) || exit 1
-{does}
-"""
-"""A program that fails so many times before it does what it is for."""
-
-
-def script_run(
-    monkeypatch, folder, does, *, state="RUNNING", ping="exit 0", library="MPICH 5", strike=None, flags="", finished=0, probe=":",
-    fails=0, requeues="", text=None, plugins="pmi2 pmix", stage="exit 1", **variables,
-):  # fmt: skip
-    """Run the batch script with programs that pretend; returns its exit code, what it said, and
-    what was requeued.
-    """
-    bin = folder / "bin"
-    launch = LAUNCH.format(ping=ping, folder=bin, does=does, plugins=plugins)
-    pretend(
-        monkeypatch,
-        folder / "bin",
-        srun=launch,
-        mpirun=launch,
-        python=PYTHON.format(
-            folder=bin,
-            finished=finished,
-            library=library,
-            probe=probe,
-            stage=stage,
-            root=ROOT,
-            python=PYTHON_PATH,
-        ),
-        squeue=ANSWER.format(folder=bin, name="squeue", fails=fails, does=f"echo {state}"),
-        scontrol=ANSWER.format(
-            folder=bin,
-            name="scontrol",
-            fails=min(fails, 3),
-            does=f'echo "$@" >> {bin}/requeued{requeues}',
-        ),
-        sleep='#!/bin/sh\n[ "${1%.*}" -ge 1 ] && [ "$1" -lt 60 ] || exec /bin/sleep "$1"\n',
-    )
-    (folder / "script").write_text(text or script.train(script.BatchJob(max_restarts=3)))
-    slurms = {"SLURM_JOB_ID": "41", "SLURM_NNODES": "2", "SLURM_NTASKS_PER_NODE": "2"} | variables
-    command = ["bash", "script", *flags.split()]
-    environment = {
-        name: value for name, value in os.environ.items() if not name.startswith("SLURM_")
-    } | slurms
-    process = subprocess.Popen(
-        command,
-        cwd=folder,
-        env=environment,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    )
-    if strike is not None:
-        wait_for(lambda: (folder / "bin" / "ready").exists(), "the launcher")
-        process.send_signal(strike)
-        (folder / "bin" / "struck").touch()
-    try:
-        out = process.communicate(timeout=150)[0]
-    except subprocess.TimeoutExpired:
-        os.killpg(process.pid, signal.SIGKILL)
-        raise
-    requeued = folder / "bin" / "requeued"
-    return process.returncode, out, requeued.read_text() if requeued.exists() else ""
-
-
-OPEN_MPI = {"library": "Open MPI v5", "HPCAI_LAUNCHER": "mpirun"}
 CRAY = {
     "library": "MPI VERSION    : CRAY MPICH version 8.1.28.29 (ANL base 3.4a2)",
     "plugins": "none cray_shasta pmi2 pmix",
     "default_plugin": "cray_shasta",
 }
-CANNOT_SAY = OPEN_MPI | {"finished": 1}
+
 ELASTIC = OPEN_MPI | {"SLURM_NNODES": "1", "HPCAI_ELASTIC": "shrink"}
 ENDS = {
     "a checkpoint": ("exit 85", {}, 0, "requeue 41\n", "requeued, it goes on"),

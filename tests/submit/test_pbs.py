@@ -12,9 +12,6 @@ import pytest
 from hpcai.submit import logs, schedulers
 from hpcai.train.checkpoints import resume
 from tests.submit.fake_pbs import Server
-from tests.submit.slurm_cluster import wait_for
-from tests.submit.test_slurm import TINY
-from tests.submit.test_submit import run
 from tests.support.command import (
     INTEL_MPI,
     MPIRUN,
@@ -24,6 +21,9 @@ from tests.support.command import (
     pretend,
     trains,
 )
+from tests.support.submit.slurm import TINY
+from tests.support.submit.slurm_cluster import wait_for
+from tests.support.submit.submit import run
 
 ROOT = Path(__file__).parents[2]
 

@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.submit import launchers, plan
 from hpcai.submit.allocation import Processors
-from tests.submit.test_submit import run
+from tests.support.submit.submit import run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

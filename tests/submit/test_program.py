@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from hpcai.submit import script
-from tests.submit.test_batch_script import OPEN_MPI, ROOT, script_run
-from tests.submit.test_submit import pretend_slurm, run
 from tests.support.command import MPIRUN, needs_mpirun
+from tests.support.submit.batch_script import OPEN_MPI, ROOT, script_run
+from tests.support.submit.submit import pretend_slurm, run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

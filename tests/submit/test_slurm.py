@@ -18,18 +18,18 @@ import pytest
 
 from hpcai.submit import allocation
 from hpcai.train.checkpoints import resume
-from tests.submit.slurm_cluster import Cluster, refused, wait_for
 from tests.support.command import MPIRUN, OPEN_MPI, console_script, environment
-from tests.test_main import MODEL, add_checkout
+from tests.support.project.main import MODEL, add_checkout
+from tests.support.submit.slurm import ROOT, TINY
+from tests.support.submit.slurm_cluster import Cluster, refused, wait_for
 
-ROOT = Path(__file__).parents[2]
 LAUNCHERS = (
     {"srun-pmix": "srun --mpi=pmix", "mpirun": "mpirun"}
     if OPEN_MPI
     else {"srun-pmi2": "srun --mpi=pmi2"}
 )
 WRONG = ("srun", "srun --mpi=pmi2" if OPEN_MPI else "srun --mpi=pmix")
-TINY = ("--hidden", "16", "--batch", "64")
+
 
 pytestmark = [
     pytest.mark.slow,

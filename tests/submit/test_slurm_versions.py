@@ -7,9 +7,15 @@ import pytest
 
 from hpcai.comm.launch.launcher import launch
 from hpcai.submit import allocation, launchers, logs, slurm
-from tests.submit.fake_slurm import VERSIONS, Allocation, Controller, compressed, passing_states
-from tests.submit.test_batch_script import CANNOT_SAY, script_run
-from tests.submit.test_submit import run
+from tests.support.submit.batch_script import CANNOT_SAY, script_run
+from tests.support.submit.fake_slurm import (
+    VERSIONS,
+    Allocation,
+    Controller,
+    compressed,
+    passing_states,
+)
+from tests.support.submit.submit import run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

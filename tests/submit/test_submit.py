@@ -15,18 +15,13 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import __main__ as submit
 from hpcai.submit import checks, finished, logs, script, slurm, sweep, walltime
 from hpcai.train.options import parser
-from tests.submit.test_batch_script import OPEN_MPI, script_run
 from tests.support.command import pretend
+from tests.support.submit.batch_script import OPEN_MPI, script_run
+from tests.support.submit.submit import pretend_slurm, run
 
 ROOT = Path(__file__).parents[2]
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-
-
-def run(capsys, *arguments):
-    code = submit.main([str(word) for word in arguments])
-    out, err = capsys.readouterr()
-    return code, out, err
 
 
 @pytest.mark.skipif(not (ROOT / "slurm").is_dir(), reason="installed without slurm/")
@@ -399,22 +394,6 @@ def test_without_sbatch_only_the_script_is_shown(capsys, tmp_path, monkeypatch):
     assert "there is no sbatch on this machine" in err
     assert run(capsys, "--dry-run", "--", "--run-dir", tmp_path / "run")[0] == 0
     assert not (tmp_path / "run").exists()
-
-
-SBATCH = """#!/bin/sh
-case "$1" in
---test-only) cat > /dev/null; {trial} ;;
-*) cp "$2" {folder}/submitted; echo "7;cluster" ;;
-esac
-"""
-
-
-def pretend_slurm(monkeypatch, folder, trial="exit 0", **programs):
-    """An sbatch that judges by `trial`, and other programs of Slurm."""
-    programs.setdefault(
-        "srun", "#!/bin/sh\nprintf 'MPI plugin types are...\\n\\tnone\\n\\tpmi2\\n'\n"
-    )
-    pretend(monkeypatch, folder, sbatch=SBATCH.format(trial=trial, folder=folder), **programs)
 
 
 def test_a_job_that_slurm_refuses_is_not_queued_and_leaves_nothing(capsys, tmp_path, monkeypatch):

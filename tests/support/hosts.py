@@ -9,7 +9,7 @@ import uuid
 
 import pytest
 
-from tests.comm.transport.test_two_hosts import refused
+from tests.support.comm.two_hosts import refused
 from tests.support.command import MPIRUN, end, environment
 from tests.support.tied import tied
 

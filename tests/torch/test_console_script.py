@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.support.command import environment
-from tests.test_main import PACKAGE, WAYS, add_checkout, start
+from tests.support.project.main import PACKAGE, WAYS, add_checkout, start
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.slow

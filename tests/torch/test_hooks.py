@@ -18,7 +18,7 @@ from hpcai.reduce import (  # noqa: E402
 )
 from hpcai.torch import compressed, symmetric  # noqa: E402
 from tests.support.nodes import on_nodes  # noqa: E402
-from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402
+from tests.support.pytorch.training import data_parallel, parameters, train  # noqa: E402
 
 CODECS = (
     "none",

@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
 
 import hpcai.torch.horovod as hvd  # noqa: E402
-from tests.torch.test_horovod_training import (  # noqa: E402
+from tests.support.pytorch.horovod_training import (  # noqa: E402
     adam,
     alone,
     batches,

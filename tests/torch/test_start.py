@@ -11,8 +11,8 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import LaunchError, UsageError
-from tests.comm.transport import test_two_hosts as two_hosts
 from tests.support import command
+from tests.support.comm.two_hosts import across, lacks_namespaces
 from tests.support.command import needs_mpirun
 
 torch = pytest.importorskip("torch")
@@ -266,10 +266,10 @@ def test_master_addr_needs_no_rank_and_no_port():
 
 
 def test_ranks_meet_across_network_namespaces(tmp_path):
-    if why := two_hosts.lacks_namespaces():
+    if why := lacks_namespaces():
         pytest.skip(why)
     version = subprocess.check_output([command.MPIRUN, "--version"], text=True)
     mpi = "openmpi" if "Open MPI" in version else "intel" if "Intel" in version else "mpich"
     program = tmp_path / "program.py"
     program.write_text(BEGIN + MEETINGS)
-    assert two_hosts.across(1, program, MPI=mpi).count("fine") == 2
+    assert across(1, program, MPI=mpi).count("fine") == 2

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from hpcai.train.planning import resolve
-from tests.train import planned
+from tests.support.train import planned
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.mpi
@@ -26,7 +26,7 @@ from hpcai.train import (  # noqa: E402
 )
 from hpcai.train.optional import guard  # noqa: E402
 from hpcai.train.options import own_name, parser  # noqa: E402
-from tests.train.planned import new_replica  # noqa: E402
+from tests.support.train.planned import new_replica  # noqa: E402
 
 X = np.random.default_rng(1).normal(size=(96, 4)).astype(np.float32)
 DATA = X, X[:, :3].argmax(1), X, X[:, :3].argmax(1)

@@ -14,15 +14,10 @@ from hpcai import nn, optim
 from hpcai.checkpoint import naming
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, DataError, RankMismatch, UsageError
+from tests.support.train.api import trained
 from tests.train import mine
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-
-
-def trained(tmp_path, ranks=2, model="softmax", data=mine.points, run="run", **options):
-    """What all ranks have."""
-    chosen = {"run_dir": tmp_path / run, "steps": 30, "batch": 32, "lr": 0.05} | options
-    return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **chosen))
 
 
 def test_all_ranks_get_the_same_result(tmp_path):

@@ -10,7 +10,7 @@ import pytest
 import hpcai
 from hpcai.errors import NonFiniteError
 from tests.support.command import environment
-from tests.train.test_effects import SAMPLES, STEPS, Nearest, X
+from tests.support.train.known_gradient import SAMPLES, STEPS, Nearest, X
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -13,9 +13,9 @@ from hpcai.errors import UsageError
 from hpcai.train.optional.balance import EVERY, Balance, optimal_shares, proportional_shares, step_s
 from hpcai.train.options import compatibility, parser
 from hpcai.train.state import transfer
-from tests.train import planned
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.train import planned
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

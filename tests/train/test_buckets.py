@@ -17,9 +17,9 @@ from hpcai.data import sources
 from hpcai.train import buckets
 from hpcai.train.checkpoints import contents, resume
 from hpcai.train.step import train_step
-from tests.train import planned
-from tests.train.planned import new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.train import planned
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

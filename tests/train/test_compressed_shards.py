@@ -7,9 +7,9 @@ from hpcai.errors import UsageError
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.mixed import Mixed
 from tests.support.nodes import on_nodes
-from tests.train.planned import load, new_replica
-from tests.train.state.test_node_residuals import train
-from tests.train.test_loop import final, options
+from tests.support.train.loop import final, options
+from tests.support.train.node_residuals import train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -2,7 +2,6 @@
 step; and what is refused.
 """
 
-import json
 import subprocess
 import sys
 import threading
@@ -20,13 +19,12 @@ from hpcai.train.loop import fit
 from hpcai.train.settings import TrainingSettings
 from tests.support import device
 from tests.support.command import environment
-from tests.train.golden import TEXT
-from tests.train.test_loop import final, options, train
+from tests.support.train.device import GPT, MLP, STEPS, run
+from tests.support.train.loop import final, options
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
-MLP = "--model mlp --hidden 16"
-GPT = "--data text:t.txt --layers 1 --width 16 --heads 2 --context 8 --batch 8"
+
 RUNS = {
     "mlp": (1, MLP),
     "mlp on 2 ranks": (2, f"{MLP} --clip-norm 0.5 --optimizer momentum"),
@@ -58,15 +56,6 @@ RUNS = {
 }
 if not device.REAL:  # there are 2 GPUs
     RUNS["NCCL"] = 2, f"{MLP} --allreduce-algorithm nccl"
-STEPS = 3
-
-
-def run(tmp_path, flags, ranks, name, *more):
-    (tmp_path / "t.txt").write_bytes(TEXT[:600])
-    arguments = flags.replace("t.txt", str(tmp_path / "t.txt")).split()
-    train(ranks, options(tmp_path, "--steps", str(STEPS), *arguments, *more, run=name))
-    lines = map(json.loads, (tmp_path / name / "metrics.jsonl").read_text().splitlines())
-    return [(line["loss"], line["grad_norm"]) for line in lines]
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.errors import UsageError
-from tests.train.test_divided_losses import (
+from tests.support.train.divided_losses import (
     CLASS_WEIGHTS,
     DIVISIONS,
     MASKED,

@@ -13,7 +13,7 @@ from hpcai.train.history import Progress
 from hpcai.train.optional import early_stopping
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
-from tests.train.test_loop import options, train
+from tests.support.train.loop import options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

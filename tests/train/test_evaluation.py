@@ -15,9 +15,9 @@ from hpcai.nn import memory
 from hpcai.parallel import predictor
 from hpcai.predict import work
 from hpcai.train import epoch
-from tests.train import planned
-from tests.train.planned import new_replica
-from tests.train.test_loop import options
+from tests.support.train import planned
+from tests.support.train.loop import options
+from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

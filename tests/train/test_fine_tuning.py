@@ -19,7 +19,7 @@ from hpcai.inference.model import restore
 from hpcai.parallel import mesh as meshes
 from hpcai.registry import copying
 from hpcai.train.planning.files import read_options
-from tests.serve.trained import TEMPLATE
+from tests.support.serve.trained import TEMPLATE
 
 pytest.importorskip("jinja2")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]

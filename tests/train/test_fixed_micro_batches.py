@@ -8,7 +8,7 @@ import pytest
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models
 from hpcai.parallel.zero import FullGradients
-from tests.train.test_loop import final, options, train
+from tests.support.train.loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -7,8 +7,8 @@ import pytest
 
 from hpcai import nn
 from hpcai.nn import models
+from tests.support.train.api import trained
 from tests.train import mine
-from tests.train.test_api import trained
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

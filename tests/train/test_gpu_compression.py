@@ -13,10 +13,10 @@ import hpcai
 from hpcai.reduce.reducers import by_node
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.train import loop
-from tests.reduce.test_gpu import NAMES, arrays_in
 from tests.support import device
 from tests.support.command import needs_mpirun, run
-from tests.train.test_loop import options
+from tests.support.reduce.gpu import NAMES, arrays_in
+from tests.support.train.loop import options
 
 STEPS = 5
 NUMBERS_BYTES = 24

@@ -10,7 +10,7 @@ import pytest
 
 from hpcai.train import loop
 from tests.support import device
-from tests.train.test_loop import options, train
+from tests.support.train.loop import options, train
 
 pytestmark = [pytest.mark.usefixtures("clean_environment"), pytest.mark.slow]
 

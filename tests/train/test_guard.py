@@ -18,6 +18,7 @@ from hpcai.ops import blas
 from hpcai.run import signals
 from hpcai.train.checkpoints import resume
 from hpcai.train.optional import replay_random
+from tests.support.train.guard import distance
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
@@ -44,10 +45,6 @@ def gpt(tmp_path):
         bytes(np.random.default_rng(0).integers(97, 105, 2000, np.uint8))
     )
     return GPT | {"data": f"text:{tmp_path / 'text'}"}
-
-
-def distance(first, second):
-    return max(float(np.abs(first[name] - second[name]).max()) for name in first)
 
 
 def found(flip, ranks=4, **options):

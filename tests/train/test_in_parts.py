@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from tests.train.test_ignored import CODED, GPT, MLP, PRUNED, ROUNDS, data_files  # noqa: F401
+from tests.support.train.ignored import CODED, GPT, MLP, PRUNED, ROUNDS, data_files  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

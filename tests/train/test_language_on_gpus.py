@@ -20,10 +20,10 @@ from hpcai.train.optional.queued import QueuedSteps
 from hpcai.train.options import parser
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.setup import memory_check
-from tests.nn.test_llama import EVERYTHING
 from tests.support import device
-from tests.train.test_loop import train
-from tests.train.test_new_tokens import fit, write_base
+from tests.support.nn.llama import EVERYTHING
+from tests.support.train.loop import train
+from tests.support.train.new_tokens import fit, write_base
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment", "data")]
 

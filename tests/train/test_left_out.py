@@ -12,7 +12,7 @@ import pytest
 
 import hpcai
 from hpcai.train.options.options import Options
-from tests.train.test_ignored import CODED, GPT, MLP, PRUNED, ROUNDS, data_files  # noqa: F401
+from tests.support.train.ignored import CODED, GPT, MLP, PRUNED, ROUNDS, data_files  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

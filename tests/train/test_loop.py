@@ -27,22 +27,11 @@ from hpcai.train.options import parser
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
-from tests.train import planned
-from tests.train.planned import new_replica
+from tests.support.train import planned
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-
-
-def options(tmp_path, *flags, run="run"):
-    return parser.parse(["--run-dir", str(tmp_path / run), "--batch", "64", *flags])
-
-
-def train(ranks, chosen):
-    return threads.run(ranks, lambda comm: fit(chosen, comm))[-1]
-
-
-def final(tmp_path, run="run"):
-    return format.read(resume.newest(tmp_path / run))[1].arrays
 
 
 @pytest.mark.slow

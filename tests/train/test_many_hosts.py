@@ -14,7 +14,7 @@ from hpcai.checkpoint import finding, naming
 from hpcai.train.options import parser
 from tests.support.command import wait_for
 from tests.support.hosts import HOSTS, PER_HOST, job, prefix  # noqa: F401
-from tests.train.test_loop import train
+from tests.support.train.loop import train
 
 pytestmark = [
     pytest.mark.slow,

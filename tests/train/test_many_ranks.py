@@ -20,7 +20,7 @@ from hpcai.train.options import parser
 from hpcai.train.reporting import rank_stats, trace
 from hpcai.train.setup import memory_check
 from hpcai.train.setup.memory_check import MemoryNeed, MemoryPool
-from tests.train import planned
+from tests.support.train import planned
 
 
 @pytest.mark.parametrize(

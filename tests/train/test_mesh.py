@@ -21,36 +21,11 @@ from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.strategies.wrappers.tied import Tied
 from hpcai.train.checkpoints import resume
 from hpcai.train.step import train_step
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.train.loop import final, options, train
+from tests.support.train.mesh import text as text
+from tests.support.train.planned import load, new_replica
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
-
-TINY = [
-    "--layers",
-    "2",
-    "--width",
-    "16",
-    "--heads",
-    "2",
-    "--context",
-    "8",
-    "--batch",
-    "16",
-    "--steps",
-    "6",
-    "--dtype",
-    "f64",
-]
-
-
-@pytest.fixture
-def text(tmp_path):
-    path = tmp_path / "text.txt"
-    path.write_bytes(
-        bytes(np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 3000))
-    )
-    return ["--data", f"text:{path}", *TINY]
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ from hpcai.errors import DataError, UsageError
 from hpcai.optim import Optimizer
 from hpcai.train.options import compatibility, parser
 from hpcai.train.rehearsal.dry_run import layer_summaries
-from tests.ops.test_foreign import WithDlpack
 from tests.support import device, pages
+from tests.support.ops.foreign import WithDlpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

@@ -20,8 +20,8 @@ from hpcai.train import step as steps
 from hpcai.train.builders import device as placement
 from hpcai.train.optional import prefetch, queued
 from tests.support import command, device
+from tests.support.train.loop import final, options, train
 from tests.train.golden import TEXT
-from tests.train.test_loop import final, options, train
 
 pytestmark = [pytest.mark.usefixtures("clean_environment"), pytest.mark.slow]
 

@@ -8,7 +8,7 @@ import pytest
 from bench.training import guard as bench
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.train import loop
-from tests.train.test_guard import distance
+from tests.support.train.guard import distance
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

@@ -13,8 +13,8 @@ from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import cut_micro_batches, train_step
-from tests.train.planned import new_replica
-from tests.train.test_loop import options
+from tests.support.train.loop import options
+from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -14,8 +14,8 @@ from hpcai.errors import NonFiniteError
 from hpcai.run import signals
 from hpcai.train import step_sums
 from hpcai.train.step import train_step
-from tests.train.planned import new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -15,7 +15,7 @@ from hpcai.inference.model import restore
 from hpcai.predict.predictions import predictions
 from hpcai.train.options import parser
 from hpcai.train.reporting.overfitting import describe_overfitting
-from tests.train.test_loop import train
+from tests.support.train.loop import train
 
 pd = pytest.importorskip("pandas")
 pytest.importorskip("python_calamine")

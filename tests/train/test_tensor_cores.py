@@ -13,8 +13,8 @@ from hpcai.comm import threads
 from hpcai.core.xp import DTYPES, namespace
 from hpcai.train import loop
 from tests.support import device
-from tests.train.test_device import GPT, MLP, run
-from tests.train.test_loop import final
+from tests.support.train.device import GPT, MLP, run
+from tests.support.train.loop import final
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

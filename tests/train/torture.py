@@ -24,8 +24,8 @@ from hpcai.train.history import Progress
 from hpcai.train.options import parser
 from hpcai.train.state import arrays
 from tests.support.tied import end_with_parent
-from tests.train import planned
-from tests.train.planned import new_replica
+from tests.support.train import planned
+from tests.support.train.planned import new_replica
 
 LONGEST_S = 0.15
 SPLITS = (["--zero", "0"], ["--zero", "2"], ["--compress", "int4"])

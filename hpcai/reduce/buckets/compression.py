@@ -8,13 +8,11 @@ from math import prod
 from typing import NamedTuple
 
 from hpcai.compress.codec import Codec
+from hpcai.core.arena import BUCKET_BYTES as BUCKET_BYTES
 from hpcai.core.arena import Layout, Slot
 from hpcai.ops.wire import BITS
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
 from hpcai.reduce.reducers.codec_table import WITHOUT_RESIDUAL, by_name, reducer_of
-
-BUCKET_BYTES = 25 << 20
-"""The size of buckets that are all reduced after backward."""
 
 MIN_ELEMENTS = 4096
 """By default fewer elements than this are not compressed, since only latency matters for them."""

@@ -6,7 +6,7 @@ from hpcai.checkpoint.pretrained import llama
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn.transformer import Transformer
-from tests.checkpoint.test_pretrained_folders import CONFIG
+from tests.support.checkpoint.pretrained_folders import CONFIG
 
 ORIGINAL = "original_max_position_embeddings"
 LINEAR = {"rope_type": "linear", "factor": 2.0}

@@ -18,11 +18,11 @@ from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from hpcai.train.loop import fit
-from tests.comm.pacing import cut_finely
-from tests.comm.ways import made_up_trials
-from tests.ops.test_lossless import values
 from tests.support import device
-from tests.train.test_loop import final, options
+from tests.support.comm.pacing import cut_finely
+from tests.support.comm.ways import made_up_trials
+from tests.support.ops.lossless import values
+from tests.support.train.loop import final, options
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="only the kernels code collectives")
 

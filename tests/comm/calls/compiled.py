@@ -7,7 +7,7 @@ import numpy as np
 
 import hpcai
 from hpcai.reduce.reducers.codec_table import by_name
-from tests.comm.calls.test_tensors import CALLS, WITH_OUT
+from tests.support.comm.tensors import CALLS, WITH_OUT
 
 OTHERS = {
     "barrier": lambda comm, x: (comm.barrier(), x)[1],

@@ -12,7 +12,7 @@ from hpcai.comm.checking import checks
 from hpcai.core.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
-from tests.comm.pacing import cut_finely
+from tests.support.comm.pacing import cut_finely
 
 UFUNCS = {"sum": np.add, "mean": np.add, "prod": np.multiply, "max": np.maximum, "min": np.minimum}
 SIZES = (0, 1, 2, 3, 17, 1001, 9001)

@@ -11,7 +11,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.core.xp import DTYPES
 from hpcai.ops import native
-from tests.comm.pacing import cut_finely
+from tests.support.comm.pacing import cut_finely
 from tests.support.laws import OPS, RANKS, SIZES, assert_reduced, shares
 
 ONE_LAST = (*RANKS[1:], 1)

@@ -24,8 +24,8 @@ from hpcai.comm import threads
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
-from tests.comm.calls.late import LateTransport
-from tests.comm.pacing import cut_finely
+from tests.support.comm.late import LateTransport
+from tests.support.comm.pacing import cut_finely
 from tests.support.laws import OPS, assert_reduced, shares
 
 HEAP = 1 << 21

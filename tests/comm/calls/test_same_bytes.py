@@ -1,7 +1,5 @@
 """All ranks get the same bytes, whatever their floating-point modes, processors and compilers."""
 
-import contextlib
-import ctypes
 import hashlib
 import itertools
 import platform
@@ -14,11 +12,7 @@ from hpcai.core.xp import DTYPES
 from hpcai.ops import native
 from hpcai.reduce import GradientReducer
 from hpcai.reduce.reducers.codec_table import by_name
-
-MODES = {"x86_64": (7, 0x8040, 0x4000), "aarch64": (0, 1 << 24, 1 << 22)}
-"""The word of fenv_t with the mode, its bits that flush subnormal numbers, and its bits that round
-upwards.
-"""
+from tests.support.comm.same_bytes import MODES, other_mode
 
 FLOATS = ("f16", "bf16", "f32", "f64")
 
@@ -26,27 +20,6 @@ pytestmark = pytest.mark.skipif(
     not native.is_native() or platform.machine() not in MODES,
     reason="needs the kernels on x86 or ARM",
 )
-
-
-@contextlib.contextmanager
-def other_mode(on):
-    """This thread flushes subnormal numbers, as after loading a library built with -ffast-math, and
-    rounds upwards.
-    """
-    libm = ctypes.CDLL("libm.so.6")
-    (word, flushes, upwards) = MODES[platform.machine()]
-    before = (ctypes.c_uint32 * 8)()
-    changed = (ctypes.c_uint32 * 8)()
-    libm.fegetenv(before)
-    changed[:] = before
-    changed[word] |= (flushes | upwards) * on
-    libm.fesetenv(changed)
-    try:
-        yield
-        libm.fegetenv(changed)
-        assert bool(changed[word] & flushes) == on, "the program's mode was not restored"
-    finally:
-        libm.fesetenv(before)
 
 
 def odd_values(rank, n, name):

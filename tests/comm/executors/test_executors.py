@@ -22,64 +22,16 @@ from hpcai.comm.executors import python
 from hpcai.comm.transport.mpi import abi
 from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.core.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankFailed, RankMismatch, UsageError
 from hpcai.ops import native, wire
 from hpcai.reduce.reducers.wire import flat_call
-from tests.comm.algorithms import test_compressed
-from tests.comm.pacing import cut_finely
+from tests.support.comm.compressed import cut_into_short_stages, steps_of
+from tests.support.comm.compressed import random_call as random_compressed_call
+from tests.support.comm.executors import across_nodes, random_call
+from tests.support.comm.pacing import cut_finely
 
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 COUNT = int(os.environ.get("HPCAI_FUZZ", "150"))
-
-
-def across_nodes(comm, monkeypatch, per_node=1, executor="auto", cyclic=False):
-    with monkeypatch.context() as patch:
-        patch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
-        patch.setenv("HPCAI_EXECUTOR", executor)
-        nodes = comm.split(0, comm.rank % per_node if cyclic else 0)
-    if len(nodes.layout.nodes) == 1:
-        pytest.skip("the ranks fill only one node")
-    return nodes
-
-
-def random_call(rng, size):
-    """Return a function that makes a drawn call on random bits, NaNs and infinities too, and
-    returns the result's bytes.
-    """
-    kind = rng.choice(
-        ["allreduce", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"]
-    )
-    dtype = list((DTYPES | CPU_DTYPES).values())[rng.integers(len(DTYPES | CPU_DTYPES))]
-    length = size * int(rng.integers(rng.choice([2, 50, 3000, 20_000])))
-    seed = int(rng.integers(1 << 30))
-    length += 0 if kind == "alltoall" else int(rng.integers(size))
-    named = {} if kind == "alltoall" else {"algorithm": str(rng.choice(["auto", "auto", "ring"]))}
-    if kind == "allreduce":
-        named["algorithm"] = str(
-            rng.choice(["auto", "auto", "ring", "halving_doubling", "hierarchical"])
-        )
-    if kind in ("allreduce", "reduce_scatter"):
-        named["op"] = str(
-            rng.choice(
-                ["sum", "mean", "prod"]
-                if dtype.kind == "c"
-                else ["sum", "mean", "prod", "max", "min"]
-            )
-        )
-    if kind == "broadcast":
-        named["root"] = int(rng.integers(size))
-
-    def call(comm):
-        x = np.frombuffer(
-            bytearray(np.random.default_rng([seed, comm.rank]).bytes(length * dtype.itemsize)),
-            dtype,
-        )
-        return getattr(comm, kind)(
-            x.reshape(size, -1) if kind == "alltoall" else x, **named
-        ).tobytes()
-
-    return call, kind in ("allreduce", "allgather", "broadcast")
 
 
 @needs_kernels
@@ -108,13 +60,13 @@ def test_both_executors_give_the_same_bytes(comm, monkeypatch, per_node, cyclic)
 @pytest.mark.parametrize(("per_node", "cyclic"), [(1, False), (2, True), (3, False)])
 @pytest.mark.long_except("2-True")
 def test_both_executors_give_the_same_bytes_in_wire_formats(comm, monkeypatch, per_node, cyclic):
-    test_compressed.cut_into_short_stages(monkeypatch)
+    cut_into_short_stages(monkeypatch)
     names = ("auto", "python", "python" if comm.rank % 2 else "auto")
     groups = [across_nodes(comm, monkeypatch, per_node, name, cyclic) for name in names]
     rng = np.random.default_rng(0)
     for form in wire.BITS:
-        call = test_compressed.random_call(rng, form)
-        first, *others = (test_compressed.steps_of(nodes, call) for nodes in groups)
+        call = random_compressed_call(rng, form)
+        first, *others = (steps_of(nodes, call) for nodes in groups)
         assert all(np.array_equal(first, other) for other in others)
         given, delivered, residual = first
         comm.require_same(delivered=delivered)

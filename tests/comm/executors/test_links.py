@@ -19,9 +19,10 @@ from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from tests.comm.algorithms import symbolic
-from tests.comm.executors.test_executors import across_nodes, random_call
-from tests.comm.pacing import cut_finely
-from tests.comm.ways import made_up_trials
+from tests.support.comm.executors import across_nodes, random_call
+from tests.support.comm.links import links_of
+from tests.support.comm.pacing import cut_finely
+from tests.support.comm.ways import made_up_trials
 from tests.support.nodes import on_nodes
 
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -292,12 +293,6 @@ def test_communicators_their_parts_and_a_second_thread(comm, monkeypatch):
 
 
 F32 = np.dtype(np.float32)
-
-
-def links_of(hosts):
-    """Return rank 0's links in a job whose other ranks agree with it."""
-    transport = Mock(rank=0, route=None, allreduce_object=lambda value, combine: value)
-    return links.Links(transport, NodeLayout(hosts), Mock(links.NativeExecutor), Mock())
 
 
 @pytest.mark.parametrize(

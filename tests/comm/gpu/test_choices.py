@@ -14,8 +14,8 @@ from hpcai.core import log
 from hpcai.core.xp import bfloat16
 from hpcai.doctor import trial_job, tuning
 from hpcai.ops.gpu import collective_launches, compiled, launches
-from tests.comm.gpu.test_executor import KINDS, assert_as_on_cpu, let_threads_take_gpus, run_on_gpus
 from tests.support import device
+from tests.support.comm.executor import KINDS, assert_as_on_cpu, let_threads_take_gpus, run_on_gpus
 
 pytestmark = [pytest.mark.slow, device.only_standin]
 

@@ -22,9 +22,9 @@ from hpcai.comm.watchdog import streams
 from hpcai.comm.watchdog.background import Background
 from hpcai.core.xp import copy_into
 from hpcai.errors import UsageError
-from tests.comm.gpu.test_gpu_ranks import all_are_right, needs_kernels
 from tests.standin.simulated import capture
 from tests.support import device
+from tests.support.comm.gpu_ranks import all_are_right, needs_kernels
 
 pytestmark = [device.only_standin, pytest.mark.slow]
 

@@ -11,9 +11,9 @@ import hpcai
 from hpcai.comm.gpu import nccl
 from hpcai.core.xp import bfloat16
 from hpcai.reduce.reducers.wire import flat_call
-from tests.comm.gpu.test_executor import called, run_on_gpus, values_of
 from tests.standin.simulated import wheel
 from tests.support import device
+from tests.support.comm.executor import called, run_on_gpus, values_of
 from tests.support.command import needs_mpirun, run
 
 pytestmark = [pytest.mark.slow, device.only_standin]

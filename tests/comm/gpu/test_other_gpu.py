@@ -20,8 +20,8 @@ from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.run import exchange
 from hpcai.run.tracked import arrays
 from hpcai.train.builders.device import library
-from tests.comm.gpu.test_executor import let_threads_take_gpus
 from tests.support import device
+from tests.support.comm.executor import let_threads_take_gpus
 from tests.support.nodes import on_nodes
 
 pytestmark = [pytest.mark.slow, device.only_standin, pytest.mark.filterwarnings("error")]

@@ -13,8 +13,8 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.gpu.device import device_of
 from hpcai.doctor import tuning
 from hpcai.train import buckets
-from tests.comm.gpu.test_executor import let_threads_take_gpus, run_on_gpus
 from tests.support import device
+from tests.support.comm.executor import let_threads_take_gpus, run_on_gpus
 from tests.support.command import needs_mpirun
 
 pytestmark = [pytest.mark.slow, device.only_standin]

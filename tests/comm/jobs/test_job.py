@@ -24,7 +24,7 @@ from hpcai.errors import (
     StallError,
     UsageError,
 )
-from tests.comm.ending import Ended
+from tests.support.comm.ending import Ended
 
 
 @pytest.fixture(autouse=True)

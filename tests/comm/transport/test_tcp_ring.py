@@ -24,6 +24,7 @@ from hpcai.comm.launch.host import Process
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import ABANDONED, DONE, LINK_FAILED, STALLED
 from hpcai.ops import native
+from tests.support.comm.tcp_ring import assert_prompt_and_kept_alive
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -348,13 +349,6 @@ def test_unauthenticated_peers_do_not_disturb_the_handshake(monkeypatch):
 def test_no_connections_if_disabled_or_under_ulfm(variable, value, monkeypatch):
     monkeypatch.setenv(variable, value)
     assert not tcp_ring.may_connect()
-
-
-def assert_prompt_and_kept_alive(connection):
-    assert not os.get_blocking(connection.fileno())
-    assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-    assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-    assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 60
 
 
 @pytest.mark.parametrize("setting", ["0", "1"])

@@ -3,11 +3,8 @@
 Needs root and iproute2.
 """
 
-import os
-import shutil
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -18,18 +15,17 @@ from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
 from hpcai.train.checkpoints import resume
+from tests.support.comm.two_hosts import SCRIPT, across, namespaces, refused, started
 from tests.support.command import (
-    OPEN_MPI,
     descendants,
     environment,
     run,
     wait_for,
 )
-from tests.support.tied import tied
 
 pytestmark = pytest.mark.open_mpi
 
-SCRIPT = Path(__file__).parents[3] / "bench" / "two_hosts.sh"
+
 PROGRAM = """
 import sys, numpy as np, hpcai
 from hpcai.comm.watchdog.background import Background
@@ -50,57 +46,6 @@ assert (comm.allreduce(x) == np.arange(1 << 22) % 61 * (comm.size * (comm.size +
 assert (comm.runner.links.connections is not None) == (links.MIN_SPEEDUP == 0)
 sys.stdout.write(f"fine {comm.rank}\\n")
 """
-
-
-def refused():
-    return lacks_namespaces() if OPEN_MPI else "needs Open MPI"
-
-
-def lacks_namespaces():
-    if os.geteuid() or not shutil.which("ip") or not shutil.which("tc"):
-        return "needs root and iproute2"
-    probe = subprocess.run(
-        [
-            "unshare",
-            "--net",
-            "--uts",
-            "ip",
-            "link",
-            "add",
-            "hp0",
-            "type",
-            "veth",
-            "peer",
-            "name",
-            "hp1",
-        ]
-    )
-    return "" if probe.returncode == 0 else "network namespaces are not allowed here"
-
-
-def across(per_host, *command, **variables):
-    """Run a command on two hosts; returns what it printed."""
-    process = started(per_host, *command, LIMIT_S="200", **variables)
-    out, err = process.communicate(timeout=250)
-    assert process.returncode == 0, out + err
-    assert not namespaces(process)
-    return out
-
-
-def started(per_host, *command, **variables):
-    command = ["bash", SCRIPT, "1gbit", str(per_host), sys.executable, *map(str, command)]
-    return subprocess.Popen(
-        tied(command),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        env=environment(**variables),
-    )
-
-
-def namespaces(process):
-    """Those of this process of the script, not of others, which may run beside."""
-    return list(Path("/run/netns").glob(f"hpcai-{process.pid}-*"))
 
 
 @pytest.mark.parametrize("speedup", ["0", "inf"], ids=["connections", "messages"])

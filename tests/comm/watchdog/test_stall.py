@@ -163,7 +163,7 @@ import hpcai
 from hpcai.comm.algorithms import table
 from hpcai.comm.transport.shared_memory.node import DONE
 sys.path.insert(0, {root!r})
-from tests.comm.ways import made_up_trials
+from tests.support.comm.ways import made_up_trials
 made_up_trials(pytest.MonkeyPatch(), connections=0.5)
 comm = hpcai.init()
 comm.allreduce(np.ones(1 << 16), algorithm="ring")

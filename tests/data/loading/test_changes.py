@@ -13,7 +13,8 @@ from hpcai.comm import threads
 from hpcai.data.loading import changes
 from hpcai.data.loading.storage import Storage
 from hpcai.errors import DataError
-from tests.data.loading import accounting, files
+from tests.data.loading import files
+from tests.support.data import accounting
 
 
 def frame(ids):

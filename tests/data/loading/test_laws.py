@@ -14,7 +14,8 @@ import pytest
 
 from hpcai.data import transforms
 from hpcai.data.loading.formats import format, json_lines, webdataset
-from tests.data.loading import accounting, files, laws
+from tests.data.loading import files
+from tests.support.data import accounting, laws
 
 Image = pytest.importorskip("PIL.Image")
 soundfile = pytest.importorskip("soundfile")

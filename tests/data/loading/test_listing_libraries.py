@@ -6,7 +6,8 @@ import shutil
 import pytest
 
 from hpcai.errors import DataError
-from tests.data.loading import accounting, files
+from tests.data.loading import files
+from tests.support.data import accounting
 
 datasets = pytest.importorskip("datasets")
 webdataset = pytest.importorskip("webdataset")

@@ -12,7 +12,8 @@ from hpcai.data import transforms
 from hpcai.data.loading import media
 from hpcai.data.loading.columns import BrokenCell, try_decode
 from hpcai.errors import DataError
-from tests.data.loading import files, laws
+from tests.data.loading import files
+from tests.support.data import laws
 
 Image = pytest.importorskip("PIL.Image")
 ImageOps = pytest.importorskip("PIL.ImageOps")

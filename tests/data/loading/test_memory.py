@@ -16,7 +16,8 @@ from hpcai.data.loading import columns, feed, loader, order, reading, store, sur
 from hpcai.data.loading.formats import arrow
 from hpcai.data.loading.index import SourceIndex
 from hpcai.errors import DataError
-from tests.data.loading import files, laws
+from tests.data.loading import files
+from tests.support.data import laws
 
 LIMIT = 1 << 16
 

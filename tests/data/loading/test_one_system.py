@@ -20,7 +20,7 @@ from hpcai.data.loading.feed import Feed
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.predict.__main__ import main as predict_command
 from tests.data.loading import files
-from tests.data.loading.test_training import assert_same, byte_tokenizer, fit
+from tests.support.data.training import assert_same, byte_tokenizer, fit
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -16,6 +16,7 @@ from hpcai.data.loading import fitting
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.setup import data as setup
 from tests.data.loading import files
+from tests.support.data.training import assert_same, byte_tokenizer, fit
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -39,26 +40,6 @@ def folder(tmp_path):
     write(tmp_path / "set/train-0.parquet", *arrays(1003, 0))
     write(tmp_path / "set/test-0.parquet", *arrays(60, 1))
     return tmp_path / "set"
-
-
-def fit(ranks, data, run, model="mlp", **options):
-    options = {
-        "dtype": "f64",
-        "hidden": (8,),
-        "batch": 100,
-        "epochs": 2,
-        "run_dir": str(run),
-    } | options
-    return threads.run(
-        ranks,
-        lambda comm: hpcai.fit(model, data(comm) if callable(data) else data, comm, **options),
-    )[-1]
-
-
-def assert_same(first, second):
-    for name, array in first.parameters.items():
-        np.testing.assert_allclose(second.parameters[name], array, rtol=0, atol=1e-10)
-    assert second.summary["test_loss"] == pytest.approx(first.summary["test_loss"], abs=1e-10)
 
 
 @pytest.mark.long_except("options4")
@@ -510,19 +491,6 @@ def test_classes_from_files_have_a_limit(tmp_path, monkeypatch):
         DataError, match="got more than 2 classes; for numbers give --task regression"
     ):
         fit(1, source, tmp_path / "other")
-
-
-def byte_tokenizer(folder):
-    """Write a tokenizer.json of 256 tokens, none of them special, and return it."""
-    tokenizers = pytest.importorskip("tokenizers")
-    alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
-    tokenizer = tokenizers.Tokenizer(
-        tokenizers.models.BPE({letter: i for i, letter in enumerate(alphabet)}, [])
-    )
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = tokenizers.decoders.ByteLevel()
-    tokenizer.save(str(folder / "tokenizer.json"))
-    return tokenizer
 
 
 @pytest.mark.parametrize("wrong", [-1, 256])

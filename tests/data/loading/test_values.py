@@ -21,7 +21,8 @@ from hpcai.data import transforms
 from hpcai.data.loading import survey
 from hpcai.data.loading.formats import format, json_lines, npy
 from hpcai.errors import DataError
-from tests.data.loading import files, laws
+from tests.data.loading import files
+from tests.support.data import laws
 
 ID = 2**62 + 1
 DAY = datetime.datetime(2020, 1, 2, 3, 4, 5)

@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from tests.data.loading import files, laws
+from tests.data.loading import files
+from tests.support.data import laws
 
 datasets = pytest.importorskip("datasets")
 webdataset = pytest.importorskip("webdataset")

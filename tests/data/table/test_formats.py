@@ -14,7 +14,7 @@ from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.options import DataOptions
 from hpcai.data.table import formats, reader
 from hpcai.errors import DataError
-from tests.data.frame import Frame
+from tests.support.data.frame import Frame
 
 ROWS = 20
 COLUMNS = {

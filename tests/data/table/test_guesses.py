@@ -15,7 +15,7 @@ from hpcai.data.options import ADVICE
 from hpcai.data.table import columns, csv_text, featurize
 from hpcai.errors import DataError
 from hpcai.train.options import parser
-from tests.train.planned import load_local
+from tests.support.train.planned import load_local
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -8,10 +8,11 @@ from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from hpcai.predict.predictions import predictions
 from hpcai.shrink.smaller import smaller
-from tests.serve.trained import trained
+from tests.support.serve.trained import trained
 
 pytest.importorskip("onnx")
-from tests.export.onnx.test_file import close, exported, parity, runners
+from hpcai.export.onnx import parity
+from tests.support.export.file import close, exported, runners
 
 
 def of_table(folder, text, **options):

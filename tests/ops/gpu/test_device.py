@@ -10,8 +10,8 @@ import pytest
 from hpcai.core.xp import bfloat16
 from hpcai.ops import blocks, native
 from hpcai.ops.gpu import device
-from tests.ops.test_signature import CASES, operation
 from tests.support import device as devices
+from tests.support.ops.signature import CASES, operation
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,8 @@
 import pytest
 
 import hpcai
-from tests.run.tracked.helpers import after_failure, no_step, train
 from tests.support.device import library
+from tests.support.run.helpers import after_failure, no_step, train
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from tests.run.tracked.helpers import after_failure, no_step, opened, refusal, restored, train
+from tests.support.run.helpers import after_failure, no_step, opened, refusal, restored, train
 
 jax = pytest.importorskip("jax")
 jnp = jax.numpy

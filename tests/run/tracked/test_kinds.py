@@ -11,8 +11,8 @@ from hpcai.errors import UsageError
 from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.structure import structure_of
 from hpcai.run.tracked.tree import describe_array
-from tests.run.tracked.helpers import assert_same, restored
-from tests.run.tracked.test_resume import Best, Moments, ReplayBuffer
+from tests.support.run.helpers import assert_same, restored
+from tests.support.run.resume import Best, Moments, ReplayBuffer
 
 
 @pytest.mark.parametrize(

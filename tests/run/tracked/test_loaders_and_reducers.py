@@ -6,7 +6,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.errors import RanksLost
-from tests.run.tracked.helpers import after_failure, refusal, tracking, train
+from tests.support.run.helpers import after_failure, refusal, tracking, train
 
 PAIRS = [(1, 2), (2, 3), (3, 3), (4, 1)]
 

@@ -11,7 +11,7 @@ from hpcai.core.xp import bfloat16
 from hpcai.errors import CheckpointError, RanksLost
 from hpcai.run.tracked import kinds, merging
 from hpcai.run.tracked.group import StateRanks
-from tests.run.tracked.helpers import after_failure, assert_same
+from tests.support.run.helpers import after_failure, assert_same
 
 
 def merge(rule, values):

@@ -8,8 +8,8 @@ import pytest
 import hpcai
 from hpcai.run.tracked import encoding, reading
 from hpcai.run.tracked.group import StateRanks
-from tests.run.ranks import on_ranks
-from tests.run.tracked.helpers import refusal, tracking
+from tests.support.run.helpers import refusal, tracking
+from tests.support.run.ranks import on_ranks
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.errors import RanksLost
 from hpcai.run.tracked.state import TrackedState
-from tests.run.tracked.helpers import after_failure, assert_same
-from tests.run.tracked.test_resume import comparable, replicated, step_replicated
+from tests.support.run.helpers import after_failure, assert_same
+from tests.support.run.resume import comparable, replicated, step_replicated
 
 
 def values_of(values, comm):

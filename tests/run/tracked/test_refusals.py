@@ -12,9 +12,9 @@ from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.core.xp import bfloat16
 from hpcai.errors import CheckpointError, UsageError
-from tests.run.ranks import on_ranks
-from tests.run.tracked.helpers import no_step, opened, refusal, tracking, train
-from tests.run.tracked.test_resume import ReplayBuffer
+from tests.support.run.helpers import no_step, opened, refusal, tracking, train
+from tests.support.run.ranks import on_ranks
+from tests.support.run.resume import ReplayBuffer
 
 
 def files_of(folder):

@@ -10,7 +10,7 @@ import pytest
 import hpcai
 from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.structure import RestoreCheck
-from tests.run.tracked.helpers import after_failure, no_step, refusal, restored, tracking, train
+from tests.support.run.helpers import after_failure, no_step, refusal, restored, tracking, train
 
 torch = pytest.importorskip("torch")
 

@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from tests.cuda import pages
+from tests.support.kernels import pages
 
 from . import machine, memory
 

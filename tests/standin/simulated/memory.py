@@ -18,8 +18,8 @@ from functools import partial
 
 import numpy as np
 
-from tests.cuda import pages
 from tests.cuda.emulator import Span
+from tests.support.kernels import pages
 
 from . import calls, faults, machine
 from .faults import Status, error

@@ -7,25 +7,16 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.core.arena import layout
-from hpcai.data import sharding
 from hpcai.strategies.decentralized.local_sgd import fragment_layout
 from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.strategies.local_sgd import EXACT, assert_alike, of_softmax
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-
-EXACT = ["--dtype", "f64", "--hidden", "16", "--steps", "50", "--batch", "37"]
-"""37 samples on 2 or 3 ranks are uneven shares, as is the tail of each epoch."""
-
-
-def assert_alike(tmp_path, run, other):
-    np.testing.assert_allclose(
-        final(tmp_path, run)["params"], final(tmp_path, other)["params"], rtol=1e-12, atol=1e-12
-    )
 
 
 @pytest.mark.long_except("3-local:8 --strategy-warmup-steps 50---class-weights balanced")
@@ -105,25 +96,6 @@ def reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, oute
                 for p in own:
                     p[cut] = alpha * p[cut] + (1 - alpha) * anchor[cut]
     return own
-
-
-def of_softmax(dataset, where, params, step, rank, ranks):
-    """The gradient of one replica's share of a batch of 30."""
-    index = sharding.shard(sharding.global_batch(dataset.train_samples, 30, 0, step), rank, ranks)
-    x = dataset.x_train[index].reshape(len(index), -1) * dataset.scale + dataset.shift
-    shape = where.slots[0].shape
-    weight, bias = (params[slot.start : slot.stop].reshape(slot.shape) for slot in where.slots)
-    scores = np.exp(x @ (weight if shape[0] == x.shape[1] else weight.T) + bias)
-    error = scores / scores.sum(1, keepdims=True) - np.eye(10)[dataset.y_train[index]]
-    flat = np.zeros_like(params)
-    for slot, values in zip(
-        where.slots,
-        (x.T @ error if shape[0] == x.shape[1] else error.T @ x, error.sum(0)),
-        strict=True,
-    ):
-        # a replica's gradient stands for all
-        flat[slot.start : slot.stop] = values.reshape(-1) * ranks / 30
-    return flat
 
 
 @pytest.mark.slow

@@ -22,9 +22,9 @@ from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.planning import checks
-from tests.strategies.decentralized.test_replicas import assert_refused, own
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.strategies.replicas import assert_refused, own
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -9,13 +9,12 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import format, storage
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.decentralized.topology import TOPOLOGIES
-from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
-from tests.train.test_loop import final, options, train
+from tests.support.strategies.replicas import assert_refused, opened, own
+from tests.support.train.loop import final, options, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
@@ -30,20 +29,6 @@ KINDS = [
     "gossip:ring --compress int4",
     "gossip:ring --compress randomk:0.2 --strategy-warmup-steps 10",
 ]
-
-
-def opened(folder):
-    path = resume.newest(folder)
-    return format.open_checkpoint(*storage.locate(str(path)))
-
-
-def own(folder, name):
-    """Return the replicas' own arrays of this name."""
-    checkpoint = opened(folder)
-    return [
-        checkpoint.read_full(f"replica.{name}.{rank}", 0)
-        for rank in range(checkpoint.copies(f"replica.{name}", 0))
-    ]
 
 
 @pytest.mark.long_except("diloco:6 --compress powersgd:2 --compress-smallest 1 --fragments 3")
@@ -203,14 +188,6 @@ REFUSED = [
         "does not work with --compress-layers a=none",
     ),
 ]
-
-
-def assert_refused(flags, words):
-    """These options do not go together, and one line says so."""
-    with pytest.raises(UsageError) as refused:
-        parser.parse(flags.split())
-    assert words in str(refused.value)
-    assert "\n" not in str(refused.value)
 
 
 @pytest.mark.parametrize("flags, words", REFUSED)

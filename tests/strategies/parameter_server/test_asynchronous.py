@@ -19,11 +19,11 @@ from hpcai.strategies.parameter_server.server import Server
 from hpcai.train import training
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
-from tests.strategies.decentralized.test_local_sgd import EXACT, assert_alike
-from tests.strategies.parameter_server.test_synchronous import way
 from tests.support.command import wait_for
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.strategies.local_sgd import EXACT, assert_alike
+from tests.support.strategies.synchronous import way
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 __all__ = ["way"]  # a fixture

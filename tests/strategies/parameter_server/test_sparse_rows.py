@@ -7,10 +7,10 @@ import pytest
 
 from hpcai.strategies.parameter_server import sparse_rows
 from hpcai.strategies.parameter_server.sparse_rows import RowWorker
-from tests.strategies.decentralized.test_local_sgd import assert_alike
-from tests.strategies.parameter_server.test_synchronous import way
-from tests.strategies.test_hogwild import clicks
-from tests.train.test_loop import options, train
+from tests.support.strategies.hogwild import clicks
+from tests.support.strategies.local_sgd import assert_alike
+from tests.support.strategies.synchronous import way
+from tests.support.train.loop import options, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 __all__ = ["clicks", "way"]  # fixtures

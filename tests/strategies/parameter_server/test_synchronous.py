@@ -12,21 +12,14 @@ from hpcai.errors import NonFiniteError, UsageError
 from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.parameter_server.pushes import divide_buckets
 from hpcai.train.planning import checks
-from tests.strategies.decentralized.test_local_sgd import EXACT, assert_alike
-from tests.strategies.decentralized.test_replicas import assert_refused, opened
-from tests.train import planned
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.strategies.local_sgd import EXACT, assert_alike
+from tests.support.strategies.replicas import assert_refused, opened
+from tests.support.strategies.synchronous import way as way
+from tests.support.train import planned
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-
-
-@pytest.fixture(params=["memory", "messages"])
-def way(request, monkeypatch):
-    """How gradients and parameters go between ranks."""
-    if request.param == "messages":
-        monkeypatch.setenv("HPCAI_NODE", "0")
-    return request.param
 
 
 @pytest.mark.long_except("messages-4-3---optimizer momentum --class-weights balanced")

@@ -13,9 +13,9 @@ from hpcai.train.api import load
 from hpcai.train.checkpoints import resume
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
-from tests.strategies.wrappers.test_pruned import text  # noqa: F401  a fixture
-from tests.train.planned import new_replica
-from tests.train.test_loop import options, train
+from tests.support.strategies.pruned import text  # noqa: F401  a fixture
+from tests.support.train.loop import options, train
+from tests.support.train.planned import new_replica
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

@@ -12,8 +12,8 @@ from hpcai.parallel.matrices import Elements, HiddenMatrix
 from hpcai.strategies.strategy import UpdateSlices
 from hpcai.strategies.wrappers.orthogonalized import split_segments
 from hpcai.train.options import parser
-from tests.train import planned
-from tests.train.test_loop import final, options, train
+from tests.support.train import planned
+from tests.support.train.loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -9,34 +9,12 @@ from hpcai import nn
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.train.api import fit, load
-from tests.train.test_loop import options, train
+from tests.support.strategies.pruned import text as text
+from tests.support.train.loop import options, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 LEG = 250 if os.environ.get("HPCAI_ALL") else 6
-GPT = [
-    "--model",
-    "gpt",
-    "--layers",
-    "2",
-    "--width",
-    "16",
-    "--heads",
-    "2",
-    "--context",
-    "8",
-    "--batch",
-    "8",
-]
-
-
-@pytest.fixture(scope="module")
-def text(tmp_path_factory):
-    path = tmp_path_factory.mktemp("text") / "text.txt"
-    path.write_bytes(
-        np.random.default_rng(0).choice(np.frombuffer(b"abcd efgh\n", np.uint8), 3000).tobytes()
-    )
-    return ["--data", f"text:{path}", *GPT]
 
 
 def final(folder, run="run"):

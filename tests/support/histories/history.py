@@ -21,9 +21,9 @@ from hpcai.comm import threads
 from hpcai.comm.algorithms.schedule import Pacing
 from hpcai.comm.gpu import executor as gpu
 from hpcai.comm.gpu import messages, mpi_aware, peers, pinned, slots
-from tests.comm.gpu.test_executor import let_threads_take_gpus
 from tests.standin.simulated import machine
 from tests.support import device
+from tests.support.comm.executor import let_threads_take_gpus
 from tests.support.histories import calls, training
 
 TRAINS_EVERY = 10

@@ -18,7 +18,7 @@ from hpcai.core import arena
 from hpcai.run.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options import parser
-from tests.train import planned
+from tests.support.train import planned
 
 FOLDER = Path(sys.argv[1])
 hvd.optimizer.SMALLEST = 0

@@ -12,7 +12,7 @@ import torch.distributed as dist
 import torch.distributed.nn
 
 import hpcai.torch
-from tests.torch.test_complex_weights import TRAINERS
+from tests.support.pytorch.complex_weights import TRAINERS
 
 BYTES_RECEIVED = slice(128, 136)  # in Linux's struct tcp_info
 PART = 1 << 16

@@ -12,7 +12,7 @@ from hpcai.compress.codec import Codec
 from hpcai.core.xp import namespace
 from hpcai.errors import UsageError
 from tests.support import device
-from tests.train.test_loop import final, options, train
+from tests.support.train.loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 HERE = "tests.train.builders.test_own_codec"

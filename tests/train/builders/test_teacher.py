@@ -11,7 +11,7 @@ from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from tests.serve.trained import GPT, text, trained
+from tests.support.serve.trained import GPT, text, trained
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

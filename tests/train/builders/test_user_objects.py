@@ -12,8 +12,8 @@ from hpcai import data, nn
 from hpcai.errors import DataError, UsageError
 from hpcai.train.builders import user_objects
 from hpcai.train.options import own_name, parser
+from tests.support.train.loop import final, options, train
 from tests.train import mine
-from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -5,7 +5,7 @@ import pytest
 
 import hpcai
 from hpcai.errors import CheckpointError
-from tests.serve.trained import GPT, text, trained
+from tests.support.serve.trained import GPT, text, trained
 
 STILL = {"lr": 1e-30, "optimizer": "sgd"}
 """Options with which a step changes nothing."""

@@ -21,11 +21,11 @@ from hpcai.run.job import Job
 from hpcai.train import loop
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
-from tests.checkpoint.test_format import SMALL, failing, flipped
+from tests.support.checkpoint.format import SMALL, failing, flipped
 from tests.support.command import wait_for
-from tests.train import planned
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import options, train
+from tests.support.train import planned
+from tests.support.train.loop import options, train
+from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.support.train.loop import options, train
 from tests.train.elastic.runs import FLAGS, parameters
-from tests.train.test_loop import options, train
 
 
 @pytest.fixture(scope="session")

@@ -12,51 +12,13 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.train.checkpoints import resume
-from tests.strategies.decentralized.test_local_sgd import of_softmax
 from tests.support import ledger
 from tests.support.command import environment, ulfm
+from tests.support.train.diverged_replicas import SOFTMAX, STEPS, reference
+from tests.support.train.loop import options, train
 from tests.train.elastic.runs import parameters, struck
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import options, train
-
-RATE = 0.3
-EVERY = 8
-STEPS = 40
-SOFTMAX = (
-    f"--model softmax --optimizer sgd --lr {RATE} --batch 30 --steps {STEPS} --strategy "
-    f"diloco:{EVERY}"
-)
-
-
-def reference(chosen, lost, after):
-    """The outer parameters of DiLoCo on 4 replicas, of which one is lost in the exchange after so
-    many steps, or none; in one process.
-    """
-
-    def begun(comm):
-        dataset = load(chosen, comm)
-        replica = new_replica(chosen, dataset, comm)
-        return dataset, replica.model.layout, replica.params.copy()
-
-    dataset, where, anchor = threads.run(1, begun)[0]
-    own = [anchor] * 4
-    momentum = np.zeros_like(anchor)
-    for step in range(STEPS):
-        own = [
-            p - RATE * of_softmax(dataset, where, p, step, rank, len(own))
-            for rank, p in enumerate(own)
-        ]
-        if step + 1 == after:
-            del own[lost]
-        if (step + 1) % EVERY == 0:
-            change = anchor - np.mean(own, axis=0)
-            momentum = 0.9 * momentum + change
-            anchor = anchor - 0.7 * (change + 0.9 * momentum)
-            own = [anchor] * len(own)
-    return anchor
 
 
 @pytest.mark.long_except("2! exchanging 15-None")

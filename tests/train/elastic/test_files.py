@@ -10,13 +10,13 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.data import transforms
-from tests.data.loading.test_training import byte_tokenizer
-from tests.data.test_source import write_splits
 from tests.support import ledger
 from tests.support.command import end, start, ulfm
+from tests.support.data.source import write_splits
+from tests.support.data.training import byte_tokenizer
+from tests.support.train.loop import options, train
 from tests.train.elastic import runs
 from tests.train.elastic.runs import parameters, struck
-from tests.train.test_loop import options, train
 
 STREAMED = "--data-memory 100kB"
 SAMPLES = 1500

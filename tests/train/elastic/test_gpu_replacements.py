@@ -14,9 +14,9 @@ from hpcai.train.builders.device import gpu_after_failure
 from hpcai.train.settings import TrainingSettings
 from tests.support import device
 from tests.support.command import ulfm
+from tests.support.train.loop import options, train
+from tests.support.train.planned import load_local, new_replica, rebuild_replica
 from tests.train.elastic.runs import FLAGS, parameters, struck
-from tests.train.planned import load_local, new_replica, rebuild_replica
-from tests.train.test_loop import options, train
 
 pytestmark = pytest.mark.slow
 

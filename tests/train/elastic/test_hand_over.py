@@ -6,76 +6,20 @@ All ranks notice the failure at the same point, and the failed rank leaves when 
 their communicator.
 """
 
-import contextlib
-import threading
-
 import numpy as np
 import pytest
 
-from hpcai.comm import threads
-from hpcai.comm.jobs import job
-from hpcai.comm.jobs.rank_failure import Membership
-from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.comm.watchdog import timeouts
-from hpcai.errors import RankFailed
 from hpcai.optim.optimizers import Optimizer
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralized import local_sgd
 from hpcai.strategies.parameter_server.asynchronous import AsyncServerState
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.train.builders import parts
-from hpcai.train.loop import fit
-from hpcai.train.optional.elastic import recover
-from tests.train.elastic.test_diverged_replicas import SOFTMAX, reference
-from tests.train.test_loop import final, options
+from tests.support.train.diverged_replicas import SOFTMAX, reference
+from tests.support.train.hand_over import train_and_lose
+from tests.support.train.loop import final, options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-
-
-class Died(Exception):
-    """Ends the rank that fails."""
-
-
-def train_and_lose(monkeypatch, ranks, victim, chosen, module, name, call):
-    """Train; all ranks raise RankFailed at this call of `module.name`, counted from 1, and `victim`
-    leaves.
-
-    Return the summary.
-    """
-    original = getattr(module, name)
-    local = threading.local()
-
-    def failing(*arguments):
-        local.calls = getattr(local, "calls", 0) + 1
-        if local.calls == call:
-            raise RankFailed("planted")
-        return original(*arguments)
-
-    def shrink(membership):
-        rank = membership.world.rank
-        if (survivors := membership.world.split(None if rank == victim else 0, rank)) is None:
-            raise Died
-        membership.world = survivors
-
-    def program(comm):
-        with contextlib.suppress(Died):
-            return fit(chosen, comm)
-
-    monkeypatch.setattr(module, name, failing)
-    monkeypatch.setattr(Membership, "shrink", shrink)
-    monkeypatch.setattr(
-        ThreadTransport, "all_agree", lambda transport, fine: all(transport.exchange(fine))
-    )
-    for owner, unneeded in (
-        (recover, "check"),
-        (Membership, "prepare"),
-        (ThreadTransport, "revoke"),
-        (job, "adopt"),
-        (timeouts, "survive_timeouts"),
-        (timeouts, "start_watchdog"),
-    ):
-        monkeypatch.setattr(owner, unneeded, lambda *arguments: None)
-    return next(summary for summary in threads.run(ranks, program) if summary)
 
 
 def test_the_survivors_make_the_exchange_that_the_failure_prevented(tmp_path, monkeypatch):

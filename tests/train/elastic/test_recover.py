@@ -17,8 +17,8 @@ from hpcai.comm.transport.mpi.ulfm import RECOVERABLE, why_not
 from hpcai.errors import UsageError
 from tests.support import device
 from tests.support.command import start, ulfm
+from tests.support.train.loop import options, train
 from tests.train.elastic.runs import FLAGS, parameters, struck
-from tests.train.test_loop import options, train
 
 
 @ulfm

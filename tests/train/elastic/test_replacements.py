@@ -16,7 +16,7 @@ from hpcai.ops import native
 from hpcai.train.checkpoints import resume
 from hpcai.train.optional.elastic import join
 from tests.support.command import children, console_script, end, start, trains, ulfm, wait_for
-from tests.test_main import MODEL, PACKAGE, add_checkout
+from tests.support.project.main import MODEL, PACKAGE, add_checkout
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck
 
 

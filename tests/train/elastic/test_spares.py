@@ -8,8 +8,8 @@ import pytest
 from hpcai.train.optional.elastic import spares
 from hpcai.train.setup import memory_check
 from tests.support.command import environment
-from tests.train import planned
-from tests.train.test_loop import options
+from tests.support.train import planned
+from tests.support.train.loop import options
 
 STEPS = """
 import sys
@@ -18,7 +18,7 @@ from hpcai.train import epoch
 from tests.train import planned
 from hpcai.train.optional.elastic import spares
 from hpcai.train.options.parser import parse
-from tests.train.planned import new_replica
+from tests.support.train.planned import new_replica
 chosen = parse(["--hidden", "24", "--batch", "64", "--elastic", "shrink", "--strategy", sys.argv[1]])
 dataset = planned.load_local(chosen)
 spares.warm_up(planned.plan_of(chosen, dataset, ranks=2), dataset)

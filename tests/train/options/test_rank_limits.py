@@ -10,7 +10,7 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.train.options import parser, rank_limits
 from hpcai.train.planning import checks
-from tests.train.test_loop import train
+from tests.support.train.loop import train
 
 CASES = [
     ({"strategy": "gossip:async"}, "--strategy gossip:async", 1024),

@@ -19,7 +19,7 @@ from hpcai.errors import UsageError
 from hpcai.train.__main__ import main
 from hpcai.train.options import config_file, own_name, parser, readers
 from hpcai.train.options.options import GROUPS, RENAMED, Options
-from tests.train.valid_configs import VALID
+from tests.support.train.valid_configs import VALID
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -18,7 +18,7 @@ from hpcai.train.options import parser
 from hpcai.train.options.options import Options
 from hpcai.train.planning import files
 from hpcai.train.settings import TrainingSettings
-from tests.train import planned
+from tests.support.train import planned
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

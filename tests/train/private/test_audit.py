@@ -19,7 +19,7 @@ from hpcai.nn import clipping
 from hpcai.train.optional.private import accounting, randomness, step
 from hpcai.train.optional.private.step import Mechanism
 from hpcai.train.options import parser
-from tests.train.planned import new_replica
+from tests.support.train.planned import new_replica
 
 pytest.importorskip("dp_accounting")
 beta = pytest.importorskip("scipy.stats").beta

@@ -17,8 +17,8 @@ from hpcai.registry import copying
 from hpcai.shrink.methods import METHODS
 from hpcai.shrink.smaller import smaller
 from hpcai.train.optional.private import accounting
-from tests.train.private.test_models import tiny
-from tests.train.private.test_runs import NOISE, fit
+from tests.support.train.models import tiny
+from tests.support.train.runs import NOISE, fit
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

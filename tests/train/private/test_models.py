@@ -11,36 +11,12 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.export.__main__ import main as export
 from hpcai.nn.table import LANGUAGE, MODELS
-from tests.train.private.test_runs import NOISE, fit
+from tests.support.train.models import text, tiny
+from tests.support.train.runs import NOISE, fit
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 PAGE = Path(__file__).parents[3] / "docs" / "training" / "private.md"
-
-TINY = {
-    "layers": 1,
-    "width": 8,
-    "heads": 2,
-    "context": 8,
-    "channels": (4,),
-    "hidden": (4,),
-    "hidden_width": 8,
-}
-
-
-def text(folder):
-    (folder / "text.txt").write_text("one two three " * 300)
-    return f"text:{folder / 'text.txt'}"
-
-
-def tiny(model, folder):
-    shape = {name: value for name, value in TINY.items() if name in MODELS[model].options}
-    return shape | {
-        "model": model,
-        "data": text(folder) if model in LANGUAGE else "digits",
-        "batch": 4,
-        "steps": 2,
-    }
 
 
 @pytest.mark.parametrize("model", MODELS)

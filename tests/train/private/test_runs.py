@@ -20,21 +20,12 @@ from hpcai.train.options import parser, privacy
 from hpcai.train.options.options import Options
 from hpcai.train.planning.files import read_options
 from tests.support.pages import with_this_python
-from tests.train.elastic.test_hand_over import train_and_lose
+from tests.support.train.hand_over import train_and_lose
+from tests.support.train.runs import BUDGET, NOISE, SMALL, fit
 
 pytest.importorskip("dp_accounting")
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
-
-BUDGET = "epsilon=1,delta=1e-5"
-NOISE = "noise_multiplier=3,delta=1e-5"
-SMALL = {"model": "softmax", "batch": 360, "steps": 12}
-"""Three epochs of the digits, each with a checkpoint."""
-
-
-def fit(folder, ranks=1, **options):
-    values = SMALL | {"private": BUDGET, "run_dir": folder} | options
-    return hpcai.run_threads(ranks, lambda comm: hpcai.fit(comm=comm, **values))[0]
 
 
 def listed(folder):

@@ -13,9 +13,9 @@ from hpcai.train.optional.private import step
 from hpcai.train.optional.private.step import Mechanism
 from hpcai.train.options import parser
 from hpcai.train.state.arrays import full_layout
-from tests.nn.test_per_sample import ALL_SETTINGS, clipped, one_by_one
-from tests.train import planned
-from tests.train.planned import new_replica
+from tests.support.nn.per_sample import ALL_SETTINGS, clipped, one_by_one
+from tests.support.train import planned
+from tests.support.train.planned import new_replica
 
 COMMON = {"private": "noise_multiplier=1,delta=1e-5", "dtype": "f64", "batch": 24}
 GPT = {"data": "text:unread", "layers": 2, "width": 12, "heads": 2, "context": 6}

@@ -5,11 +5,11 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.nn import per_sample
-from tests.nn.test_per_sample import clipped
+from tests.support.nn.per_sample import clipped
 
 torch = pytest.importorskip("torch")
 
-from tests.train.private.test_torch import Calls, clipped_sum, one_by_one, problem, wrapped  # noqa: E402
+from tests.support.train.torch import Calls, clipped_sum, one_by_one, problem, wrapped  # noqa: E402
 
 nn = torch.nn
 functional = torch.nn.functional

@@ -19,8 +19,9 @@ from hpcai.train.rehearsal.lr_finder import RangeTest, RateTrial, suggested
 from hpcai.train.reporting import curve
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_check
-from tests.train import mine, planned
-from tests.train.test_loop import options, train
+from tests.support.train import planned
+from tests.support.train.loop import options, train
+from tests.train import mine
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 

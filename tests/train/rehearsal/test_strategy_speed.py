@@ -9,7 +9,7 @@ from hpcai.reduce.advice import Prediction
 from hpcai.train.options import parser
 from hpcai.train.rehearsal import strategy_speed
 from hpcai.train.rehearsal.strategy_speed import StepTimes
-from tests.train import planned
+from tests.support.train import planned
 
 
 def of(computing, sum_s=0.0, compressed_s=1.0, averaging_s=0.0, gossip_s=0.0, votes=0.0):

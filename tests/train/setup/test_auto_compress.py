@@ -17,9 +17,9 @@ from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options import parser
 from hpcai.train.setup import auto_compress
 from hpcai.train.setup.data import broadcast_dataset
-from tests.train import planned
-from tests.train.planned import new_replica
-from tests.train.test_loop import final, options, train
+from tests.support.train import planned
+from tests.support.train.loop import final, options, train
+from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -12,7 +12,7 @@ from hpcai.train.loop import fit
 from hpcai.train.planning.files import read_options
 from hpcai.train.setup import data
 from tests.support.nodes import on_nodes
-from tests.train import planned
+from tests.support.train import planned
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

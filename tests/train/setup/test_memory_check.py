@@ -16,8 +16,8 @@ from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.setup import memory_check
 from hpcai.train.setup.data import broadcast_dataset
-from tests.train import planned
-from tests.train.planned import new_replica
+from tests.support.train import planned
+from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

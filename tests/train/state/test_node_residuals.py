@@ -9,22 +9,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai.checkpoint import finding, format, naming, rank_shards, storage
+from hpcai.checkpoint import finding, format, rank_shards
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.parallel import stages
 from hpcai.reduce.reducers import by_node
-from hpcai.run.saving import Saver
-from hpcai.train.history import Progress
-from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
 from tests.released import runs as released
 from tests.support.nodes import on_nodes
-from tests.train import planned
-from tests.train.planned import load, new_replica
-from tests.train.state.test_transfer import part_of_the_mean
-from tests.train.test_loop import final, options
+from tests.support.train.loop import final, options
+from tests.support.train.node_residuals import saved_again, train
+from tests.support.train.planned import load, new_replica
+from tests.support.train.transfer import part_of_the_mean
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -38,26 +35,8 @@ def short_chunks(monkeypatch):
     monkeypatch.setattr(by_node, "MIN_ELEMENTS_PER_NODE", 128)
 
 
-def train(hosts, chosen):
-    return on_nodes(hosts, lambda comm: fit(chosen, comm))[0]
-
-
 def total(arrays):
     return arrays["memories"].mean(0, np.float64) + arrays.get("owed", 0)
-
-
-def saved_again(hosts, chosen, step, folder):
-    """Resume on these nodes, and return the arrays of a checkpoint that is written without a step."""
-
-    def program(comm):
-        replica = new_replica(chosen, load(chosen, comm), comm)
-        planned.restored(chosen, replica)
-        saver = Saver(comm, storage.open_store(folder), 1, replica.votes)
-        saver.save(planned.replica_state(chosen, replica, Progress(step)), step)
-        saver.close()
-
-    on_nodes(hosts, program)
-    return format.read(folder / naming.name_of(step))[1].arrays
 
 
 @pytest.mark.long_except("aabbc-int4 --compress-layers linear1.*=topk:0.1,linear2.*=powersgd:2")

@@ -19,9 +19,9 @@ from hpcai.train.step import train_step
 from tests.support import device
 from tests.support.command import environment
 from tests.support.tied import tied
-from tests.train import planned
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import options
+from tests.support.train import planned
+from tests.support.train.loop import options
+from tests.support.train.planned import load, new_replica
 
 pytestmark = [pytest.mark.usefixtures("clean_environment"), device.only_standin]
 

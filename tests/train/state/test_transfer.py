@@ -6,29 +6,13 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.reduce.reducers.combine import ErrorFeedbackState, total_residual
-from hpcai.strategies.strategy import find_state
-from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
-from tests.train.planned import load, new_replica
-from tests.train.test_loop import options
+from tests.support.train.loop import options
+from tests.support.train.planned import load, new_replica
+from tests.support.train.transfer import part_of_the_mean
 
 CODECS = ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16", "dynamiq"]
-
-
-def part_of_the_mean(replica):
-    """Return this rank's residual in units of the mean gradient."""
-    flat = np.zeros(replica.params.size)
-    comm = replica.mesh.dp
-    for bucket, reducer in zip(
-        replica.buckets, find_state(replica.state, CompressionState).reducers, strict=True
-    ):
-        for part in reducer.parts:
-            flat[bucket][part.where] = (
-                total_residual(ErrorFeedbackState(part.residual, part.state), comm) / comm.size
-            )
-    return flat
 
 
 @pytest.mark.slow

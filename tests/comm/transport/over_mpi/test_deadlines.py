@@ -8,7 +8,7 @@ import pytest
 from hpcai.comm.transport.mpi import deadlines
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RanksLost
-from tests.comm.ending import Ended
+from tests.support.comm.ending import Ended
 
 
 def running_out(ends, limit_s, code, monkeypatch, activity="the vote to end", start_s=0.4):

@@ -10,7 +10,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import library, survivors, tagged, ulfm
 from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.transport.mpi.transport import MpiTransport
-from tests.comm.transport.over_mpi.test_calls import FAKE, Comm, Failure, mocked
+from tests.support.comm.calls import FAKE, Comm, Failure, mocked
 
 
 @pytest.mark.mpi(min_size=4)

@@ -22,7 +22,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import tagged
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.errors import RankMismatch, UsageError
-from tests.comm.transport.tls.relay import Relay
+from tests.support.comm.relay import Relay
 
 MARKER = b"the-known-plaintext-of-this-test"
 NUMBER = 1234.5678

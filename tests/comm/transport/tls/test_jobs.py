@@ -14,9 +14,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.comm.transport.test_two_hosts import SCRIPT
 from tests.comm.transport.tls import programs
-from tests.comm.transport.tls.relay import STRIKES
+from tests.support.comm.relay import STRIKES
+from tests.support.comm.two_hosts import SCRIPT
 from tests.support.command import (
     MPIRUN,
     environment,
@@ -25,8 +25,8 @@ from tests.support.command import (
     ulfm,
 )
 from tests.support.tied import tied
+from tests.support.train.loop import options, train
 from tests.train.elastic.runs import FLAGS, parameters, struck
-from tests.train.test_loop import options, train
 
 pytest.importorskip("cryptography")
 pytestmark = [needs_mpirun, pytest.mark.slow]

@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import functools
 import random
 import socket
 import ssl
@@ -17,41 +16,16 @@ from hpcai.comm.transport.tls import connections, network
 from hpcai.comm.transport.tls.matching import Transfer
 from hpcai.comm.transport.tls.network import PeerAddress, TlsNetwork
 from hpcai.errors import HpcaiError, IntegrityError, UsageError
-from tests.comm.transport.test_tcp_ring import assert_prompt_and_kept_alive
-from tests.comm.transport.tls.relay import STRIKES, Relay, split_records, struck
 from tests.support.clock import Clock
+from tests.support.comm.network import CONTEXT, issued, networks, until
+from tests.support.comm.relay import STRIKES, Relay, split_records, struck
+from tests.support.comm.tcp_ring import assert_prompt_and_kept_alive
 
 pytest.importorskip("cryptography")
 
-CONTEXT = b"c" * 16
+
 OTHER = b"o" * 16
 SIZES = (0, 1, 100, 16_343, 16_344, 16_345, 65_536, 65_537, 700_001)
-
-
-@functools.cache
-def issued(number, key=b"k" * 32):
-    return identity.issue(key)
-
-
-@contextlib.contextmanager
-def networks(*identities):
-    made = [
-        TlsNetwork(own, socket.create_server(("127.0.0.1", 0)))
-        for own in identities or (issued(0), issued(1))
-    ]
-    for each in made:
-        each.peers = {
-            peer.own.name: PeerAddress(f"rank {rank}", [("127.0.0.1", peer.port)])
-            for rank, peer in enumerate(made)
-        }
-    try:
-        yield made
-    finally:
-        for each in made:
-            each.outgoing, outgoing = {}, each.outgoing  # nothing to flush
-            each.end()
-            each.outgoing = outgoing
-            each.abandon()
 
 
 def send(source, target, content, tag=0, context=CONTEXT):
@@ -65,14 +39,6 @@ def receive(target, source, nbytes, tag=0, context=CONTEXT):
         parcel := Transfer(memoryview(memory), source and source.own.name, (context, tag))
     )
     return parcel, memory
-
-
-def until(condition, *polled):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        for each in polled:
-            each.pump() if isinstance(each, Relay) else each.poll()
 
 
 @pytest.mark.parametrize("renewal_bytes", [connections.RENEWAL_BYTES, 100_000])

@@ -20,8 +20,8 @@ from hpcai.errors import (
     StallError,
     UsageError,
 )
-from tests.comm.transport.tls.test_network import CONTEXT, issued, networks, until
 from tests.support.clock import Clock
+from tests.support.comm.network import CONTEXT, issued, networks, until
 
 
 def transport(rank, pair):

@@ -1,0 +1,104 @@
+"""Options of hpcai.submit come to the job: bash reads the script's settings, and the last task of a
+sweep has its own values.
+"""
+
+import json
+import subprocess
+
+import pytest
+
+from hpcai.errors import UsageError
+from hpcai.submit import sweep, walltime
+from tests.support.submit.submit import run
+
+pytestmark = pytest.mark.usefixtures("clean_environment")
+
+
+def settings(script, **variables):
+    """What the script's variables are in a task, one value a line."""
+    shown = 'printf "%s\\n" "$max_restarts" "$site" "$launcher" "${options[@]}"'
+    done = subprocess.run(
+        ["bash"],
+        input=f"{script.split('site=${HPCAI_SITE')[0]}{shown}",
+        text=True,
+        capture_output=True,
+        env=variables,
+    )
+    return done.stdout.splitlines()
+
+
+def test_restarts_site_and_launcher_are_those_that_were_given(capsys, tmp_path):
+    (tmp_path / "my site.sh").write_text("")
+    flags = [
+        "--max-restarts",
+        7,
+        "--site",
+        tmp_path / "my site.sh",
+        "--launcher",
+        "srun-pmi2",
+        "--dry-run",
+    ]
+    training = ["--run-dir", str(tmp_path / "run"), "--epochs", "3"]
+    code, out, _ = run(capsys, *flags, "--", *training)
+    assert code == 0
+    assert settings(out) == ["7", str(tmp_path / "my site.sh"), "srun-pmi2", *training]
+    assert settings(run(capsys, "--dry-run", "--", *training)[1])[0] == "100"
+
+
+def test_each_task_of_a_sweep_has_its_values_and_folder(capsys, tmp_path):
+    sweeps = ["--sweep", "lr=0.1,0.01", "--sweep", "seed=3,4,5", "--dry-run"]
+    code, out, _ = run(capsys, *sweeps, "--", "--run-dir", tmp_path)
+    assert (code, "#SBATCH --array=0-5\n" in out) == (0, True)
+    expected = [(lr, seed) for lr in ("0.1", "0.01") for seed in (3, 4, 5)]
+    for task, (lr, seed) in enumerate(expected):
+        variables = settings(out, SLURM_ARRAY_TASK_ID=str(task))[3:]
+        assert variables[-3:] == [
+            f"--lr={lr}",
+            f"--seed={seed}",
+            f"--run-dir={tmp_path}/lr={lr},seed={seed}",
+        ]
+
+
+@pytest.mark.parametrize(
+    ("left", "resumes", "message"),
+    [
+        (
+            2000,
+            False,
+            "2,000 steps of 1500.0 ms a step (measured in runs/a) take 0:50:00 and start-up: it "
+            "fits",
+        ),
+        (
+            2000,
+            True,
+            "1,900 steps of 1500.0 ms a step (measured in runs/a) take 0:47:30 and start-up: it "
+            "fits",
+        ),
+        (
+            101,
+            True,
+            "1 step of 1500.0 ms a step (measured in runs/a) takes 0:00:02 and start-up: it fits",
+        ),
+        (
+            9000,
+            False,
+            "take 3:45:00 and start-up: it takes about 4 allocations of 1:00:00, requeued by "
+            "itself",
+        ),
+    ],
+)
+def test_the_time_of_a_run_is_its_steps_times_theirs(left, resumes, message):
+    timing = walltime.StepTime(1.5, "runs/a", 100)
+    assert walltime.check("1:00:00", 120, timing, left, resumes).endswith(message)
+
+
+def test_the_step_time_is_the_median_of_the_last_steps(tmp_path):
+    lines = [{"step": i, "step_ms": 1000.0 if i <= 100 else 10.0 + i % 3} for i in range(1, 151)]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    timing = walltime._read(tmp_path, None, 2)
+    assert (timing.step_s, timing.steps) == (0.011, 150)
+
+
+def test_two_runs_of_a_sweep_never_share_a_folder():
+    with pytest.raises(UsageError, match="got 'data=csv:a_b.csv' twice"):
+        sweep.runs([], ["data=csv:a/b.csv,csv:a_b.csv"])

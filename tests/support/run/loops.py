@@ -1,0 +1,27 @@
+"""What run/test_loops.py shares with other tests."""
+
+import contextlib
+
+import hpcai
+from hpcai.errors import Preempted
+from hpcai.run import signals
+from tests.support.run.ranks import on_ranks
+
+
+def start(folder, body, ranks=1, leave_at=None, **settings):
+    """Return rank 0's list `made` after body(run, make); make(item) adds to it in a step."""
+
+    def program(comm):
+        made = []
+
+        def make(item):
+            made.append(item)
+            run.votes[signals.LEAVE] = run.step == leave_at
+
+        with contextlib.suppress(Preempted), hpcai.Run(folder, comm, quiet=True, **settings) as run:
+            run.track(made=made)
+            body(run, make)
+        signals._unanswered.clear()
+        return made
+
+    return on_ranks(ranks, program)[0]

@@ -1,0 +1,19 @@
+"""What train/test_loop.py shares with other tests."""
+
+from hpcai.checkpoint import format
+from hpcai.comm import threads
+from hpcai.train.checkpoints import resume
+from hpcai.train.loop import fit
+from hpcai.train.options import parser
+
+
+def options(tmp_path, *flags, run="run"):
+    return parser.parse(["--run-dir", str(tmp_path / run), "--batch", "64", *flags])
+
+
+def train(ranks, chosen):
+    return threads.run(ranks, lambda comm: fit(chosen, comm))[-1]
+
+
+def final(tmp_path, run="run"):
+    return format.read(resume.newest(tmp_path / run))[1].arrays
