@@ -82,6 +82,8 @@ def find_rows(
     )
     if axes := copy.deepcopy(restored.encoding.get("axes")):
         if subset == "all":
+            if not labeled and not axes["lead"]:
+                axes["ignored"] += DataSpec.parse(restored.encoding).target_variables
             axes |= {"predicts": True, "targets": axes["targets"] if labeled else []}
         axes["ignored"] = [name for name in axes["ignored"] if not _is_kept(name, keep)]
         options = options._replace(axes=axes)

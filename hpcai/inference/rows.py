@@ -63,6 +63,7 @@ class PartedData(NamedTuple):
         style: how a CSV file is written.
         would_read: whether a file at this resolved path would be read as samples.
         sample_axis: returns the rows' dim and, if it has any, its values and attributes.
+        axes: those of the encoding, with the coordinates of these files.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
@@ -73,6 +74,7 @@ class PartedData(NamedTuple):
     style: CsvStyle = CsvStyle()
     would_read: Callable[[Path], bool] | None = None
     sample_axis: Callable[[], tuple[Any, ...]] = lambda: ("sample",)
+    axes: Mapping[str, Any] | None = None
 
 
 class RowSelection(NamedTuple):
@@ -172,6 +174,7 @@ def _open_files(
         kept=files.kept,
         would_read=partial(_is_listed, place, rows.samples.format.suffixes),
         sample_axis=rows.sample_axis,
+        axes=rows.samples.format.options.axes,
     )
 
 

@@ -24,18 +24,18 @@ from hpcai import released
 _MODULES = (
     "native",
     "products",
+    "fused",
+    "rows",
+    "images",
+    "sequence",
     "blocks",
     "packed",
     "generation",
     "sparse",
     "attention",
-    "images",
-    "fused",
-    "sequence",
-    "rows",
     "gated",
 )
-"""Searched in this order."""
+"""Searched in this order, which begins with what every model needs."""
 
 _OTHER_NAMES = {
     "is_native": "native",

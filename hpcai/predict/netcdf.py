@@ -59,7 +59,8 @@ def _join(
                 values,
                 variable.get("attributes"),
             )
-        for dim, coordinate in spec.encoding.get("axes", {}).get("coordinates", {}).items():
+        axes = data.axes or spec.encoding.get("axes", {})
+        for dim, coordinate in axes.get("coordinates", {}).items():
             if dim != sample_dim and dataset.sizes.get(dim) == len(coordinate["values"]):
                 dataset.coords[dim] = dim, coordinate["values"], coordinate["attributes"]
         path = Path(folder, "whole.nc")

@@ -245,3 +245,64 @@ def test_a_pattern_picks_tables(suffix):
     assert sources.load(sources.with_kind(f"*/forces.{suffix}")).train_samples == 16
     fit(f"*/forces.{suffix}")
     assert predict(f"*/forces.{suffix}", rows="test").rows == 4
+
+
+def test_an_own_convolution_gets_the_pattern_that_its_inputs_bring():
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(10, 10)) + rng.normal(size=(200, 10, 10)) / 2
+    with h5py.File("a.h5", "w") as file:
+        file.update(x=x, y=10 * x)
+    assert fit("a.h5", own_model, epochs=5, batch=8, lr=0.05).summary["test_r2"] > 0.99
+
+
+@pytest.mark.parametrize("dims", [("depth", "band"), ("x", "y")])
+def test_the_rows_of_a_single_table_are_samples_whatever_their_name(dims):
+    x = np.random.default_rng(0).normal(size=(60, 5))
+    xr.Dataset({"a": (dims, x), "b": (dims[0], x.sum(1))}).to_netcdf("a.nc")
+    assert fit("a.nc", label_column="b").data.shape == (5,)
+    assert predict("a.nc").rows == 60
+
+
+def test_predictions_lie_where_their_inputs_do():
+    data = weather()
+    data.to_netcdf("a.nc")
+    fit("a.nc", label_column="soil")
+    expected = predicted_file("a.nc")
+    data.wind.attrs["units"] = "meters/second"
+    data.soil.attrs["units"] = "degC"
+    other = data.sortby("lat").transpose(..., "lat").rename(lat="Latitude", lon="Longitude")
+    other.to_netcdf("b.nc")
+    xr.testing.assert_identical(predicted_file("b.nc", labels=False), expected)
+    data.assign_coords(lat=data.lat - 80).to_netcdf("c.nc")
+    assert (predicted_file("c.nc", labels=False).lat.values == data.lat.values - 80).all()
+
+
+def like_wrf(data):
+    data = data.assign_coords(XTIME=data.time).drop_vars(DIMS).rename(time="Time")
+    return [data.isel(Time=[day]) for day in range(30)]
+
+
+def like_cmip(data):
+    orography = data.air.isel(time=0, drop=True).rename("orog")
+    return [orography, data.assign(time_bnds=(("time", "two"), np.zeros((30, 2))))]
+
+
+@pytest.mark.parametrize("layout", [like_wrf, like_cmip])
+def test_published_layouts_give_forecasts_with_their_times(tmp_path, layout):
+    folder = write(tmp_path / "data", layout(weather()))
+    fit(folder, lead=1)
+    air = predicted_file(folder).air
+    assert (air[air.dims[0]].values == weather().time.values[1:]).all()
+
+
+def test_times_are_compared_only_on_one_clock(tmp_path):
+    runs = [weather().assign_coords(time=np.arange(30) + shift) for shift in (0, 0.3)]
+    folder = write(tmp_path / "runs", runs)
+    fit(folder, lead=1)
+    assert predicted_file(folder).time.values[:2].tolist() == [1, 2]
+    decades = [
+        weather()[[name]].assign_coords(time=("time", range(30), {"units": f"months since {year}"}))
+        for name, year in (("air", 1960), ("soil", 1980))
+    ]
+    with pytest.raises(DataError, match="at the same values of time"):
+        fit(write(tmp_path / "decades", decades), label_column="soil")

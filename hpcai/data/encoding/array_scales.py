@@ -5,7 +5,7 @@ An encoding, or its label, stores the result as "scales" and "scale_shape"; see 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from math import ceil, prod
 from typing import Any
@@ -124,7 +124,7 @@ def far_features(x: Array) -> Array:
     return (size > LARGE) | ((extent > 0) & ((extent < 2 * SMALL) | (is_narrow & varies_often)))
 
 
-def fit_scales(x: Array) -> dict[str, Any]:
+def fit_scales(x: Array, by_cell: bool = True) -> dict[str, Any]:
     """Return the fields of an encoding that standardize samples, (n, ...). NaN is left out.
 
     The cells of a channel share their deviation, since some hardly vary, as at a boundary. They
@@ -135,7 +135,7 @@ def fit_scales(x: Array) -> dict[str, Any]:
     axes = _shared_axes(inspected)
     scale = _fit_along(inspected, axes) if axes else _fit_along(x)
     fields = {}
-    if axes:
+    if axes and by_cell:
         means = _fit_along(x).restore(0)
         anomalies = _fit_along(inspected - means, axes)
         if (scale.unit > anomalies.unit * np.sqrt(1 + CHANCE_FACTOR / len(inspected))).any():
@@ -182,13 +182,16 @@ def without_zero_deviation(scales: list[Any], default: float = 1.0) -> list[dict
     ]
 
 
-def array_label(y: Array, impute: str | None = None, is_forced: bool = False) -> dict[str, Any]:
+def array_label(
+    y: Array, impute: str | None = None, is_forced: bool = False, raw_inputs: Iterable[Array] = ()
+) -> dict[str, Any]:
     """Return the encoding of regression targets, (n, ...), that are predicted in their shape.
 
     is_forced: as for `input_scales`.
+    raw_inputs: fields of the same shape that the model gets unscaled.
     """
     label = unscaled_label(y.shape[1:])
-    fields = fit_scales(y)
+    fields = fit_scales(y, by_cell=not any(_brings_means(x, y) for x in raw_inputs))
     scale = array_scale(label | fields)
     units = scale.unit[scale.unit > 0]
     sizes = np.concatenate([units, np.abs(scale.restore(0)).ravel()])
@@ -200,6 +203,14 @@ def array_label(y: Array, impute: str | None = None, is_forced: bool = False) ->
         return label
     fields["scales"] = without_zero_deviation(fields["scales"], float(units.min(initial=1)))
     return label | fields
+
+
+def _brings_means(x: Array, y: Array) -> bool:
+    """Return whether the multiple of x that follows y's changes comes near y's cell means too."""
+    changes = x - x.mean(0)
+    slope = (changes * (y - y.mean(0))).sum() / max(np.square(changes).sum(), 1e-30)
+    pattern = slope * x.mean(0)
+    return bool(np.var(y.mean(0) - pattern) < np.var(pattern))
 
 
 def far_target_warning(z: Array) -> tuple[str, ...]:

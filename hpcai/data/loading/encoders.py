@@ -93,7 +93,7 @@ def stacked(batch: Columns, names: Sequence[str]) -> Array:
     ]
     if len({cells.shape for cells in columns}) > 1:
         dims = name_list([str(cells.shape[1:]) for cells in columns])
-        raise DataError(f"expected one shape in {name_list(names)}, got {dims}")
+        raise DataError(f"expected one shape in {name_list(names)}, got {dims}; leave some out")
     if len(columns) == 1 and columns[0].ndim > 1:
         return columns[0]
     return np.stack(columns, -1, dtype=np.float64, casting="unsafe")

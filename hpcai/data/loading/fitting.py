@@ -319,9 +319,14 @@ def _regression_label(rows: TrainingRows, names: list[str], options: FileOptions
     if is_array:
         label = array_scales.unscaled_label(values.shape[1:])
         if is_scaled:
-            label = array_scales.array_label(
-                values, impute, options.reading.convolves and values.ndim > 2
+            raw_inputs = (
+                rows.stacked([other], "mean").reshape(values.shape)
+                for other, cells in rows.first.items()
+                if options.for_own_model and not impute and other not in names
+                if cells.dtype.kind == "f" and cells[0].size == values[0].size
             )
+            is_forced = options.reading.convolves and values.ndim > 2
+            label = array_scales.array_label(values, impute, is_forced, raw_inputs)
         label |= {"name": name, "values": names} if names[1:] else {"name": name}
     else:
         columns = []

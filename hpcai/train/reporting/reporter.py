@@ -273,7 +273,7 @@ class Reporter:
         self._emit("end", summary)
         written = [path, self.metrics_path, self.settings.folder / "checkpoints"]
         if self.settings.plot:
-            written.append(self._plot_losses())
+            written += [self._plot_losses(), *self.settings.folder.glob("field.png")]
         if self.settings.trace_file:
             written += trace.write_outputs(
                 Path(self.settings.trace_file), timelines, self.replica, self.settings.plot

@@ -259,6 +259,16 @@ def _open(
         )
     places = listing.source_paths(sources.place_of(settings.data, settings.data_dir))
     indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
+    is_one_snapshot = all(split.samples == 1 for split in indexes.values())
+    if (
+        axes
+        and axes["variables"]
+        and is_one_snapshot
+        and not (settings.sample_dim or settings.lead)
+    ):
+        dims = max((variable["dims"] for variable in axes["variables"].values()), key=len)
+        warnings.append(f"the data are one field of {name_list(dims)}; its rows become the samples")
+        return _open(settings, comm, vocabulary, rule, warnings, axes=None)
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.validation is not None or not held_out.has_test_files(indexes)

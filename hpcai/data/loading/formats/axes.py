@@ -4,7 +4,7 @@ A run records the layout of its first file as the "axes" of its encoding:
 
     sample_dim, lead, targets    from the options; `targets` come from `lead` steps later
     ignored                      the variables that the run leaves out
-    step                         the time between two samples
+    step, clock                  the time between two samples, and its units
     variables                    by name: the "dims" of a sample, and its "attributes"
     coordinates                  by dim: "values" and "attributes"
 """
@@ -32,11 +32,24 @@ EPOCH = "seconds since 1970-01-01"
 
 _TIME = re.compile(r"(t|(\w+_)?time\w*) |.* since ", re.IGNORECASE)
 _SPACE = re.compile(
-    r"[nrp]?([xyz]|lat(itude)?|lon(gitude)?|lev(el)?|depth|height) |.* degree", re.IGNORECASE
+    r"([nrp]?([xyzij]|lat(itude)?|lon(gitude)?|lev(el)?|depth|height)"
+    r"|(eta|xi|south|west|bottom)_\w+) |.* degree",
+    re.IGNORECASE,
 )
 """Both match a dim's name, followed by a space and its units."""
 
-_SPELLINGS = {"kelvin": "K", "degk": "K", "celsius": "degC", "degreesc": "degC", "m/s": "ms-1"}
+_SYMBOLS = {
+    r"(deg(rees?)?[ _]?|°)k(elvin)?|kelvins?": "K",
+    r"(deg(rees?)?[ _]?|°)c(elsius)?|celsius": "degC",
+    r"met(er|re)s?": "m",
+    r"sec(ond)?s?": "s",
+    r"pascals?": "Pa",
+    r"watts?": "W",
+    r"m(illi)?b(ars?)?": "hPa",
+    r"percent": "%",
+    r"per": "/",
+}
+"""The symbol for other spellings of a unit."""
 
 Coordinates = Mapping[str, dict[str, Any]]
 
@@ -72,16 +85,19 @@ def _is(kind: re.Pattern[str], dim: str, coordinates: Coordinates) -> Any:
 
 
 def sample_dim(dims: list[str], coordinates: Coordinates, lead: int) -> str:
-    """Return the dim along which an array has its samples: the first, unless that is of space."""
-    times = [dim for dim in (*dims, *coordinates) if _is(_TIME, dim, coordinates)]
-    if len(dims) == 1 or not (_is(_SPACE, dims[0], coordinates) or (lead and times)):
-        return dims[0]
-    return [*times, *(dim for dim in dims if not _is(_SPACE, dim, coordinates)), SNAPSHOTS][0]
+    """Return the dim along which an array has its samples: the first, unless that is a grid's."""
+    names = *dims, *sorted(coordinates, key=lambda name: name != "valid_time")
+    times = [dim for dim in names if _is(_TIME, dim, coordinates)]
+    others = [dim for dim in dims if not _is(_SPACE, dim, coordinates)]
+    has_grid = len(dims) - len(others) > 1 or {*times} & {*dims}
+    if dims[1:] and ((has_grid and dims[0] not in others) or (lead and times)):
+        return [*times, *others, SNAPSHOTS][0]
+    return dims[0]
 
 
 def since_epoch(times: Array, attributes: dict[str, str]) -> Array:
     """Return times in EPOCH, and note that in their attributes, if they are dates."""
-    with contextlib.suppress(ImportError, KeyError, ValueError):
+    with contextlib.suppress(ImportError, KeyError, OverflowError, ValueError):
         import cftime
 
         calendar = attributes.get("calendar", "standard")
@@ -91,9 +107,15 @@ def since_epoch(times: Array, attributes: dict[str, str]) -> Array:
     return times
 
 
-def _unit(attributes: Mapping[str, str]) -> str:
-    unit = re.sub(r"[\s*^_]", "", attributes.get("units", ""))
-    return _SPELLINGS.get(unit.lower(), unit)
+def _unit(attributes: Mapping[str, str]) -> frozenset[tuple[str, int]]:
+    """Return the symbols of the units with their powers, alike for W/m^2 and watt m-2."""
+    text = attributes.get("units", "")
+    for spelling, symbol in _SYMBOLS.items():
+        text = re.sub(rf"(?i)(?<![a-z])({spelling})(?![a-z])", symbol, text)
+    factors = re.findall(r"(/?) *([^\W\d_]+|%|\d[\d.e-]*)[*^]*(-?\d+)?", text)
+    return frozenset(
+        (symbol, int(power or 1) * (-1 if slash else 1)) for slash, symbol, power in factors
+    )
 
 
 def turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -> NamedArray:
@@ -104,28 +126,36 @@ def turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) ->
     known = axes["variables"].setdefault(
         array.column.name, {"dims": dims, "attributes": array.attributes}
     )
-    if len({_unit(known["attributes"]), _unit(array.attributes)} - {""}) > 1:
+    if len({_unit(known["attributes"]), _unit(array.attributes)} - {frozenset()}) > 1:
         raise DataError(
             f"{where}: expected the units {known['attributes']['units']}, as in training's first "
-            f"file, got {array.attributes['units']}; convert it"
+            f"file, got {array.attributes['units']}; convert it, or spell them alike"
         )
-    order = np.arange(len(dims))
-    if dims == known["dims"]:
-        order[np.argsort(dims)] = np.argsort(array.dims)
+    # Dims of other names pair up by their beginnings, as latitude and lat do, or else in order.
+    own_keys, keys = (
+        [(dim.lower()[:3], dim) for dim in names] for names in (array.dims, known["dims"])
+    )
+    pairs = [*zip(sorted(keys), sorted(own_keys), strict=False)]
+    order = [*range(len(dims))]
+    if len(keys) == len(dims) and all(a[0] == b[0] for a, b in pairs):
+        order = [own_keys.index(dict(pairs)[key]) for key in keys]
     else:
         warnings["dims"] = f"{where}: took the dims {array.dims} for {known['dims']}, in this order"
     turn = []
-    for axis in order.tolist():
-        dim = array.dims[axis]
+    for axis, dim in zip(
+        order, known["dims"] if len(keys) == len(dims) else array.dims, strict=True
+    ):
         cells: Any = slice(None)
-        if own := array.coordinates.get(dim):
+        if own := array.coordinates.get(array.dims[axis]):
             expected = axes["coordinates"].setdefault(dim, own)["values"]
             if own["values"] != expected:
-                cells = _matching_cells(own["values"], expected, is_periodic="lon" in dim)
+                cells = _matching_cells(own["values"], expected, is_periodic="lon" in dim.lower())
             if cells is None:
                 warnings[dim] = f"{where}: {dim} has other values than in training's first file"
                 rises = {values[0] < values[-1] for values in (own["values"], expected)}
                 cells = slice(None, None, -1 if len(rises) > 1 else 1)
+                if axes.get("predicts"):  # the predictions lie there
+                    axes["coordinates"][dim] = own | {"values": own["values"][cells]}
         turn.append((axis, cells))
     shape = tuple(array.column.shape[axis] for axis in order)
     return array._replace(column=array.column._replace(shape=shape), turn=turn)
@@ -147,6 +177,26 @@ def _matching_cells(values: Any, expected: Any, is_periodic: bool) -> Array | No
     return cells if are_equal.all() else None
 
 
+def _clock(array: NamedArray) -> str | None:
+    """Return the units and the calendar of an array's times; None if it states no times."""
+    if array.sample_dim not in array.coordinates:
+        return None
+    attributes = array.coordinates[array.sample_dim]["attributes"]
+    calendar = re.sub(".*gregorian", "standard", attributes.get("calendar", "standard"))
+    return f"{attributes.get('units', '')}, {calendar.replace('365_day', 'noleap')} calendar"
+
+
+def _needs_sorting(times: Array, lead: int) -> bool:
+    """Return whether times are out of order, and not those of several trajectories."""
+    if len(np.unique(times)) < len(times) or (np.diff(times) > 0).all():
+        return False
+    as_stored, in_order = (
+        (np.abs(steps - np.median(steps)) < np.median(steps) / 4).sum()
+        for steps in (np.diff(times), np.diff(np.sort(times)))
+    )
+    return not lead or in_order >= as_stored
+
+
 def joined(
     by_column: Mapping[str, Sequence[NamedArray]], axes: dict[str, Any], warnings: dict[str, str]
 ) -> tuple[dict[str, Array], Array]:
@@ -155,36 +205,51 @@ def joined(
     Raises: DataError.
     """
     (first, *_) = firsts = next(iter(by_column.values()))
-    clocks = [array.coordinates.get(array.sample_dim) for array in firsts]
-    has_times = all(clocks) and _is(_TIME, first.sample_dim, first.coordinates)
+    clocks = {_clock(array) for arrays in by_column.values() for array in arrays}
+    has_clock = len(clocks) == 1 and None not in clocks
+    is_time = _is(_TIME, first.sample_dim, first.coordinates)
+    if len(clocks - {None}) > 1:
+        listed = " and ".join(sorted(filter(None, clocks))[:2])
+        warnings["clocks"] = f"{first.sample_dim} has {listed}, so the files' order counts"
+    lead = axes["lead"]
     samples = {}
     times: Any = None
     for name, arrays in by_column.items():
         own = np.concatenate([array.times for array in arrays])
         samples[name] = np.arange(len(own))
-        if has_times and len(np.unique(own)) == len(own) and (np.diff(own) < 0).any():
+        if has_clock and is_time and _needs_sorting(own, lead):
             warnings["order"] = "took the samples in the order of their times, not of the files"
             samples[name] = own.argsort()
         times = own[samples[name]] if times is None else times
         in_same_files = [array.file for array in arrays] == [array.file for array in firsts]
-        if not (np.array_equal(own[samples[name]], times) and (all(clocks) or in_same_files)):
+        if not (np.array_equal(own[samples[name]], times) and (has_clock or in_same_files)):
             raise DataError(
                 f"expected {name} ({counted(len(own), 'sample')}) at the same values of "
                 f"{first.sample_dim} as {first.path} ({len(times):,}); merge the files, or leave "
                 "one of the two out with --ignore-columns"
             )
-    if first.sample_dim == SNAPSHOTS:
+    if not has_clock and not times.any():
         times = np.arange(len(times))
-    lead = axes["lead"]
     if not lead:
         return samples, times
 
+    if not is_time and first.sample_dim != SNAPSHOTS and not axes["sample_dim"]:
+        warnings["time"] = (
+            f"--lead takes {first.sample_dim} for time; if it is not, give --sample-dim"
+        )
+    units = (_clock(first) or "").partition(",")[0].partition(" since")[0]
+    if axes.setdefault("clock", units) != units:
+        raise DataError(f"expected times in {axes['clock']!r}, as in training, got {units!r}")
     steps = np.diff(times)
     step = axes.setdefault("step", float(np.median(steps)) if len(steps) else 0.0)
     breaks = np.append(0, np.cumsum(np.abs(steps - step) >= step / 4))  # months differ by less
     starts = np.flatnonzero(breaks[lead:] == breaks[:-lead])
     if not axes["targets"] or (axes.get("predicts") and not len(starts)):
-        return samples, times + lead * step
+        valid_times = times + lead * step
+        valid_times[starts] = times[starts + lead]
+        return samples, valid_times
+    if not len(starts):
+        raise DataError(f"--lead {lead}: expected more evenly spaced times than that, got fewer")
     if breaks[-1] or axes.get("predicts"):
         warnings["lead"] = (
             f"left out {counted(len(times) - len(starts), 'sample')} without a target "

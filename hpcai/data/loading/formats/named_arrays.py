@@ -210,6 +210,8 @@ class NamedArrays(FileFormat):
             splits = _by_split(variables)
             paths = splits.pop(file.split, None) or splits.pop("")
             coordinates = _coordinates(variables).difference(self.options.columns or ())
+            if self.options.axes:  # not every file links its bounds
+                coordinates |= {path for path in variables if path.endswith(("_bnds", "_bounds"))}
             candidates = {
                 name: variables[path]
                 for name, path in paths.items()
@@ -219,9 +221,10 @@ class NamedArrays(FileFormat):
                 raise DataError(
                     f"{file.path}: expected arrays of samples, such as x and y, got none"
                 )
-            main = _main_variable(
-                {name: candidates[name] for name in filter(wants, candidates)} or candidates
-            )
+            wanted = [*filter(wants, candidates)]
+            known = (self.options.axes or {}).get("variables", ())
+            names = [name for name in wanted if name in known] or wanted or candidates
+            main = _main_variable({name: candidates[name] for name in names})
             arrays = self._arrays(file, paths, variables, coordinates, main)
         columns = {name: array.column for name, array in arrays.items()}
         # Unwanted columns count too, so that predictions find the blocks of training.
@@ -296,13 +299,21 @@ class NamedArrays(FileFormat):
     def joined(self, shards: list[FileShard], warnings: dict[str, str]) -> list[FileShard]:
         """See FileFormat. Blocks of named axes do not depend on how files divide the samples."""
         path = shards[0].files[0].path
-        if unused := sorted({name for shard in shards for name in shard.unused}):
+        unused = sorted({name for shard in shards for name in shard.unused})
+        in_time = [
+            shard
+            for shard in shards
+            if any(array.sample_dim != named.SNAPSHOTS for array in shard.layout.values())
+        ]
+        static = _names(shards) - _names(in_time or shards)  # as in CMIP's file of orography
+        shards = [shard for shard in shards if shard.layout.keys() - static]
+        if unused := unused + sorted(filter(self.options.wants, static)):
             warnings[str(unused)] = (
                 f"{path}: left out arrays without numbers for each sample: {name_list(unused)}"
             )
         by_column = {
             name: [shard.layout[name] for shard in shards if name in shard.layout]
-            for name in sorted({name for shard in shards for name in shard.layout})
+            for name in sorted(_names(shards))
             if self.options.wants(name)
         }
         firsts = [arrays[0] for arrays in by_column.values()]
@@ -392,6 +403,10 @@ class NamedArrays(FileFormat):
         return np.ascontiguousarray(values.transpose(0, *(1 + axis for axis, _ in array.turn)))
 
 
+def _names(shards: list[FileShard]) -> set[str]:
+    return {name for shard in shards for name in shard.layout}
+
+
 def _blocks(arrays: Collection[NamedArray], samples: int) -> list[int]:
     """Return the rows of each block, which are whole chunks of the widest array."""
     widest = max(arrays, key=lambda array: array.column.width)
@@ -448,6 +463,9 @@ def _read_coordinates(variables: dict[str, FileVariable], paths: set[str]) -> di
         variable = variables[path]
         name = path.rpartition("/")[2]
         with contextlib.suppress(MissingValues):
+            is_clock = variable.array.ndim == 1 and " since " in str(variable.description)
+            if is_clock and variable.dims[0] not in variables:  # as WRF's XTIME is for Time
+                (name,) = variable.dims
             if variable.dims in ([], [name]):
                 values = np.array(variable.read(...))
                 if values.size and values.dtype.kind in "iufU" and (values == values).all():
