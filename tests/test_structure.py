@@ -3,6 +3,7 @@ importing hpcai.
 """
 
 import ast
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -210,7 +211,9 @@ print(*(name[6:] or "." for name in sys.modules if name.partition(".")[0] == "hp
 
 def test_no_file_imports_a_test_file():
     for path in Path(__file__).parent.rglob("*.py"):
-        assert not [name for name in imports(path) if ".test_" in name], path
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                assert not re.search(r"\btest_", ast.unparse(node)), f"{path}:{node.lineno}"
 
 
 def test_no_import_cycle_not_even_for_types(modules):

@@ -109,8 +109,8 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
         x[:] = vectors[comm.rank]
         return reduce(x, comm, state)
 
-    def flipped(data: Any, options: Any, of_rank: Any, *more: Any) -> Any:
-        x, target, samples = load_batch(data, options, of_rank, *more)
+    def flipped(data: Any, of_rank: Any, *more: Any) -> Any:
+        x, target, samples = load_batch(data, of_rank, *more)
         if attack == "label flip" and of_rank.mesh.dp.rank >= HONEST:
             target = dataset.classes - 1 - target
         return x, target, samples

@@ -67,7 +67,7 @@ def fcn(inputs: Shape, targets: Shape, loss: Loss, channels: Sequence[int]) -> M
     for number, (before, after) in enumerate(itertools.pairwise(widths), 1):
         side = {len(channels) + 1: 1, 1: FIRST_KERNEL}.get(number, 3)
         conv = layers.conv2d(f"conv{number}", before, after, side)
-        conv.parameters["weight"] = conv.parameters["weight"]._replace(side=side)
+        conv.parameters["weight"] = conv.parameters["weight"]._replace(initial=f"isotropic {side}")
         branch += [conv, layers.relu(f"relu{number}")]
     shortcut = []
     if widths[0] != widths[-1]:

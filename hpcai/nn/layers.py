@@ -47,10 +47,10 @@ class Parameter(NamedTuple):
         shape: on this rank.
         scale: see `initial`.
         initial: "uniform" within +-scale, "normal" with std `scale`, "constant" with the value
-            `scale`, or "given" in `values`.
+            `scale`, or "given" in `values`. "isotropic 3" is uniform, for a 3x3 kernel that equals
+            its flips and its transpose.
         full_shape: the shape of the full array, if ranks split it.
         part: this rank's slices of the full array, which are then reshaped to `shape`.
-        side: of a square kernel that starts equal to its flips and its transpose.
     """
 
     shape: tuple[int, ...]
@@ -59,7 +59,6 @@ class Parameter(NamedTuple):
     full_shape: tuple[int, ...] | None = None
     part: tuple[slice, ...] = ()
     values: Array | None = None
-    side: int = 1
 
 
 class Layer(NamedTuple):

@@ -278,8 +278,8 @@ def _initial_values(parameter: Parameter, rng: np.random.Generator) -> Array:
         values = parameter.scale * rng.standard_normal(full_shape)
     else:
         values = rng.uniform(-parameter.scale, parameter.scale, full_shape)
-    if parameter.side > 1:
-        side = parameter.side
+    if parameter.initial.startswith("isotropic"):
+        side = int(parameter.initial.split()[1])
         near, far = np.sort(np.abs(np.indices((side, side)) - side // 2), 0)
         values = values.reshape(side, side, -1)[near, far]
     return values[parameter.part].reshape(parameter.shape)

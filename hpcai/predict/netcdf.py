@@ -61,7 +61,8 @@ def _join(
             )
         axes = data.axes or spec.encoding.get("axes", {})
         for dim, coordinate in axes.get("coordinates", {}).items():
-            if dim != sample_dim and dataset.sizes.get(dim) == len(coordinate["values"]):
+            fits = dim != sample_dim and dataset.sizes.get(dim) == len(coordinate["values"])
+            if fits and "is_derived" not in coordinate:
                 dataset.coords[dim] = dim, coordinate["values"], coordinate["attributes"]
         path = Path(folder, "whole.nc")
         dataset.to_netcdf(path, engine="netcdf4")

@@ -114,7 +114,8 @@ def _load_language_model(
     about = LanguageModel(
         name, version, tokenizer, engine.context, _engine_request, template, aliases
     )
-    return ServedModel(engine, about, signature=(engine.context, engine.vocabulary))
+    positions = restored.described.transformer.max_positions  # the context depends on free memory
+    return ServedModel(engine, about, signature=(positions, engine.vocabulary))
 
 
 def _load_row_model(restored: Restored, name: str, version: str) -> ServedModel:

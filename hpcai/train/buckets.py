@@ -32,6 +32,7 @@ def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
     The smaller the buckets, the earlier the first is sent. The size is a power of two, so that
     tuning again seldom changes it.
 
+    >>> from hpcai.comm import Constants
     >>> fabric = Constants(message_s=2e-6, network_byte_s=5e-11)
     >>> layouts = [NodeLayout.of_sizes([128] * nodes) for nodes in (2, 100, 1000)]
     >>> [size_between_nodes(layout, fabric) >> 20 for layout in layouts]

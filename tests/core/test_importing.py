@@ -15,7 +15,7 @@ def summary(spec):
         spec.name,
         spec.origin,
         spec.cached,
-        type(spec.loader),
+        isinstance(spec.loader, importlib.machinery.SourceFileLoader) or type(spec.loader),
         spec.submodule_search_locations,
     )
 

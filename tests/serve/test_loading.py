@@ -1,6 +1,7 @@
 """A server's answers from a checkpoint are the model's predictions."""
 
 import json
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -108,3 +109,24 @@ def test_the_command_writes_what_the_model_writes_on_a_mesh(tmp_path):
         assert (status, answer["choices"][0]["text"]) == (200, expected)
         assert server.complete("ab", model="gpt", max_tokens=8)[0] == 400  # the context is 8
         assert json.loads(server.ask("GET", "/v2/models/gpt")[2])["versions"] == ["3"]
+
+
+def test_a_checkpoint_is_the_same_model_with_less_free_memory(tmp_path, monkeypatch):
+    path = loading.newest(trained.chat_model(tmp_path))
+    mesh = meshes.mesh(threads.alone(), meshes.Sizes())
+    first = loading.load(path, mesh)
+    monkeypatch.setattr("hpcai.inference.memory_check.cache_pages", lambda *_: 1)
+    second = loading.load(path, mesh)
+    assert second.about.context < first.about.context
+    assert second.signature == first.signature
+
+
+def test_masked_cells_are_null_in_json(tmp_path):
+    from hpcai.serve import tensors
+
+    x = np.random.default_rng(0).normal(size=(20, 8, 8))
+    path, _ = trained.trained(tmp_path, None, (x, np.where(np.eye(8), np.nan, x)), impute="mean")
+    outputs = served(path)[1](input=x[:1])
+    request = SimpleNamespace(outputs=None, binary=False, id=None)
+    cells = json.loads(tensors.response("a", "1", request, outputs)[0])["outputs"][0]["data"]
+    assert [cell is None for cell in cells] == np.eye(8).ravel().tolist()

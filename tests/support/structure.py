@@ -40,7 +40,7 @@ def parse(package: Path) -> Modules:
     for path in sorted(package.rglob("*.py")):
         name = ".".join(path.relative_to(package.parent).with_suffix("").parts)
         modules[name] = ast.parse(path.read_text())
-        if (stub := path.with_suffix(".pyi")).exists():
+        if (stub := path.with_suffix(".pyi")).exists() and name.count(".") <= 2:  # a front
             modules[name].body += ast.parse(stub.read_text()).body
     return modules
 

@@ -306,3 +306,13 @@ def test_times_are_compared_only_on_one_clock(tmp_path):
     ]
     with pytest.raises(DataError, match="at the same values of time"):
         fit(write(tmp_path / "decades", decades), label_column="soil")
+
+
+def test_a_curvilinear_grid_is_turned_by_its_latitudes_and_longitudes():
+    data = weather()
+    data = data.assign_coords(nav_lat=data.lat + data.lon / 99, nav_lon=data.lat / 9 + data.lon)
+    data = data.drop_vars(["lat", "lon"]).rename(lat="y", lon="x")
+    data.to_netcdf("a.nc")
+    data.isel(x=np.s_[::-1], y=np.s_[::-1]).transpose("time", "x", "y").to_netcdf("b.nc")
+    fit("a.nc", label_column="soil")
+    xr.testing.assert_identical(predicted_file("b.nc"), predicted_file("a.nc"))

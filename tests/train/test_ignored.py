@@ -157,6 +157,7 @@ OTHERS = {
         "keep_best",
         "patience",
     ),
+    *("lead", "sample_dim"),  # tests/train/test_fields.py
     "private",  # random, so any two runs differ: tests/train/private
     *("resume", "signals", "elastic", "spare_ranks", "stall_timeout"),
     *("guard", "guard_every", "guard_action"),  # tests/train/test_guard.py

@@ -152,7 +152,9 @@ def test_the_plot_of_a_trace_has_a_bounded_height(monkeypatch, tmp_path):
     mesh = SimpleNamespace(dp=SimpleNamespace(size=2000), tp=SimpleNamespace(size=1))
     timelines = {rank: [TimedAction(Action("F", 0), 0.0, 1.0)] for rank in range(2000)}
     replica = SimpleNamespace(
-        mesh=mesh, model=SimpleNamespace(name="mlp"), pipeline_schedule="1f1b"
+        mesh=mesh,
+        model=SimpleNamespace(name="mlp"),
+        settings=SimpleNamespace(pipeline_schedule="1f1b"),
     )
     trace.write_outputs(tmp_path / "trace.json", timelines, replica, plots=True)
     assert plotted == [(64, "mlp, 1f1b, one step, the first 64 of 2,000 ranks")]

@@ -24,8 +24,8 @@ def spoil(monkeypatch, ranks, factor):
     """Multiply the samples of these ranks."""
     load_batch = loop.load_batch
 
-    def spoiled(dataset, options, replica, *more):
-        x, target, samples = load_batch(dataset, options, replica, *more)
+    def spoiled(dataset, replica, *more):
+        x, target, samples = load_batch(dataset, replica, *more)
         return x * np.float32(factor if replica.mesh.dp.rank in ranks else 1), target, samples
 
     monkeypatch.setattr(loop, "load_batch", spoiled)

@@ -160,7 +160,7 @@ def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
         replica = new_replica(chosen, dataset, comm)
         index = sharding.shard(
-            np.arange(BATCH), comm.rank, comm.size, replica.fixed_micro_batch or 1
+            np.arange(BATCH), comm.rank, comm.size, replica.settings.exact_micro_batch or 1
         )
         x = np.zeros((len(index), dataset.x_train.shape[-1]), replica.params.dtype)
         x[:, 0] = index

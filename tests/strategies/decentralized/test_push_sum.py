@@ -66,11 +66,11 @@ def slow_rank_0(monkeypatch, factor, parts):
     inner = training.load_batch
     clocks = Counter()
 
-    def load_batch(dataset, chosen, replica, at, rows):
+    def load_batch(dataset, replica, at, rows):
         rank = replica.mesh.world.rank
         parts.append((rank, at, replica.role.portion[0]))
         clocks[threading.get_ident()] += factor if rank == 0 else 1
-        return inner(dataset, chosen, replica, at, rows)
+        return inner(dataset, replica, at, rows)
 
     monkeypatch.setattr(training, "load_batch", load_batch)
     for module in (push_sum, sync_points):

@@ -116,14 +116,14 @@ def slowed(monkeypatch, seconds, seen=None, until=None):
     """
     inner = training.load_batch
 
-    def load_batch(dataset, chosen, replica, at, rows):
+    def load_batch(dataset, replica, at, rows):
         if seen is not None:
             seen.append((at, replica.params.copy()))
         if replica.mesh.world.rank == 0:
             if until:
                 wait_for(lambda: max(step for step, _ in seen) >= until(at))
             time.sleep(seconds)
-        return inner(dataset, chosen, replica, at, rows)
+        return inner(dataset, replica, at, rows)
 
     monkeypatch.setattr(training, "load_batch", load_batch)
 
@@ -233,10 +233,10 @@ def not_finite(monkeypatch):
 def unreadable(monkeypatch):
     inner = training.load_batch
 
-    def load_batch(dataset, chosen, replica, at, rows):
+    def load_batch(dataset, replica, at, rows):
         if replica.mesh.world.rank == 1 and at > 5:
             raise OSError("the disk is gone")
-        return inner(dataset, chosen, replica, at, rows)
+        return inner(dataset, replica, at, rows)
 
     monkeypatch.setattr(training, "load_batch", load_batch)
 

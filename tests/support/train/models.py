@@ -1,5 +1,7 @@
 """What train/private/test_models.py shares with other tests."""
 
+import numpy as np
+
 from hpcai.nn.table import LANGUAGE, MODELS
 
 TINY = {
@@ -20,9 +22,10 @@ def text(folder):
 
 def tiny(model, folder):
     shape = {name: value for name, value in TINY.items() if name in MODELS[model].options}
+    data = (*np.random.default_rng(0).normal(size=(4, 8, 8, 8)),) if model == "fcn" else "digits"
     return shape | {
         "model": model,
-        "data": text(folder) if model in LANGUAGE else "digits",
+        "data": text(folder) if model in LANGUAGE else data,
         "batch": 4,
         "steps": 2,
     }

@@ -164,7 +164,7 @@ def test_a_file_may_be_named_instead_of_a_module(tmp_path, layers):
         (f"--model {HERE}:model --mesh tp=2 --optimizer muon", "--model gpt"),
         (
             "--model mpl",
-            "one of softmax, mlp, cnn, resnet, gpt, llama, logistic, fm, or "
+            "one of softmax, mlp, cnn, resnet, fcn, gpt, llama, logistic, fm, or "
             "package.module:function, got 'mpl' (is mlp meant?)",
         ),
         ("--model a:b:c", "or package.module:function, got 'a:b:c'"),
@@ -306,10 +306,10 @@ def test_data_sets_are_taken_as_they_are():
 
 
 def test_an_own_object_reaches_other_processes_by_its_name_alone():
-    named = own_name.own_object(own_name.as_option(mine.model, "model"))
+    named = own_name.as_option(mine.model, "model")
     assert own_name.value_of(named) is mine.model
     sent = pickle.loads(pickle.dumps(named))
     assert (type(sent), sent, own_name.value_of(sent)) == (str, named, None)
-    nameless = own_name.own_object(own_name.as_option(np.zeros(3), "data"))
+    nameless = own_name.as_option(np.zeros(3), "data")
     with pytest.raises(UsageError, match="--data own-data is an object of another process"):
         user_objects.data(pickle.loads(pickle.dumps(nameless)))

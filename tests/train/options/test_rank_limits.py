@@ -10,6 +10,7 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.train.options import parser, rank_limits
 from hpcai.train.planning import checks
+from hpcai.train.settings import TrainingSettings
 from tests.support.train.loop import train
 
 CASES = [
@@ -33,15 +34,15 @@ def test_the_limit_is_accepted_and_one_more_rank_is_warned_or_refused(
     values, option, limit, capsys
 ):
     options = options_of(**values)
-    checks.require_mesh(options, limit)
+    checks.require_mesh(TrainingSettings.of(options, limit))
     rank_limits.warn(options, limit)
     assert capsys.readouterr().err == ""
     if option == "--compress int8sum":
         expected = f"{option} expected at most {limit:,} data-parallel ranks, got {limit + 1:,}: "
         with pytest.raises(UsageError, match=f"^{re.escape(expected)}[^\n]*$"):
-            checks.require_mesh(options, limit + 1)
+            checks.require_mesh(TrainingSettings.of(options, limit + 1))
     else:
-        checks.require_mesh(options, limit + 1)
+        checks.require_mesh(TrainingSettings.of(options, limit + 1))
         rank_limits.warn(options, limit + 1)
         assert (
             f"warning: {option} may be slow on more than {limit:,} data-parallel ranks"
@@ -76,7 +77,7 @@ def test_a_run_past_a_limit_is_warned_once_and_trains(
     ],
 )
 def test_other_options_have_no_limit(values):
-    checks.require_mesh(options_of(**values), 128_000)
+    checks.require_mesh(TrainingSettings.of(options_of(**values), 128_000))
 
 
 def test_every_limit_is_tried_and_documented():

@@ -277,7 +277,7 @@ def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
     monkeypatch.setattr(
         memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", ranks * free)]
     )
-    for name in ("new_replica", "train_step", *["layer_summaries"] * (not flags)):
+    for name in ("resume", "train_step", *["layer_summaries"] * (not flags)):
         monkeypatch.setattr(dry_run, name, None)
     with pytest.raises(UsageError, match=error):
         rehearse(ranks, options(tmp_path, "--dry-run", *flags.split()))
@@ -372,7 +372,7 @@ def test_the_range_test_begins_with_the_given_weights(tmp_path, monkeypatch):
 
 def test_a_range_test_without_a_finite_loss_is_refused(tmp_path):
     with pytest.raises(UsageError, match="the loss is not finite even at --lr"):
-        lr_finder.report([], "adam", 8, TrainingSettings.of(options(tmp_path, "--find-lr")))
+        lr_finder.report([], TrainingSettings.of(options(tmp_path, "--find-lr")))
 
 
 def test_a_range_test_is_plotted_without_a_suggestion(tmp_path):

@@ -115,7 +115,7 @@ def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_
         earlier.setattr(
             identity,
             "data_of",
-            lambda replica: {k: v for k, v in replica.contents.items() if k != "unknown"},
+            lambda replica: {k: v for k, v in replica.dataset.contents.items() if k != "unknown"},
         )
         fit(options | {"run_dir": tmp_path / "whole"}, 3)
         fit(options, 1)

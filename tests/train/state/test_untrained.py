@@ -94,7 +94,7 @@ def test_damage_is_blamed_on_ranks_by_their_numbers_in_the_job():
         replica = SimpleNamespace(
             untrained=SimpleNamespace(exists=True, damaged=lambda: damaged[comm.rank]),
             mesh=SimpleNamespace(world=survivors, dp=survivors),
-            guard=SimpleNamespace(dropped=set()),
+            idle_ranks=set(),
         )
         return guard._untrained_fault(replica)
 
@@ -114,8 +114,8 @@ def spoil_rank_1(monkeypatch, change):
     """Change rank 1's samples and targets, also where the guard replays them."""
     load_batch = loop.load_batch
 
-    def spoiled(dataset, options, replica, step, rows, part=None):
-        x, target, samples = load_batch(dataset, options, replica, step, rows, part)
+    def spoiled(dataset, replica, step, rows, part=None):
+        x, target, samples = load_batch(dataset, replica, step, rows, part)
         is_wrong = (replica.mesh.dp.rank if part is None else part) == 1
         return (*change(x, target), samples) if is_wrong else (x, target, samples)
 

@@ -95,6 +95,15 @@ def sample_dim(dims: list[str], coordinates: Coordinates, lead: int) -> str:
     return dims[0]
 
 
+def map_axis(name: str, dims: list[str]) -> int | None:
+    """Return the axis along which a curvilinear grid's latitude or longitude tells a flip."""
+    kind = re.search("lat|lon", name.lower())
+    if not kind or not all(_is(_SPACE, dim, {}) for dim in dims):
+        return None
+    northward = bool(re.match("n?[yj]|eta|south|r?lat|nlat", dims[1].lower()))
+    return int(northward == (kind[0] == "lat"))
+
+
 def since_epoch(times: Array, attributes: dict[str, str]) -> Array:
     """Return times in EPOCH, and note that in their attributes, if they are dates."""
     with contextlib.suppress(ImportError, KeyError, OverflowError, ValueError):

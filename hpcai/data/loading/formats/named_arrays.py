@@ -473,6 +473,14 @@ def _read_coordinates(variables: dict[str, FileVariable], paths: set[str]) -> di
                         "values": values.tolist(),
                         "attributes": variable.description,
                     }
+            elif (
+                variable.array.ndim == 2
+                and (axis := named.map_axis(name, variable.dims)) is not None
+            ):
+                means = variable.read(...).mean(1 - axis, float)
+                if len(np.unique(means[np.isfinite(means)])) == len(means):
+                    derived = {"values": means.tolist(), "attributes": {}, "is_derived": True}
+                    coordinates.setdefault(variable.dims[axis], derived)
     return coordinates
 
 
