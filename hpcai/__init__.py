@@ -22,9 +22,7 @@ from hpcai.core import handlers as _handlers  # noqa: E402
 from hpcai.core import importing as _importing  # noqa: E402
 
 _importing.install()
-_handlers.watch_forks()
-if _importing.launcher_rank() is not None:  # its workers may start before MPI does
-    _handlers.watch_multiprocessing()
+_handlers.watch_children()  # now, since a program may start its workers before MPI
 
 __getattr__, __all__ = _front.attach(__name__, __file__)
 

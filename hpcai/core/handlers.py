@@ -16,6 +16,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from multiprocessing import process, util
 from typing import Any
 
 from hpcai.errors import Preempted
@@ -78,7 +79,6 @@ def _handle(number: int, handler: Handler) -> None:
 @contextlib.contextmanager
 def sparing_children() -> Iterator[None]:
     """Within this context, have children survive the signals that hpcai handles at its start."""
-    watch_multiprocessing()
     table = _table(os.getpid())
     if table < 0 or threading.current_thread() is not threading.main_thread():
         yield
@@ -98,10 +98,9 @@ def sparing_children() -> Iterator[None]:
 
 def _end_children() -> None:
     """End the children that were spared, since multiprocessing would wait for them at exit."""
-    if multiprocessing := sys.modules.get("multiprocessing"):
-        for child in multiprocessing.active_children():
-            if not child.daemon:
-                child.terminate()
+    for child in process.active_children():
+        if not child.daemon:
+            child.terminate()
 
 
 def _kernels() -> Any:
@@ -118,17 +117,21 @@ def _table(pid: int) -> int:
     return _kernels().make_signal_table() if _kernels() else -1
 
 
+def _for_new_child() -> tuple[list[int], int, str]:
+    """Return the arguments of `_filter`."""
+    pid = os.getpid()
+    is_worker = _inherited_table and not _installed
+    return [*_filtered], pid, _inherited_table if is_worker else f"/proc/{pid}/fd/{_table(pid)}"
+
+
 class _ChildFilter:
-    """The arguments of `_filter` for a new child. A child that unpickles them calls it."""
+    """Gives the filter to a child that unpickles it."""
 
-    def __init__(self) -> None:
-        pid = os.getpid()
-        is_worker = _inherited_table and not _installed
-        table = _inherited_table if is_worker else f"/proc/{pid}/fd/{_table(pid)}"
-        self.arguments = list(_filtered), pid, table
+    def __getstate__(self) -> tuple[list[int], int, str]:
+        return _for_new_child()
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _filter, self.arguments
+    def __setstate__(self, arguments: tuple[list[int], int, str]) -> None:
+        _filter(*arguments)
 
 
 def _filter(numbers: list[int], parent: int, table: str, mask: Iterable[int] = ()) -> None:
@@ -156,7 +159,7 @@ def _blocking() -> Iterator[None]:
 
 def _before_fork() -> None:
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _filtered)
-    _forking.arguments = _ChildFilter().arguments
+    _forking.arguments = _for_new_child()
 
 
 def _in_forked_child() -> None:
@@ -169,49 +172,18 @@ def _in_forked_child() -> None:
     _filter(numbers, parent, table, _forking.mask)
 
 
-def _extend_multiprocessing() -> None:
-    """Give the children of spawn and forkserver the filter, and block signals until they have it.
-
-    The fork server and the resource tracker keep them blocked; they end with their parent.
-    """
-    from multiprocessing import process, util
-
-    start = process.BaseProcess.start
-
-    @functools.wraps(start)
-    def start_with_filter(child: Any) -> None:
-        child._hpcai_filter = _ChildFilter()
-        start(child)
-
-    process.BaseProcess.start = start_with_filter  # type: ignore[assignment]
-    util.spawnv_passfds = _blocking()(util.spawnv_passfds)
-    # Ranks under PBS may have inherited a blocked TERM (job.sh), which `terminate` sends.
-    util.register_after_fork(
-        util, lambda _: signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    )
-
-
-class _MultiprocessingWatcher:
-    """An import finder that finds nothing, but sees when multiprocessing has defined Process."""
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> None:
-        if name == "multiprocessing.reduction":
-            _extend_multiprocessing()
-
-
-def watch_forks() -> None:
-    """Give all later children of fork the filter."""
+def watch_children() -> None:
+    """Give all later children of fork and of multiprocessing the filter."""
     os.register_at_fork(
         before=_before_fork,
         after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask),
         after_in_child=_in_forked_child,
     )
-
-
-@functools.cache
-def watch_multiprocessing() -> None:
-    """Give it to the later children of spawn and forkserver too."""
-    if "multiprocessing" in sys.modules:
-        _extend_multiprocessing()
-    else:
-        sys.meta_path.insert(0, _MultiprocessingWatcher())
+    # Children of spawn and forkserver unpickle their parent's config, with signals blocked until
+    # then. The fork server and the resource tracker keep them blocked; they end with their parent.
+    vars(process.current_process())["_config"]["hpcai"] = _ChildFilter()
+    util.spawnv_passfds = _blocking()(util.spawnv_passfds)
+    # Ranks under PBS may have inherited a blocked TERM (job.sh), which `terminate` sends.
+    util.register_after_fork(
+        util, lambda _: signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    )

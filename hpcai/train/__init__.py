@@ -6,10 +6,10 @@ options/                each option's declaration, the parser, and which options
 settings.py             the checked options, and what follows from them; every part reads these
 planning/               the defaults that depend on the device, the data or a checkpoint
 setup/                  loads the data, checks the memory, and chooses --compress auto
-builders/               model, optimizer and reducers, also of a user's own objects
+builders/               model, optimizer and reducers, also from a user's own objects
 replica.py, buckets.py  this rank's layers, its place in the mesh, its strategy and its buckets
 start.py, checkpoints/  resume a run or begin afresh; what a checkpoint holds
-training.py, history.py what the steps change, their batches, and the hooks of a `Callback`
+training.py, history.py `Training`, `Callback` and `load_batch`; progress and the epochs' results
 step.py, step_sums.py   forward, backward, the mean over ranks, and the update
 epoch.py                between steps: evaluations, checkpoints and signals; then the results
 state/                  a replica's arrays, saved, restored or moved to other ranks

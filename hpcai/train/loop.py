@@ -22,12 +22,12 @@ def run_to_end(
     """Train as the options say. Collective; raises the errors of `hpcai.fit`.
 
     sinks: receive the run's events on rank 0.
-    in_script: whether the caller is a program that continues afterwards.
+    in_script: tells a supervisor that a program continues afterwards.
     """
     with start.checked_settings(options, comm) as settings:
-        if supervise := optional.supervisor(settings):
+        if supervise := optional.supervisor(settings):  # it starts and restarts `train`
             return supervise(train, settings, comm, sinks, in_script)
-        settings, dataset = resolve.draft(settings, comm)
+        settings, dataset = resolve.draft(settings, comm)  # reads the data, and fits defaults
         with start.new_job(settings, comm, sinks).opened() as job:  # locks the run's folder
             settings = resolve.finalize(settings, dataset, comm)
             replica = resume.replica_for(settings, dataset, comm)  # model, mesh and optimizer
@@ -52,7 +52,8 @@ def _step(training: Training) -> None:
     for callback in training.callbacks:
         if callback.make_step():
             return
-    if replica.strategy.run(replica.state, RunTrainer(training, replica)):
+    has_made_steps = replica.strategy.run(replica.state, RunTrainer(training, replica))
+    if has_made_steps:
         return
 
     x, target, samples = load_batch(training.device_dataset, replica, step, training.sample_buffer)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -120,9 +121,13 @@ class Training:
         self.last_evaluation: Evaluation | None = None
         xp = np if settings.augment else namespace(replica.params)  # they run on the host
         self.device_dataset = device.to_device(replica.dataset, xp)
-        self.reporter = Reporter(job, settings, replica, progress)
         self._give_state_to_job()
         self.callbacks = [callback(self) for callback in callbacks]
+
+    @cached_property
+    def reporter(self) -> Reporter:
+        """Made at its first use, so that its clock and its energy meter leave out the start."""
+        return Reporter(self.job, self.settings, self.replica, self.progress)
 
     @property
     def dataset(self) -> Dataset:

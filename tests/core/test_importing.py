@@ -44,7 +44,7 @@ def test_the_finder_agrees_with_pythons_own(tmp_path):
     assert ours.find_spec("top.plain") is None
 
 
-def test_the_import_adds_one_finder_and_leaves_multiprocessing_alone():
+def test_the_import_adds_one_finder_and_leaves_process_start_alone():
     check = """
 import multiprocessing, sys
 before = len(sys.meta_path) + 1, [*sys.path_hooks], multiprocessing.Process.start

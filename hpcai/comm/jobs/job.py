@@ -27,7 +27,7 @@ from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
 from hpcai.comm.watchdog import guard, timeouts
-from hpcai.core import environment, handlers, log
+from hpcai.core import environment, log
 from hpcai.core.output import flush, ignoring_write_errors
 from hpcai.core.text import one_line
 from hpcai.errors import (
@@ -124,7 +124,6 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
         single-rank processes, as happens when it belongs to another MPI than mpi4py's library;
         UsageError if an argument or an HPCAI_ variable is invalid.
     """
-    handlers.watch_multiprocessing()
     if encrypt is not False:
         identity.ask(encrypt)
     if comm is not None:

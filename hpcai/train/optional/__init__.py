@@ -18,9 +18,11 @@ replica.py. All options are declared in options/options.py, so that --help loads
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from hpcai.train.epoch import RunResult
-from hpcai.train.options.options import Options
+if TYPE_CHECKING:
+    from hpcai.train.epoch import RunResult
+    from hpcai.train.options.options import Options
 
 
 def supervisor(options: Options) -> Callable[..., RunResult] | None:

@@ -247,7 +247,7 @@ class Reporter:
         Args:
             timelines: each rank's timeline of the last step.
             text: the text that a language model has generated, if any.
-            extras: the summary's entries about classes, outputs and the best epoch.
+            extras: the summary's entries about classes and outputs, and those of callbacks.
         """
         self.job.events.close_metrics()
         path = self.settings.folder / "summary.json"

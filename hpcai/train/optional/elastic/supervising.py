@@ -90,9 +90,10 @@ def continue_run(
         training.failed_at = invitation.failed_at
         training.is_replacement = is_replacement
         job.recoveries += invitation.recoveries
+        reporter = training.reporter  # the job needs it for a new rank 0
         recover.finish_recovery(training, [])
         job.note_recovery(training.lost, membership.target_size, time() - training.failed_at)
-        with training.reporter.closing(), start.explaining_errors(training), job.voting():
+        with reporter.closing(), start.explaining_errors(training), job.voting():
             return _train_with_recovery(train, training)
 
 
