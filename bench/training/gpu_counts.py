@@ -19,7 +19,7 @@ from unittest import mock
 from bench.harness.output import print_header, print_row, silenced
 from hpcai.comm import threads
 from hpcai.core import strict_json
-from hpcai.train import loop
+from hpcai.train import loop, start
 from hpcai.train.options import parser
 
 WARM_STEPS = 4
@@ -73,17 +73,18 @@ def calls_of_a_step(flags: str) -> list[Any]:
     calls: list[Any] = []
 
     def train(run: Any) -> None:
-        for _ in range(WARM_STEPS):
-            loop._step(run)
-        with device.calls() as recorded:
-            loop._step(run)
+        with start.stepping(run):
+            for _ in range(WARM_STEPS):
+                loop._step(run)
+            with device.calls() as recorded:
+                loop._step(run)
         calls.extend(recorded)
         raise Counted
 
     with (
         tempfile.TemporaryDirectory() as folder,
         contextlib.chdir(folder),
-        mock.patch.object(loop, "_train", train),
+        mock.patch.object(loop, "train", train),
     ):
         write_data()
         options = parser.parse([*flags.split(), "--device", "cuda", "--run-dir", "run"])

@@ -318,7 +318,7 @@ def cost(steps: int) -> None:
             mock.patch.object(loop, "after_step", return_value=None),
             mock.patch.object(guard, "_is_scheduled", lambda run, number: number % len(turns) == 1),
             timing(guard, "decide"),
-            timing(guard, "after_step"),
+            timing(guard.StepGuard, "after_step"),
             timing(guard.steps, "decide_step"),
         ):
             hpcai.fit(

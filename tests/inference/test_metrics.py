@@ -159,7 +159,7 @@ def test_counts_of_lost_ranks_are_computed_again(tmp_path, monkeypatch):
 
     def after_others_failed(run):
         run.last_evaluation.counts[:] = 0  # what others had is not here
-        run.reset_for_new_ranks()
+        run.last_evaluation = None
         return finish(run)
 
     monkeypatch.setattr(loop, "finish", after_others_failed)

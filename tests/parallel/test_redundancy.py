@@ -30,7 +30,9 @@ def test_a_backup_has_the_bits_of_the_shard(tmp_path, optimizer, more):
     )
 
     def program(comm):
-        dataset = class_weights.resolve(chosen.class_weights, load(chosen, comm), comm)
+        dataset = load(chosen, comm)
+        if chosen.class_weights:
+            dataset = class_weights.resolve(chosen.class_weights, dataset, comm)
         replica = new_replica(chosen, dataset, comm)
         for at in range(5):
             share = slice(10 * comm.rank, 10 * comm.rank + 10)

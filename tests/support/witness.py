@@ -26,7 +26,7 @@ def testify(run):
     """
     kept = {entry.name: entry.array for entry in run.replica.persistent()}
     digest = hashlib.sha256(kept.get("outer.params", run.replica.params).tobytes()).hexdigest()
-    (run.folder / f"{ENDED}{os.getpid()}-{run.comm.rank}").write_text(
+    (run.settings.folder / f"{ENDED}{os.getpid()}-{run.comm.rank}").write_text(
         f"step {run.progress.step}: {digest[:16]}"
     )
 

@@ -2,7 +2,6 @@
 guarded like parameters.
 """
 
-import dataclasses
 import itertools
 import os
 import random
@@ -11,6 +10,7 @@ import numpy as np
 import pytest
 
 from hpcai.train.planning import resolve
+from hpcai.train.settings import TrainingSettings
 from tests.support.train import planned
 
 torch = pytest.importorskip("torch")
@@ -258,7 +258,7 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
         "batch": 24,
     }
     plan, dataset = resolve.draft(
-        dataclasses.replace(parser.from_values(values), **values), comm, comm.size
+        TrainingSettings.of(parser.from_values(values).replace(**values), comm.size), comm
     )
     options = plan
     old = new_replica(options, dataset, comm)

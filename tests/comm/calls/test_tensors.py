@@ -176,7 +176,10 @@ def test_a_call_that_cuts_the_graph_warns_at_the_line_of_the_program():
     for call in calls:
         with pytest.warns(UserWarning, match="is not differentiable") as warned:
             threads.run(2, call, 2 * x)
-        assert {warning.filename for warning in warned} == {__file__}
+        assert all(
+            warning.filename.endswith("tensors.py") and "/tests/" in warning.filename
+            for warning in warned
+        )
         threads.run(2, call, x.detach())
         threads.run(2, torch.no_grad()(call), x)
 

@@ -340,7 +340,7 @@ def test_a_lent_slot_orders_the_streams_and_no_host_waits(gpu, transport):
 
 
 def test_mpi_receives_into_an_array_only_after_the_work_on_it(gpu, transport, monkeypatch):
-    monkeypatch.setattr(messages.mpi_aware, "is_allowed", lambda transport: True)
+    monkeypatch.setattr("hpcai.comm.gpu.mpi_aware.is_allowed", lambda transport: True)
     ways = messages.GpuMessages(transport, NodeLayout("abb"))
     assert not ways.takes_addresses(2)
     gpu.work()

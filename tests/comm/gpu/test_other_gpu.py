@@ -1,7 +1,6 @@
 """Every call of the core is right for an array on a GPU that is not the current one."""
 
 import threading
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -20,6 +19,8 @@ from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.run import exchange
 from hpcai.run.tracked import arrays
 from hpcai.train.builders.device import library
+from hpcai.train.options.options import Options
+from hpcai.train.settings import TrainingSettings
 from tests.support import device
 from tests.support.comm.executor import let_threads_take_gpus
 from tests.support.nodes import on_nodes
@@ -161,7 +162,7 @@ def test_on_processes(comm, faults, monkeypatch):
 def test_training_keeps_the_gpus_that_the_program_has_chosen(chosen, used):
     def program(comm):
         device.library("cupy").cuda.Device(chosen[comm.rank]).use()
-        compute = SimpleNamespace(device="cuda", cpu_only_options="", uses_bf16=False)
+        compute = TrainingSettings.of(Options(device="cuda"))
         return library(compute, comm).cuda.get_device_id()
 
     assert threads.run(2, program) == used

@@ -49,7 +49,7 @@ def limits(monkeypatch, ends):
     ],
 )
 def test_the_first_ranks_of_each_program_warn(monkeypatch, limits, programs, rank, seconds, advice):
-    monkeypatch.setattr(arrival.programs, "visible", lambda MPI: programs)
+    monkeypatch.setattr("hpcai.comm.transport.mpi.programs.visible", lambda MPI: programs)
     *got, error = limits(arrival.of_job, rank)
     assert got == seconds
     assert advice in error

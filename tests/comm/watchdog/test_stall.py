@@ -340,7 +340,7 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
         "def late(*arguments):\n"
         "    if hpcai.init().rank == 1: time.sleep(1000)\n"
         "    return inner(*arguments)\n"
-        "train_step = late\nsys.exit(__main__.main())\n"
+        "loop.train_step = late\nsys.exit(__main__.main())\n"
     )
     process = start(
         2,

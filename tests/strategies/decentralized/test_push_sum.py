@@ -22,6 +22,7 @@ from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.planning import checks
+from hpcai.train.settings import TrainingSettings
 from tests.support.strategies.replicas import assert_refused, own
 from tests.support.train.loop import final, options, train
 from tests.support.train.planned import load, new_replica
@@ -246,4 +247,8 @@ def test_incompatible_options_are_refused_in_one_line(flags, words):
 
 def test_models_in_parts_are_refused():
     with pytest.raises(UsageError, match="needs --mesh pp=1, got --mesh pp=2"):
-        checks.require_mesh(parser.parse(["--strategy", "gossip:async", "--mesh", "dp=2,pp=2"]), 4)
+        checks.require_mesh(
+            TrainingSettings.of(
+                parser.parse(["--strategy", "gossip:async", "--mesh", "dp=2,pp=2"]), 4
+            )
+        )

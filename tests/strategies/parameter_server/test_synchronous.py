@@ -12,6 +12,7 @@ from hpcai.errors import NonFiniteError, UsageError
 from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.parameter_server.pushes import divide_buckets
 from hpcai.train.planning import checks
+from hpcai.train.settings import TrainingSettings
 from tests.support.strategies.local_sgd import EXACT, assert_alike
 from tests.support.strategies.replicas import assert_refused, opened
 from tests.support.strategies.synchronous import way as way
@@ -207,7 +208,9 @@ def test_ranks_that_do_not_suffice_are_refused_before_any_file_is_written(
     tmp_path, ranks, flags, words
 ):
     with pytest.raises(UsageError) as refused:
-        checks.require_mesh(options(tmp_path, "--strategy", "ps", *flags.split()), ranks)
+        checks.require_mesh(
+            TrainingSettings.of(options(tmp_path, "--strategy", "ps", *flags.split()), ranks)
+        )
     assert words in str(refused.value)
     assert "\n" not in str(refused.value)
 

@@ -11,6 +11,7 @@ from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import Process
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.tls import route
+from hpcai.comm.transport.tls.network import STRANGERS
 from hpcai.comm.transport.tls.route import Route, TlsRequest
 from hpcai.errors import (
     IntegrityError,
@@ -192,7 +193,7 @@ def test_ranks_meet_only_if_all_have_the_same_key(monkeypatch):
     monkeypatch.setattr(route.descriptors, "make_room", Mock())
     friend = route._signed_record(Mock(own=issued(0)), HERE)
     assert route.meet(second_of_two(friend)).names == [issued(0).name, issued(1).name]
-    route.descriptors.make_room.assert_called_once_with(4 + route.STRANGERS)
+    route.descriptors.make_room.assert_called_once_with(4 + STRANGERS)
     stranger = route._signed_record(Mock(own=issued(2, b"x" * 32)), HERE)
     with pytest.raises(UsageError, match="got another key on rank 0,"):
         route.meet(second_of_two(stranger))
