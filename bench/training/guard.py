@@ -267,8 +267,9 @@ def cost(steps: int) -> None:
 
     def timed(run: Any) -> None:
         turn = run.progress.step % len(turns)
-        settings = run.guard
-        run.guard = settings if turn == 0 or turn >= 7 else None
+        guarded = run.callbacks, run.decide_step
+        if 0 < turn < 7:
+            run.callbacks, run.decide_step = [], None
         spent.clear()
         began = perf_counter()
         step(run)
@@ -277,7 +278,7 @@ def cost(steps: int) -> None:
         times.setdefault(f"within {turns[turn]}", []).append(
             spent["decide"] + spent["after_step"] - spent["decide_step"]
         )
-        run.guard = settings
+        run.callbacks, run.decide_step = guarded
 
     def timing(module: Any, name: str) -> Any:
         function = getattr(module, name)
