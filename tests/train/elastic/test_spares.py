@@ -15,7 +15,7 @@ STEPS = """
 import sys
 from hpcai.comm import threads
 from hpcai.train import epoch
-from tests.train import planned
+from tests.support.train import planned
 from hpcai.train.optional.elastic import spares
 from hpcai.train.options.parser import parse
 from tests.support.train.planned import new_replica
