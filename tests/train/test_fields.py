@@ -316,3 +316,13 @@ def test_a_curvilinear_grid_is_turned_by_its_latitudes_and_longitudes():
     data.isel(x=np.s_[::-1], y=np.s_[::-1]).transpose("time", "x", "y").to_netcdf("b.nc")
     fit("a.nc", label_column="soil")
     xr.testing.assert_identical(predicted_file("b.nc"), predicted_file("a.nc"))
+
+
+@pytest.mark.parametrize(
+    "given, expected", [({"micro_batches": 16}, (32, 16)), ({"batch": 10}, (10, 5))]
+)
+def test_the_default_batch_and_micro_batches_fit_those_that_are_given(monkeypatch, given, expected):
+    monkeypatch.setattr("hpcai.train.planning.field_defaults.CELLS_PER_RANK", 128)
+    x = np.random.default_rng(0).normal(size=(50, 8, 8))
+    options = fit((x, -x), ranks=2, **given).options
+    assert (options.batch, options.micro_batches) == expected

@@ -115,6 +115,8 @@ def _for_fields(options: Options, given: Collection[str]) -> tuple[str, ...]:
         excluded.add("lr")
     if options.strategy != "sync" or options.private or options.compress == "reproducible":
         excluded.add("micro_batches")
+    if options.compress == "reproducible":  # its results must not depend on the ranks
+        excluded.add("batch")
     return tuple(name for name in FIELDS if name not in excluded)
 
 

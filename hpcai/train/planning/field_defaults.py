@@ -7,7 +7,9 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.integers import round_up
 from hpcai.data.dataset import Dataset
+from hpcai.strategies.named import workers
 from hpcai.train.options.options import FIELDS
 from hpcai.train.settings import TrainingSettings
 
@@ -24,11 +26,16 @@ def choose(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
     is_field = earlier["identity"]["model"] == "fcn" if earlier else _has_one_grid(dataset)
     if not (settings.model == "fcn" or (is_field and "model" in names)):
         return {}
-    at_once = settings.ranks * max(1, CELLS_PER_RANK // dataset.outputs)
-    batch = (
-        min(max(FIELDS["batch"], settings.ranks), at_once) if "batch" in names else settings.batch
-    )
-    values = FIELDS | {"batch": batch, "micro_batches": -(-batch // at_once)}
+    ranks = workers(settings.strategy, settings.servers, settings.axes.dp)
+    at_once = max(1, CELLS_PER_RANK // dataset.outputs)
+    batch = settings.batch
+    if "batch" in names:
+        batch = min(max(FIELDS["batch"], ranks), ranks * at_once)
+        if settings.micro_batches > 1:
+            batch = round_up(batch, ranks * settings.micro_batches)
+    per_rank, remainder = divmod(batch, ranks)
+    size = max(size for size in range(1, min(at_once, batch) + 1) if per_rank % size == 0)
+    values = FIELDS | {"batch": batch, "micro_batches": 1 if remainder else per_rank // size}
     if earlier and is_field:
         values["channels"] = tuple(earlier["identity"]["channels"])
         stored = (settings.origins.readable_resumed_meta().get("provenance") or {}).get(

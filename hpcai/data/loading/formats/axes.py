@@ -258,7 +258,10 @@ def joined(
         valid_times[starts] = times[starts + lead]
         return samples, valid_times
     if not len(starts):
-        raise DataError(f"--lead {lead}: expected more evenly spaced times than that, got fewer")
+        raise DataError(
+            f"--lead {lead}: expected {lead + 1} evenly spaced times in a row, got at most "
+            f"{np.bincount(breaks).max()}; take a smaller lead, or another --sample-dim"
+        )
     if breaks[-1] or axes.get("predicts"):
         warnings["lead"] = (
             f"left out {counted(len(times) - len(starts), 'sample')} without a target "
