@@ -10,7 +10,7 @@ import importlib.util
 import os
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -211,19 +211,3 @@ def describe(xp: Any) -> str:
     device = xp.cuda.Device()
     name = xp.cuda.runtime.getDeviceProperties(device.id)["name"].decode()
     return f"{name}, device {device.id} of {counted(xp.cuda.runtime.getDeviceCount(), 'device')}"
-
-
-class DeviceScale(NamedTuple):
-    """The factor of the gradient in an update, which a GPU has computed and the host does not know.
-
-    Attributes:
-        value: a 0-d f64 array. NaN means that the step is skipped: the update changes nothing.
-        rounded: None, or a 16-bit array that receives the updated parameters. The gradient then
-            has that dtype too.
-    """
-
-    value: Array
-    rounded: Array | None = None
-
-
-Scale = float | DeviceScale

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -36,3 +36,19 @@ def enable_peer_access(xp: Any, peer: int) -> bool:
         if error.status != PEER_ACCESS_ALREADY_ENABLED:
             raise
     return True
+
+
+class DeviceScale(NamedTuple):
+    """The factor of the gradient in an update, which a GPU has computed and the host does not know.
+
+    Attributes:
+        value: a 0-d f64 array. NaN means that the step is skipped: the update changes nothing.
+        rounded: None, or a 16-bit array that receives the updated parameters. The gradient then
+            has that dtype too.
+    """
+
+    value: Array
+    rounded: Array | None = None
+
+
+Scale = float | DeviceScale

@@ -13,8 +13,8 @@ import numpy as np
 
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
-from hpcai.ops.gpu.device import DeviceScale, Scale
 from hpcai.ops.gpu.launches import NULL, SHORT_NAMES, THREADS, _pieces, kernel, launch
+from hpcai.ops.gpu.memory import DeviceScale, Scale
 
 FILE = "optimizers.cu"
 
