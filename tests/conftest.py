@@ -20,10 +20,10 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from hpcai.comm.launch import host
+from hpcai.comm.launch import placement
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
-from hpcai.ops import blas, threads
+from hpcai.ops import blas, pools, threads
 from tests.support import levels, owned
 
 for _package in Path(__file__).parent.glob("support/*/__init__.py"):
@@ -109,7 +109,7 @@ def pytest_runtest_setup():
 @functools.cache
 def _usual_threads():
     importlib.import_module("numpy")
-    blas.default_threads(host.cores_per_rank())
+    pools.default_threads(placement.cores_per_rank())
     return blas.threads or 1, threads.team.threads
 
 

@@ -63,6 +63,8 @@ def main() -> None:
             work = node_counter.count(step, node)
             # A report goes up and the verdict down; with a short array also along the chain.
             lines = (3 if work.barriers == 1 else 2) * (count - 1) * work.barriers
+            if work.barriers > 1 and nbytes <= node_counter.SHORT:  # the flags of turns
+                lines += (count - 1) * min(RANKS // count, -(-nbytes // CACHE_LINE))
             print_row(
                 count,
                 format_size(nbytes),

@@ -26,7 +26,7 @@ from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.jobs.command import asks_help, run_main
-from hpcai.comm.launch import host
+from hpcai.comm.launch import placement
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, integer, local_file, number, require_file, split_at_dashes
 from hpcai.core.options import REQUIRED, option
@@ -233,7 +233,7 @@ def _use_cores(speed: RankSpeed) -> None:
 
     Raises: UsageError if there are fewer, and the time is measured.
     """
-    available = host.cores_per_rank()
+    available = placement.cores_per_rank()
     if speed.cores > available and speed.computing_s is None:
         raise UsageError(
             f"--cores-per-rank {speed.cores}: expected as many cores here to time the computing, "
@@ -261,7 +261,7 @@ def _row(
 
     rehearsal = StepRehearsal(settings, dataset, shape, machine.chosen_by, speed)
     trace = rehearsal.trace(comm)
-    more_cores = min(speed.cores, cost_model.MAX_SHARING_CORES) / host.cores_per_rank()
+    more_cores = min(speed.cores, cost_model.MAX_SHARING_CORES) / placement.cores_per_rank()
     if more_cores > 1 and speed.coding_s is None and settings.compress in wire.BITS:
         trace = with_coding(trace, trace.all_coding_s / more_cores)  # it was timed on fewer
     calls = trace.all_calls

@@ -16,7 +16,7 @@ from hpcai import ops
 from hpcai.bench.site_mpi import SiteMpi
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import device_of
-from hpcai.comm.launch import host
+from hpcai.comm.launch import host, topology
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import linux, memory
 from hpcai.core.text import counted
@@ -221,7 +221,7 @@ def signs_of_noise(ranks_per_core: float, sharing: float, load: float, waiting: 
 
 def _ranks_by_core(on_host: Any, MPI: Any) -> np.ndarray:
     """Return for each core of this host the number of ranks that may run on it."""
-    allowed_cores = sorted(os.sched_getaffinity(0))
+    allowed_cores = sorted(topology.own_cpus())
     highest_core = np.array([allowed_cores[-1]], np.int32)
     on_host.Allreduce(MPI.IN_PLACE, highest_core, MPI.MAX)
     rank_counts = np.zeros(highest_core[0] + 1, np.int32)

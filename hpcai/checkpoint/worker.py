@@ -8,6 +8,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from hpcai.ops import threads
+
 
 class WriteTask:
     """A function that the writer thread runs.
@@ -72,6 +74,7 @@ class WriterThread:
 
 
 def _run_tasks(tasks: queue.SimpleQueue[WriteTask | None]) -> None:
+    threads.use_all_cpus()
     while (task := tasks.get()) is not None:
         task.run()
         del task  # do not keep its result alive while waiting for the next one

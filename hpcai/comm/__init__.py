@@ -11,7 +11,7 @@ transport/       MPI, shared memory, a TCP ring, TLS and threads
 watchdog/        timeouts, stall reports, the heartbeat, the guard of threads, background threads
 checking/        the record of a call, and the checks of its arguments
 algorithms/      pure functions that build schedules, and their counter
-launch/          the launcher, the host, its cores and caches, before MPI starts
+launch/          the launcher, the host, its caches, and a rank's share of its cores
 base/            protocols, layouts, votes and pickles
 
 Other packages import what __init__.pyi lists, and from launch/ and threads.py. Only reduce,

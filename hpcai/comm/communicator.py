@@ -33,7 +33,7 @@ from hpcai.comm.gpu.messages import GpuMessages
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import staging
-from hpcai.comm.transport.shared_memory.node import NOT_HERE, Node
+from hpcai.comm.transport.shared_memory.node import FOR_MPI, NOT_HERE, Node
 from hpcai.comm.watchdog import heartbeat, stacks, timeouts
 from hpcai.comm.watchdog.background import Background, Deferred, Request, of_this_thread
 from hpcai.comm.watchdog.guard import CallGuard, exclusive
@@ -342,12 +342,9 @@ class Communicator:
         """
         if self._memory is None:
             raise ValueError("staged_up_to is for ranks that share memory")
-        previous = self._memory.staged
-        self._memory.stage(staging.uniform_limits(limit_bytes))
-        try:
+        without_mpi = self._memory.ways._replace(mpi_sizes=())
+        with self._memory.trying(staging.uniform_limits(limit_bytes), without_mpi):
             yield
-        finally:
-            self._memory.stage(previous)
 
     @property
     def notices_ends(self) -> bool:
@@ -464,8 +461,8 @@ class Communicator:
             algorithm: "node" (shared memory), "hierarchical" (shared memory on each node, a ring
                 between them), "halving_doubling" (the same with log2 N rounds between N nodes),
                 "ring" (messages through all ranks), "mpi" for the library's own MPI_Allreduce,
-                "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node" where
-                the ranks share memory, else chosen from the layout, the size and the tuning file.
+                "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else chosen from
+                the layout, the size and the tuning file: untuned, "node" where ranks share memory.
         Returns: `x`, or `out`. For a number or an array of JAX, which cannot change, a new one.
         Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError
             (elements overlap, read-only, unknown op or algorithm), RankMismatch (ranks disagree),
@@ -511,6 +508,9 @@ class Communicator:
         """Handle a call that the fast path did not complete: raise, or run it with all checks."""
         if status != NOT_HERE:
             whole = x if out is None or kind == "reduce_scatter" else out
+            if status == FOR_MPI:
+                self.dispatch.guarded(kind, self.dispatch.run_mpi, whole, op)
+                return whole
             self.dispatch.fail(status, CallRecord(kind, whole, op, root))
         result: T = out
         if out is None:

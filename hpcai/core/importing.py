@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from importlib import machinery
 from importlib.util import spec_from_file_location
 from types import ModuleType
@@ -76,6 +76,37 @@ class ListedFolder(machinery.FileFinder):
             return super().find_spec(fullname, target)
         loader = _SharedSource(fullname, source)
         return spec_from_file_location(fullname, source, loader=loader)
+
+
+class _AfterImport:
+    """An import finder that lets the others find a module, and calls a function once it has run."""
+
+    def __init__(self, name: str, callback: Callable[[], object]):
+        self._name = name
+        self._callback = callback
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> machinery.ModuleSpec | None:
+        if name != self._name:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+        # A search makes such a loader for this module alone.
+        if spec is not None and isinstance(loader := spec.loader, machinery.SourceFileLoader):
+
+            def exec_module(module: ModuleType) -> None:
+                del loader.exec_module
+                loader.exec_module(module)
+                if self in sys.meta_path:
+                    sys.meta_path.remove(self)
+                    self._callback()
+
+            vars(loader)["exec_module"] = exec_module
+        return spec
+
+
+def after_import(name: str, callback: Callable[[], object]) -> None:
+    """Call a function when the program has imported this module, which it has not yet."""
+    sys.meta_path.insert(0, _AfterImport(name, callback))
 
 
 def launcher_rank(environment: Mapping[str, str] = os.environ) -> str | None:

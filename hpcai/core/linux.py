@@ -31,7 +31,12 @@ def read_field(path: str | Path, name: str) -> str:
 
 def read_cores(path: Path) -> set[int]:
     """Return the cores in a file with a list such as 0-3,8."""
-    ranges = re.findall(r"([0-9]+)(?:-([0-9]+))?", read(path))
+    return parse_cores(read(path))
+
+
+def parse_cores(text: str) -> set[int]:
+    """Return the cores of a list such as 0-3,8."""
+    ranges = re.findall(r"([0-9]+)(?:-([0-9]+))?", text)
     return {core for first, last in ranges for core in range(int(first), int(last or first) + 1)}
 
 

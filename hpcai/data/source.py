@@ -15,7 +15,7 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.errors import DataError
-from hpcai.ops import foreign
+from hpcai.ops import foreign, native
 from hpcai.ops.signature import converting, takes
 
 if TYPE_CHECKING:
@@ -159,7 +159,7 @@ class RowSource(SampleSource):
             raise ValueError(
                 f"take expected a label for each row, got {len(self.y)} for {len(self.x)}"
             )
-        return batch_into(buffer, self.x, index, self), self.y[index]
+        return batch_into(buffer, self.x, index, self), native.take_rows(self.y, index)
 
     def new_buffer(self, samples: int, dtype: Any) -> Array:
         """See SampleSource."""

@@ -31,13 +31,13 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model, lossless_choice
 from hpcai.comm.executors.links import CODED_BYTES
 from hpcai.comm.jobs import job
-from hpcai.comm.launch import host, mismatch
+from hpcai.comm.launch import host, mismatch, placement
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, integer
 from hpcai.core.options import option
 from hpcai.core.text import counted, format_size, one_line
 from hpcai.core.version import __version__
-from hpcai.doctor import cores, gpus, links, site, tuning
+from hpcai.doctor import cores, gpus, links, node_tuning, site, tuning
 from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import blas, threads
@@ -82,9 +82,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             failures = report(comm)
         if args.tune:
             largest = args.largest or tuning.SIZES[-1]
-            failures += (
-                tuning.tune(comm, largest) or cores.tune(comm) or tuning.tune_gpus(comm, largest)
-            )
+            tune = tuning.tune if comm.dispatch.memory is None else node_tuning.tune
+            failures += tune(comm, largest) or cores.tune(comm) or tuning.tune_gpus(comm, largest)
     if args.compress or args.strategy:
         failures += predict(comm, training, args)
     return 1 if failures else 0
@@ -146,10 +145,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     yield "launcher", f"{launcher.name or 'none'}, {counted(comm.size, 'rank')}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
-    crowded = "; more ranks than cores" if comm.split_by_node().size > host.node_cores() else ""
-    share = f"{host.cores_per_rank()} of {os.cpu_count()} for this rank{crowded}"
-    share += f"; it sums and codes on {threads.team}"
-    yield from by_hosts(comm, "cores", (share, True) if is_first_on_node else None)
+    yield from by_hosts(comm, "cores", cores_of_node(comm.split_by_node()))
     serves_threads = votes.all_true(comm, comm.transport.serves_threads())
     yield "BLAS", *comm.on_root(blas_kernel)
     if serves_threads:
@@ -169,6 +165,17 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     if comm.size > 1 and not comm.shares_memory:
         yield from long_arrays(comm)
     yield from links.findings(comm)
+
+
+def cores_of_node(node: Communicator) -> tuple[str, bool] | None:
+    """Describe the threads of a node's ranks, on its first rank. Collective."""
+    placed = placement.current()
+    counts = votes.distinct(node, placed.threads)
+    if node.rank:
+        return None
+    used = f"{placement.describe(node.size, counts)} on {counted(placed.node.cores, 'core')}"
+    crowded = "; more ranks than cores" if node.size > host.node_cores() else ""
+    return f"{used}{crowded}; the first sums and codes on {threads.team}", True
 
 
 def versions() -> str:
@@ -280,8 +287,8 @@ def plan(comm: Communicator) -> str:
         return f"{preferred}, as $HPCAI_ALGORITHM says"
     if comm.size == 1:
         return "nothing to do"
-    if comm.shares_memory:
-        return "node: through shared memory"
+    if memory := comm.dispatch.memory:
+        return f"node: through shared memory{node_tuning.describe(memory)}"
     shape, constants, source = comm.selection()
     parts = []
     previous = None

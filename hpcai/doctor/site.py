@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import job
-from hpcai.comm.launch import host, launcher, topology
+from hpcai.comm.launch import host, launcher, placement, topology
 from hpcai.comm.watchdog.watch import ASKERS
 from hpcai.core.node_disk import file_system
 from hpcai.core.text import counted, format_bytes
@@ -80,13 +80,14 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     node = comm.split_by_node()
     nodes = len(comm.layout.nodes)
     yield from fabric.findings(comm)
-    masks = node.gather_object(frozenset(os.sched_getaffinity(0)))
+    masks = node.gather_object(placement.current().binding.cpus)
     checks: dict[str, Verdict | None] = dict.fromkeys(("binding", SHARED_MEMORY, "descriptors"))
     if masks is not None:
         cores = NodeCores(
             host.node_cores(), topology.threads_per_core(), len(topology.numa_nodes())
         )
-        command = binding_command(comm.transport.describe(), cores, node.size)
+        library = comm.transport.describe()
+        command = placement.binding_command(library, cores.cpus, cores.threads, node.size)
         checks["binding"] = binding(masks, cores, nodes, command)
         free_bytes, memory_bytes = _shared_bytes()
         checks[SHARED_MEMORY] = shared_memory_size(free_bytes, memory_bytes, node.size)
@@ -131,19 +132,6 @@ def binding(masks: Sequence[frozenset[int]], cores: NodeCores, nodes: int, comma
             True,
         )
     return "each rank has cores of its own", True
-
-
-def binding_command(library: str, cores: NodeCores, ranks: int) -> str:
-    """Return the launcher's options that give each rank of a node an equal share of the cores."""
-    row = launcher.row_of(launcher.launch().name)
-    if row is None:
-        row = launcher.OPEN_MPI if "Open MPI" in library else launcher.HYDRA
-    if row is launcher.HYDRA and "Intel" in library:
-        return "mpiexec -genv I_MPI_PIN 1 -genv I_MPI_PIN_DOMAIN auto"
-    cpus = max(1, cores.cpus // ranks)
-    if cpus > cores.threads:
-        cpus -= cpus % cores.threads  # whole cores
-    return row.binding.format(cpus=cpus, cores=max(1, cpus // cores.threads))
 
 
 def shared_memory_size(free_bytes: int, memory_bytes: int, ranks: int) -> Verdict:

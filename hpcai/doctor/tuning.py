@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -41,21 +40,15 @@ TURN_S = 0.4
 LONGEST_S = 1.0
 """After a call that takes this long, no larger sizes are tried."""
 
-STAGED_SIZES = tuple(1 << k for k in range(14, 26))
-"""Bytes of the ordinary arrays that time both paths within a node: 16 KiB to 32 MiB."""
-
-STAGED_TURNS = 15
-"""How often each path is timed."""
-
 
 def tune(comm: Communicator, largest: int) -> int:
     """Time the algorithms, fit the cost model's constants, and print and cache them. Collective.
 
+    It is for ranks that do not all share memory; node_tuning.py is for those.
+
     Returns: the number of failures: 1 if the cache cannot be written, else 0.
     """
-    if comm.size > 1 and comm.has_cross_memory_attach:
-        return tune_node(comm, largest)
-    if comm.size == 1 or comm.shares_memory:
+    if comm.size == 1:
         if comm.rank == 0:
             print(
                 "\n"
@@ -157,52 +150,6 @@ def checking_s(comm: Communicator) -> float:
     timings = [[seconds_of(comm, call, 20) for call in calls] for _ in range(5)]
     named_s, auto_s = np.median(timings, axis=0)
     return max(0.0, float(named_s - auto_s))
-
-
-def tune_node(comm: Communicator, largest: int) -> int:
-    """Time both paths for ordinary arrays on a node, print them, and cache the crossover sizes.
-
-    Return the number of failures.
-    """
-    sizes = [size for size in STAGED_SIZES if size <= max(largest, STAGED_SIZES[0])]
-    times = {
-        kind: [staging_times(comm, kind, nbytes) for nbytes in sizes]
-        for kind in staging.Limits._fields
-    }
-    crossovers = []
-    for pairs in times.values():
-        staged_s, attached_s = zip(*pairs, strict=True)
-        crossovers.append(staging.best_limit(sizes, staged_s, attached_s))
-    limits = staging.Limits(*crossovers)
-    if comm.rank == 0:
-        print("\nmicroseconds through segments / by cross-memory attach")
-        print_head(*times)
-        for nbytes, *row in zip(sizes, *times.values(), strict=True):
-            print_row(nbytes, *(" / ".join(microseconds(pair, 1)) for pair in row))
-        print(f"\nthrough segments up to: {format_limits(limits)}")
-    return save_to_cache(comm, lambda: staging.save(limits, comm.size), staging.key(comm.size))
-
-
-def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, float]:
-    """Return a collective's seconds through segments, and by cross-memory attach. Collective.
-
-    The two paths take turns, and the array is written before each call. Each time is the median of
-    the slowest rank's times.
-    """
-    x = np.zeros((comm.size, max(1, nbytes // 4 // comm.size)), np.float32)
-    source = np.zeros_like(x)
-    call = getattr(comm, kind)
-    calls_per_turn = max(2, min(10, (1 << 21) // nbytes))
-    staged_s: list[float] = []
-    attached_s: list[float] = []
-    for _ in range(STAGED_TURNS):
-        # A huge limit sends every array through segments; a limit of 0 sends none.
-        for limit, samples in ((1 << 40, staged_s), (0, attached_s)):
-            with comm.staged_up_to(limit):
-                for _ in range(calls_per_turn):
-                    x[:] = source
-                    samples.append(seconds_of(comm, lambda: call(x)))
-    return statistics.median(staged_s), statistics.median(attached_s)
 
 
 def format_limits(limits: staging.Limits) -> str:

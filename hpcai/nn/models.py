@@ -428,11 +428,19 @@ def backward(
                 filled(i)
             else:
                 deferred.append((i, dy))
-        if i > lowest_layer or need_input_grad:
+        if need_input_grad or (i > lowest_layer and not _reads_input(model, i, lowest_layer)):
             dy = layer.backward(params[i], caches[i], dy)
         if deferred is None and layer.shares_cache_with is None:
             caches[i].clear()
     return dy
+
+
+def _reads_input(model: Model, i: int, lowest_layer: int) -> bool:
+    """Return whether layer i begins a residual branch whose shortcut has the first parameters."""
+    before = model.layers[i - 1]
+    return before.kind == "switch" and any(
+        layer.name == before.shares_cache_with for layer in model.layers[:lowest_layer]
+    )
 
 
 def gradients(

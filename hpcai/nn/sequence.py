@@ -318,6 +318,9 @@ def residual(
             return ops.add_into(x if in_place else buffer(x.shape, x), x, contiguous(skipped))
         if in_place:
             return ops.fold_into(x, skipped, "sum")
+        are_plain = x.flags.c_contiguous and skipped.flags.c_contiguous
+        if are_plain and x.dtype == skipped.dtype == np.float32:
+            return ops.add_into(buffer(x.shape, x), x, skipped)
         return namespace(x).add(x, skipped, out=buffer(x.shape, x))
 
     def save(key: str) -> Pass:

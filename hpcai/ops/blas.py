@@ -30,48 +30,53 @@ CUPY_TF32=1 chooses that too.
 threads: int | None = None
 """The number of BLAS threads, known after a function below was called."""
 
+_limits = 0
+"""The calls of `limit_threads` that have not been undone."""
+
 
 def limit_threads(count: int) -> None:
     """Let numpy's BLAS and hpcai's kernels use at most `count` threads."""
-    global threads
-    _libraries().limit(limits=count)
+    global threads, _limits
+    libraries().limit(limits=count)
+    _limits += 1
     threads = count
-    _limit_kernels(count)
+    limit_kernels(count)
+
+
+@contextlib.contextmanager
+def restoring_threads() -> Iterator[None]:
+    """At the end of this context, give all libraries and the kernels their present threads back."""
+    global threads, _limits
+    before = threads
+    limits_before = _limits
+    kernels_before = kernel_threads.team.threads
+    follows_torch = kernel_threads.follows_torch
+    counts = [(pool, pool.num_threads) for pool in libraries().lib_controllers]
+    try:
+        yield
+    finally:
+        if _limits != limits_before:  # else the program itself has changed them, if anyone
+            for pool, count in counts:
+                pool.set_num_threads(count)
+        threads = before
+        _limits = limits_before
+        kernel_threads.follows_torch = follows_torch
+        kernel_threads.limit(kernels_before)
 
 
 @contextlib.contextmanager
 def one_thread() -> Iterator[None]:
     """Limit BLAS and kernels to one thread within this context, so that sums have a fixed order."""
-    global threads
-    before = threads
-    kernels_before = kernel_threads.team.threads
-    with _libraries().limit(limits=1):
-        threads = 1
-        kernel_threads.limit(1)
-        try:
-            yield
-        finally:
-            threads = before
-            kernel_threads.limit(kernels_before)
+    with restoring_threads():
+        limit_threads(1)
+        yield
 
 
-def default_threads(count: int) -> None:
-    """Limit BLAS and kernels to `count` threads, unless a variable sets the number for BLAS.
-
-    Kernels take no more than `count` even then, or ranks would wait for each other's cores.
-    """
-    global threads
-    if any(name in os.environ for name in THREADS):
-        threads = max((pool["num_threads"] for pool in _pools()), default=None)
-        _limit_kernels(min(count, threads or 1))
-    else:
-        limit_threads(count)
-
-
-def _limit_kernels(count: int) -> None:
-    pools = _libraries().info() if count > 1 else []
-    if any(pool.get("threading_layer") in ("openmp", "intel", "gnu") for pool in pools):
-        runtimes = (pool["filepath"] for pool in pools if pool["user_api"] == "openmp")
+def limit_kernels(count: int) -> None:
+    """Let hpcai's kernels use at most `count` threads, which are BLAS's if it uses OpenMP."""
+    loaded = libraries().info() if count > 1 else []
+    if any(pool.get("threading_layer") in ("openmp", "intel", "gnu") for pool in loaded):
+        runtimes = (pool["filepath"] for pool in loaded if pool["user_api"] == "openmp")
         kernel_threads.blas_openmp = next(runtimes, None)
     kernel_threads.limit(count)
 
@@ -80,7 +85,7 @@ def describe() -> str:
     """Return the library, version and kernel of numpy's BLAS: "openblas 0.3.30 SkylakeX"."""
     names = [
         f"{pool['internal_api']} {pool['version']} {pool.get('architecture', '')}".strip()
-        for pool in _pools()
+        for pool in pools()
     ]
     return "; ".join(names) or "unknown"
 
@@ -90,7 +95,7 @@ def architecture() -> str:
 
     The result does not depend on how many copies of a BLAS are loaded, or in which order.
     """
-    names = {pool["architecture"] for pool in _pools() if pool.get("architecture")}
+    names = {pool["architecture"] for pool in pools() if pool.get("architecture")}
     return ", ".join(sorted(names)) or "unknown"
 
 
@@ -111,14 +116,14 @@ def describe_unpinned() -> str:
     return process.stdout.strip()
 
 
-def _pools() -> list[dict[str, Any]]:
+def pools() -> list[dict[str, Any]]:
     """Return threadpoolctl's description of each loaded BLAS."""
     import numpy  # noqa: F401 (loads the library)
 
-    return [pool for pool in _libraries().info() if pool["user_api"] == "blas"]
+    return [pool for pool in libraries().info() if pool["user_api"] == "blas"]
 
 
-def _libraries() -> Any:
+def libraries() -> Any:
     """Return threadpoolctl's controller of the loaded libraries that have threads.
 
     threadpoolctl resolves the links in the path of every loaded library, 300 file calls. Here it

@@ -21,7 +21,6 @@ import numpy as np
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array, bfloat16, gpu_of, namespace, to_host
 from hpcai.errors import UsageError
-from hpcai.ops import threads
 from hpcai.ops.gpu.device import import_cupy
 
 GPU_DEVICE_TYPES = (2, 13)
@@ -230,7 +229,6 @@ def _host_view(x: Any, writable: bool) -> Array:
 
 def _tensor_view(tensor: Any) -> Array:
     """View a CPU tensor of PyTorch, also one of bf16, which numpy's DLPack lacks."""
-    threads.follow_torch()
     torch = sys.modules["torch"]
     if tensor.dtype == torch.bfloat16:
         return _tensor_view(tensor.view(torch.int16)).view(bfloat16)

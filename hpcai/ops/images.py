@@ -70,13 +70,9 @@ def conv2d_into(
     settings = kernel, pad, stride, groups, pool
     if not has_kernel(x):
         return images.conv2d_into(y, x, weight, bias, *settings, winner, relu)
-    native.kernels().conv2d(
-        *map(address_or_null, (y, winner, x, weight, bias)),
-        *x.shape,
-        len(bias),
-        *settings,
-        bool(relu),
-    )
+    addresses = map(address_or_null, (y, winner, x, weight, bias))
+    shape = native.kernels().ConvolutionShape(*x.shape, len(bias), kernel, pad, stride, groups)
+    native.kernels().conv2d(*addresses, shape, pool, bool(relu))
     return y
 
 
@@ -113,7 +109,8 @@ def conv2d_gradients_into(
         images.conv2d_gradients_into(dweight, dbias, dy, x, *settings, winner, rectified)
         return
     addresses = map(address_or_null, (dweight, dbias, dy, winner, rectified, x))
-    native.kernels().conv2d_gradients(*addresses, *x.shape, len(dbias), *settings)
+    shape = native.kernels().ConvolutionShape(*x.shape, len(dbias), kernel, pad, stride, groups)
+    native.kernels().conv2d_gradients(*addresses, shape, pool)
 
 
 @takes(
@@ -143,7 +140,9 @@ def conv2d_backward_into(
     if not has_kernel(dx):
         return images.conv2d_backward_into(dx, dy, weight, *settings, winner, rectified)
     addresses = map(address_or_null, (dx, dy, winner, rectified, weight))
-    native.kernels().conv2d_backward(*addresses, *dx.shape, weight.shape[1], *settings)
+    outputs = weight.shape[1]
+    shape = native.kernels().ConvolutionShape(*dx.shape, outputs, kernel, pad, stride, groups)
+    native.kernels().conv2d_backward(*addresses, shape, pool)
     return dx
 
 

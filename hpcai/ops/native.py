@@ -16,6 +16,7 @@ import numpy as np
 from hpcai.core.xp import CODES, FOLD_CODES, Array
 from hpcai.ops.reference import layers
 from hpcai.ops.signature import takes
+from hpcai.ops.threads import SHORTEST_SHARED
 
 _load_error = ""
 try:
@@ -213,3 +214,14 @@ def address_or_null(x: Array | None) -> int:
 
 if _native is not None:  # numpy takes 1 to 4 us to make the dict, several times in a call
     address = _native.address
+
+
+def take_rows(rows: Array, index: Array) -> Array:
+    """Return rows[index]. Threads share the copy of a long row of floats, such as a field."""
+    is_plain = type(rows) is np.ndarray and rows.dtype.kind == "f" and rows.flags.c_contiguous
+    if _native is None or not is_plain or rows[:1].nbytes < SHORTEST_SHARED:
+        return rows[index]
+    out = np.empty((len(index), *rows.shape[1:]), rows.dtype)
+    for row, number in zip(out, index, strict=True):
+        _native.copy(address(row), address(rows[number]), row.nbytes)
+    return out

@@ -109,6 +109,11 @@ def relu_into(out: Array, x: Array) -> Array:
 @takes(dy="T b k", y="T b k", target="f32|f64 b k", writes="dy", where={"k": "at least one column"})
 def mean_squared_error_into(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
     """dy = scale * the gradient of each row's mean squared error. Returns (their sum, 0)."""
+    factor = 2 / y.shape[1] * scale
+    if native.is_native() and y.nbytes >= threads.SHORTEST_SHARED:
+        total = native.kernels().fused.squared_errors(dy, y, target, factor)
+        if total is not NotImplemented:
+            return total / y.shape[1], 0
     difference = np.subtract(y, target, dtype=np.float64)
-    np.multiply(difference, 2 / y.shape[1] * scale, out=dy, casting="same_kind")
+    np.multiply(difference, factor, out=dy, casting="same_kind")
     return float(np.square(difference, out=difference).sum()) / y.shape[1], 0

@@ -1,7 +1,8 @@
 """The team of threads on which kernels run (kernels/cpu/parallel.hpp).
 
 Idle threads of OpenMP spin for milliseconds, and a second pool would fight them for the cores. So
-kernels borrow the threads of PyTorch, or of a BLAS with OpenMP. Without these they have their own.
+kernels borrow the threads of PyTorch, or of a BLAS with OpenMP, once the program has started them.
+Otherwise they have their own.
 """
 
 from __future__ import annotations
@@ -15,8 +16,17 @@ from typing import NamedTuple
 
 from hpcai.core.text import counted
 
-OPENMP_FUNCTIONS = ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads")
+OPENMP_FUNCTIONS = (
+    "GOMP_parallel",
+    "omp_get_thread_num",
+    "omp_get_num_threads",
+    "omp_get_max_threads",
+    "omp_pause_resource_all",
+)
 """Intel's and LLVM's runtimes have GNU's names too."""
+
+SHORTEST_SHARED = 128 << 10
+"""The bytes of the shortest array that threads share."""
 
 
 class Team(NamedTuple):
@@ -34,7 +44,12 @@ team = Team()
 blas_openmp: str | None = None
 """The path of the OpenMP runtime of numpy's BLAS, if it has one."""
 
-_computes_with_torch: bool | None = None
+cpus: frozenset[int] = frozenset()
+"""The rank's processors if OpenMP has bound the main thread to fewer; else none."""
+
+follows_torch = True
+"""Whether kernels take PyTorch's threads, and no more than it has, once it is loaded."""
+
 _importing_process = os.getpid()
 
 
@@ -44,12 +59,11 @@ def limit(count: int) -> None:
     use(Team(count, () if count == 1 or is_forked else _find_openmp()))
 
 
-def follow_torch(computes_with_torch: bool = True) -> None:
-    """Say whether the program now computes with PyTorch. Until then it does if it has loaded it."""
-    global _computes_with_torch
-    computes_with_torch &= "torch._C" in sys.modules
-    if computes_with_torch != _computes_with_torch:
-        _computes_with_torch = computes_with_torch
+def follow_torch(computes_with_torch: bool) -> None:
+    """Say whether the program now computes with PyTorch."""
+    global follows_torch
+    if computes_with_torch != follows_torch:
+        follows_torch = computes_with_torch
         limit(team.threads)
 
 
@@ -60,20 +74,39 @@ def use(chosen: Team) -> None:
         from hpcai._native import use_team  # not by native.py, whose imports lead back here
 
         team = chosen
-        functions = team.openmp or [0] * len(OPENMP_FUNCTIONS)
-        use_team(team.threads, functions, threading.main_thread().ident)
+        missing = [0] * (len(OPENMP_FUNCTIONS) - len(team.openmp))
+        use_team(team.threads, [*team.openmp, *missing], threading.main_thread().ident, list(cpus))
+
+
+def in_use() -> int:
+    """Return the threads that kernels take now, which the program's OpenMP may limit."""
+    functions = dict(zip(OPENMP_FUNCTIONS, team.openmp, strict=False))
+    if max_threads := functions.get("omp_get_max_threads"):
+        return min(team.threads, int(ctypes.CFUNCTYPE(ctypes.c_int)(max_threads)()))
+    return team.threads
+
+
+def use_all_cpus() -> None:
+    """Let a new thread run on all of the rank's processors, and not only on the main thread's."""
+    if cpus:
+        with contextlib.suppress(OSError):  # the job has lost them since
+            os.sched_setaffinity(0, cpus)
+
+
+def address(library: ctypes.CDLL, name: str) -> int:
+    """Return the address of a function of the library or its dependencies; 0 without it."""
+    return ctypes.cast(getattr(library, name, 0), ctypes.c_void_p).value or 0
 
 
 def _find_openmp() -> tuple[int, ...]:
     path = blas_openmp
-    if _computes_with_torch is not False and "torch._C" in sys.modules:
+    if follows_torch and "torch._C" in sys.modules:
         path = sys.modules["torch._C"].__file__
-    if path is not None:
-        with contextlib.suppress(AttributeError, OSError):
-            library = ctypes.CDLL(path)  # a name is searched in its dependencies too
-            pointers = [ctypes.cast(library[name], ctypes.c_void_p) for name in OPENMP_FUNCTIONS]
-            return tuple(pointer.value or 0 for pointer in pointers)
-    return ()
+    if path is None:
+        return ()
+    library = ctypes.CDLL(path)
+    addresses = tuple(address(library, name) for name in OPENMP_FUNCTIONS)
+    return addresses if all(addresses) else ()
 
 
 def _forget_team() -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import operator
-import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -34,6 +33,7 @@ from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.python import PythonExecutor, Routine
+from hpcai.comm.launch import topology
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, accumulation_dtype, copy_into, namespace, on_host, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
@@ -270,7 +270,7 @@ def _job_ranks(comm: Communicator, ranks: Iterable[int]) -> tuple[int, ...]:
 
 def as_error(comm: Communicator, fault: Fault) -> SilentCorruption:
     """Return the error for a fault that all ranks know, naming the hosts at fault. Collective."""
-    cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
+    cores = topology.own_cpus()
     job_rank = comm.transport.ranks[comm.rank]
     local = {job_rank: (socket.gethostname(), cores)} if job_rank in fault.ranks else {}
     locations = comm.allreduce_object(local, operator.or_)

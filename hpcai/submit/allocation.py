@@ -5,10 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.comm.launch import host, launcher
+from hpcai.comm.launch import host, launcher, topology
 from hpcai.submit import gpus
 
 WHOLE_NODE = 0.75
@@ -49,12 +48,8 @@ class Allocation(NamedTuple):
 
 def processors() -> Processors:
     """Return the processors that this process sees."""
-    cpus = os.sched_getaffinity(0)
-    try:
-        siblings = "/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list"
-        cores = len({Path(siblings.format(cpu)).read_text(encoding="ascii") for cpu in cpus})
-    except OSError:
-        cores = len(cpus)
+    cpus = topology.own_cpus()
+    cores = len(topology.physical_cores(cpus))
     return Processors(len(cpus), cores, host.node_cores(), os.cpu_count() or 1)
 
 

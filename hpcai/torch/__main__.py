@@ -97,6 +97,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         options = _parse(sys.argv[1:] if arguments is None else arguments)
         _refuse_torchrun()
+        if options.threads:
+            threads.ask_for(options.threads)
         world = start.all_ranks()
     except HpcaiError as error:
         if job.is_part():
@@ -172,11 +174,9 @@ def _prepare(world: Communicator, options: TorchOptions) -> None:
         )
     versions.check(world)
     program.set_variables(world)
-    thread_plan = threads.apply(world, int(os.environ["GROUP_RANK"]), options.threads or 0)
-    if world.rank == 0:
-        backends.say(thread_plan.summary)
-        for warning in thread_plan.warnings:
-            backends.say(f"warning: {warning}")
+    for line in threads.apply(world):
+        if world.rank == 0:
+            backends.say(line)
 
 
 def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) -> None:

@@ -33,10 +33,11 @@ class BackgroundWork(Work):
         Raises: the call's error; WaitTimeout after `timeout`.
         """
         limit_s = seconds(timeout)
-        if limit_s:
-            wait_at_most(limit_s, self._future.done, "a collective")
         try:
-            self._future.wait()
+            with background.waiting():
+                if limit_s:
+                    wait_at_most(limit_s, self._future.done, "a collective")
+                self._future.wait()
         except Exception as error:
             if error in self._unreported:
                 self._unreported.remove(error)
@@ -57,6 +58,10 @@ class BackgroundWork(Work):
 
     def get_future(self) -> torch.futures.Future:
         """Return the future of the tensors."""
+        if (
+            torch._C._current_graph_task_id() >= 0
+        ):  # DDP, which waits for it after the backward pass
+            torch.autograd.Variable._execution_engine.queue_callback(background.only_waits)
         return self._future
 
 

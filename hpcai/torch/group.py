@@ -24,7 +24,6 @@ from torch.autograd.graph import increment_version
 from torch.distributed import ReduceOp, Work
 
 from hpcai.comm import ENDLESS_S, Communicator, outstanding
-from hpcai.ops import threads
 from hpcai.torch import background, ddp, ended_groups, progress, reductions, versions
 from hpcai.torch.barrier import monitored_barrier
 from hpcai.torch.calls import InvalidCall, backend_call, refusals_as_invalid_call
@@ -225,7 +224,6 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self._owns = owns
         self._message_comm = messages.comm if messages else comm
         self._p2p = messages.p2p if messages else PointToPoint(comm.transport, self.enter)
-        threads.follow_torch()
         self.uses_thread = background.should_overlap(comm)
 
     # In-place collectives.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpcai.comm import Communicator, NodeLayout, votes
-from hpcai.comm.launch import host
+from hpcai.comm.launch import placement
 from hpcai.core import arena
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ def overlap_gain_s(
 
 def overlap_pays(comm: Communicator, bucket_bytes: Sequence[int], on_gpu: bool) -> bool:
     """Return, on all ranks, whether overlap with backward can shorten the step. Collective."""
-    spare_core = votes.all_true(comm, on_gpu or host.has_spare_core())
+    spare_core = votes.all_true(comm, on_gpu or placement.has_spare_core())
     return overlap_gain_s(bucket_bytes, comm.layout, comm.selection().constants, spare_core) > 0
 
 

@@ -25,6 +25,7 @@ from hpcai.nn.metrics import (
     class_metrics,
     regression_metrics,
 )
+from hpcai.ops import threads
 from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
@@ -181,6 +182,7 @@ def finish(training: Training) -> RunResult:
         metrics = _detailed_metrics(training)
         for callback in training.callbacks:
             metrics |= callback.summary()
+    metrics["threads"] = sorted(votes.distinct(training.comm, threads.in_use()))
     last_checkpoint = training.saver.store.path(naming.name_of(training.progress.step))
 
     def write_results() -> tuple[dict[str, Any], str]:

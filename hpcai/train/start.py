@@ -13,6 +13,7 @@ from hpcai.errors import (
     SilentCorruption,
 )
 from hpcai.monitor import Sink
+from hpcai.ops import blas
 from hpcai.run import signals
 from hpcai.run.job import Job
 from hpcai.run.settings import RunSettings
@@ -33,13 +34,14 @@ from hpcai.train.training import Training
 
 @contextlib.contextmanager
 def checked_settings(options: Options, comm: Communicator) -> Iterator[TrainingSettings]:
-    """Yield the settings, with their signals and their timeout in force. Collective."""
+    """Yield the settings, with their signals, timeout and threads in force. Collective."""
     with signals.recording(options.signals), ignoring_write_errors("stdout", "stderr"):
         settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
         if settings.stall_timeout is not None:
             comm.set_timeout(settings.stall_timeout)
         timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
-        yield settings
+        with blas.restoring_threads():
+            yield settings
 
 
 def new_job(settings: TrainingSettings, comm: Communicator, sinks: Sequence[Sink]) -> Job:

@@ -5,6 +5,9 @@
 //
 // Packed copies are padded with zeros: their rows to kRows or kLane, and a head's width to d, a
 // multiple of kLane. kt and vt are transposed.
+//
+// Threads that share a head take strips of its queries, and for dk and dv strips of its keys. So
+// every sum keeps its order.
 #pragma once
 #include "tile.hpp"
 
@@ -12,7 +15,7 @@ namespace hpcai::cpu::LAYERS {
 namespace {
 
 constexpr std::size_t kRows = 8;    // queries of a strip
-constexpr std::size_t kBlock = 64;  // queries that share scratch memory
+constexpr std::size_t kBlock = 64;  // queries that share scratch memory, on up to 4 threads
 // rows whose sums stay in registers, two in each row
 constexpr std::size_t kTile = kRegister == 16 ? 8 : 4;
 
@@ -93,7 +96,9 @@ struct Scratch {
     explicit Scratch(std::size_t n)
         : memory(static_cast<float*>(
               ::operator new((n + kLane) * sizeof(float), std::align_val_t(kLine)))) {
-        std::memset(memory, 0, (n + kLane) * sizeof(float));
+        for_ranges(n + kLane, sizeof(float), [&](Offset first, Offset end) {
+            std::memset(memory + first, 0, (end - first) * sizeof(float));
+        });
     }
     Scratch(const Scratch&) = delete;
     ~Scratch() { ::operator delete(memory, std::align_val_t(kLine)); }
@@ -121,6 +126,30 @@ struct NextHead {
     const std::size_t first, column, part, width;
 };
 
+// Call body(first row, rows) on the threads, for work of so many bytes in each row.
+template <class Body>
+INLINE void for_rows(std::size_t context, std::size_t row_bytes, Body body) {
+    for_ranges(round_up(context, kLane) / kLane, kLane * row_bytes, [&](Offset first, Offset end) {
+        body(first * kLane, smaller<std::size_t>(end * kLane, context) - first * kLane);
+    });
+}
+
+// Call body(first row) on the threads, for each strip of the rows from `begin` to `end`. Later
+// queries see more keys, so threads take strips from both ends.
+template <class Body>
+INLINE void for_strips(std::size_t begin, std::size_t end, std::size_t strip_bytes, Body body) {
+    const Offset strips = (end - begin) / kRows;
+    for_ranges(strips, strip_bytes, [&](Offset first, Offset last) {
+        const bool alternates = last - first < strips;
+        for (Offset i = first; i < last; ++i) {
+            const Offset from_both_ends = i % 2 ? strips - 1 - i / 2 : i / 2;
+            body(begin + (alternates ? from_both_ends : i) * kRows);
+        }
+    });
+}
+
+thread_local KeptMemory<float> scratch_strip;
+
 void attention(float* y, float* norms, const float* x, std::size_t first_head, std::size_t end_head,
                std::size_t context, std::size_t heads, std::size_t width, float scale) {
     const std::size_t padded_rows = round_up(context, kRows);
@@ -128,23 +157,25 @@ void attention(float* y, float* norms, const float* x, std::size_t first_head, s
     const std::size_t d = round_up(width, kLane);
     const std::size_t stride = 3 * heads * width;
     const std::size_t all_heads = heads * width;
-    Scratch scratch(padded_rows * d + width * padded_keys + padded_keys * d + kRows * padded_keys +
-                    kRows * d);
+    Scratch scratch(padded_rows * d + width * padded_keys + padded_keys * d);
     float* q = scratch.take(padded_rows * d);
     float* kt = scratch.take(width * padded_keys);
     float* v = scratch.take(padded_keys * d);
-    float* scores = scratch.take(kRows * padded_keys);
-    float* o = scratch.take(kRows * d);
-    float sums[kRows];
     for (std::size_t head = first_head; head < end_head; ++head) {
         const std::size_t b = head / heads;
         const std::size_t h = head % heads;
         const float* x_head = x + b * context * stride + h * width;
-        pack_rows(q, d, x_head, stride, context, width);
-        pack_columns(kt, padded_keys, x_head + all_heads, stride, context, width);
-        pack_rows(v, d, x_head + 2 * all_heads, stride, context, width);
+        for_rows(context, 24 * width, [=](std::size_t i, std::size_t rows) {
+            const float* x_rows = x_head + i * stride;
+            pack_rows(q + i * d, d, x_rows, stride, rows, width);
+            pack_columns(kt + i, padded_keys, x_rows + all_heads, stride, rows, width);
+            pack_rows(v + i * d, d, x_rows + 2 * all_heads, stride, rows, width);
+        });
         const NextHead next(head, end_head, context, heads, width);
-        for (std::size_t i0 = 0; i0 < context; i0 += kRows) {
+        for_strips(0, padded_rows, 2 * context * width, [=](std::size_t i0) {
+            float* scores = scratch_strip.of(kRows * (padded_keys + d));
+            float* o = scores + kRows * padded_keys;
+            float sums[kRows];
             const std::size_t keys = i0 + kRows < context ? i0 + kRows : context;
             const std::size_t columns = round_up(keys, kLane);
             strip(scores, padded_keys, q + i0 * d, d, 1, kt, padded_keys, width, columns);
@@ -177,7 +208,7 @@ void attention(float* y, float* norms, const float* x, std::size_t first_head, s
                 for_each_vector(width, [&](std::size_t c, auto, auto put)
                                            INLINED { put(to + c, load(o + r * d + c) * factor); });
             }
-        }
+        });
     }
 }
 
@@ -189,8 +220,10 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
     const std::size_t d = round_up(width, kLane);
     const std::size_t stride = 3 * heads * width;
     const std::size_t all_heads = heads * width;
-    Scratch scratch(6 * padded_keys * d + 2 * d * padded_keys + 2 * kBlock * padded_keys +
-                    kRows * d);
+    // two strips for each thread
+    const std::size_t block =
+        smaller<std::size_t>(round_up(2 * kRows * available_threads(), kBlock), padded_rows);
+    Scratch scratch(5 * padded_keys * d + 2 * d * padded_keys + 2 * block * padded_keys);
     float* q = scratch.take(padded_keys * d);
     float* k = scratch.take(padded_keys * d);
     float* kt = scratch.take(d * padded_keys);
@@ -198,9 +231,8 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
     float* dout = scratch.take(padded_keys * d);
     float* dk = scratch.take(padded_keys * d);
     float* dv = scratch.take(padded_keys * d);
-    float* p = scratch.take(kBlock * padded_keys);
-    float* ds = scratch.take(kBlock * padded_keys);
-    float* dq = scratch.take(kRows * d);
+    float* p = scratch.take(block * padded_keys);
+    float* ds = scratch.take(block * padded_keys);
     for (std::size_t head = first_head; head < end_head; ++head) {
         const std::size_t b = head / heads;
         const std::size_t h = head % heads;
@@ -208,17 +240,20 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
         const float* dy_head = dy + b * context * all_heads + h * width;
         const float* y_head = y + b * context * all_heads + h * width;
         float* dx_head = dx + b * context * stride + h * width;
-        pack_rows(q, d, x_head, stride, context, width);
-        pack_rows(k, d, x_head + all_heads, stride, context, width);
-        pack_columns(kt, padded_keys, x_head + all_heads, stride, context, width);
-        pack_columns(vt, padded_keys, x_head + 2 * all_heads, stride, context, width);
-        pack_rows(dout, d, dy_head, all_heads, context, width);
-        std::memset(dk, 0, padded_keys * d * sizeof(float));
-        std::memset(dv, 0, padded_keys * d * sizeof(float));
+        for_rows(context, 48 * width, [=](std::size_t i, std::size_t rows) {
+            const float* x_rows = x_head + i * stride;
+            pack_rows(q + i * d, d, x_rows, stride, rows, width);
+            pack_rows(k + i * d, d, x_rows + all_heads, stride, rows, width);
+            pack_columns(kt + i, padded_keys, x_rows + all_heads, stride, rows, width);
+            pack_columns(vt + i, padded_keys, x_rows + 2 * all_heads, stride, rows, width);
+            pack_rows(dout + i * d, d, dy_head + i * all_heads, all_heads, rows, width);
+            std::memset(dk + i * d, 0, round_up(rows, kRows) * d * sizeof(float));
+            std::memset(dv + i * d, 0, round_up(rows, kRows) * d * sizeof(float));
+        });
         const NextHead next(head, end_head, context, heads, width);
-        for (std::size_t begin = 0; begin < context; begin += kBlock) {
-            const std::size_t end = begin + kBlock < padded_rows ? begin + kBlock : padded_rows;
-            for (std::size_t i0 = begin; i0 < end; i0 += kRows) {
+        for (std::size_t begin = 0; begin < context; begin += block) {
+            const std::size_t end = smaller(begin + block, padded_rows);
+            for_strips(begin, end, 4 * end * width, [=](std::size_t i0) {
                 const std::size_t keys = i0 + kRows < context ? i0 + kRows : context;
                 const std::size_t columns = round_up(keys, kLane);
                 float* p_row = p + (i0 - begin) * padded_keys;
@@ -250,25 +285,28 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
                         store(ds_row + j, probability * (load(ds_row + j) - delta) * scale);
                     }
                 }
+                float* dq = scratch_strip.of(kRows * d);
                 strip(dq, d, ds + (i0 - begin) * padded_keys, padded_keys, 1, k, d, keys, d);
                 for (std::size_t r = 0; r < kRows && i0 + r < context; ++r)
                     copy_row(dx_head + (i0 + r) * stride, dq + r * d, width);
-            }
+            });
             // Queries before a tile of keys do not see that tile; rows that begin within the tile
             // are zero for the keys they do not see.
-            for (std::size_t j0 = 0; j0 < end; j0 += kRows) {
+            for_strips(0, end, 3 * (end - begin) * width, [=](std::size_t j0) {
                 const std::size_t from = j0 > begin ? j0 : begin;
                 const std::size_t rows = end - from;
                 strip(dk + j0 * d, d, ds + (from - begin) * padded_keys + j0, 1, padded_keys,
                       q + from * d, d, rows, d, true);
                 strip(dv + j0 * d, d, p + (from - begin) * padded_keys + j0, 1, padded_keys,
                       dout + from * d, d, rows, d, true);
+            });
+        }
+        for_rows(context, 16 * width, [=](std::size_t first, std::size_t rows) {
+            for (std::size_t i = first; i < first + rows; ++i) {
+                copy_row(dx_head + i * stride + all_heads, dk + i * d, width);
+                copy_row(dx_head + i * stride + 2 * all_heads, dv + i * d, width);
             }
-        }
-        for (std::size_t i = 0; i < context; ++i) {
-            copy_row(dx_head + i * stride + all_heads, dk + i * d, width);
-            copy_row(dx_head + i * stride + 2 * all_heads, dv + i * d, width);
-        }
+        });
     }
 }
 

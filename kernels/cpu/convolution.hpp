@@ -159,8 +159,9 @@ const Offset* grid(KeptMemory<Offset>& scratch, Offset a, Offset along_a, Offset
 // elements lie (`taps`).
 struct Fields {
     explicit Fields(const Convolution& c)
-        : window(c.height, c.width, c.inputs, -c.pad, c.height + 2 * c.pad, c.width + 2 * c.pad,
-                 c.images_per_pass),
+        : window(c.height, c.width, c.inputs, -c.pad_above, -c.pad,
+                 larger(c.pad_above + c.height, (c.out_height - 1) * c.stride + c.kernel),
+                 c.width + 2 * c.pad, c.images_per_pass),
           pixels(grid(scratch_pixels, c.images_per_pass, window.image, c.out_height,
                       c.stride * window.row, c.out_width, c.stride * c.inputs)),
           taps(grid(scratch_taps, c.kernel, window.row, c.kernel, c.inputs, c.group_inputs, 1)) {}
@@ -169,19 +170,20 @@ struct Fields {
 };
 
 void conv2d(float* y, std::uint8_t* winner, const float* x, const float* weight, const float* bias,
-            Offset images, Offset height, Offset width, Offset inputs, Offset outputs,
-            Offset kernel, Offset pad, Offset stride, Offset groups, Offset pool, bool rectify) {
-    const Convolution c{images, height, width, inputs, outputs, kernel, pad, stride, groups};
+            const ConvolutionShape& shape, Offset pool, bool rectify) {
+    const Convolution c{shape};
     const Outputs out{c.pooling(pool), y, winner, rectify};
     if (prefers_winograd(c))
-        return winograd(c, out, {{height, width, inputs, 1}, x, nullptr, nullptr}, weight, bias);
+        return winograd(c, out, {{c.height, c.width, c.inputs, 1}, x, nullptr, nullptr}, weight,
+                        bias);
     const Fields fields(c);
     const float* right = right_factors(c, weight, c.fan_in);
-    const Offset* places = grid(scratch_places, 1, 0, 1, 0, c.images_per_pass * c.pixels, outputs);
-    for (Offset n = 0; n < images; n += c.images_per_pass) {
-        const Offset count = smaller(c.images_per_pass, images - n);
-        const Indirect left{fields.window.of(x + n * height * width * inputs, count), fields.pixels,
-                            fields.taps};
+    const Offset* places =
+        grid(scratch_places, 1, 0, 1, 0, c.images_per_pass * c.pixels, c.outputs);
+    for (Offset n = 0; n < c.images; n += c.images_per_pass) {
+        const Offset count = smaller(c.images_per_pass, c.images - n);
+        const Indirect left{fields.window.of(x + n * c.height * c.width * c.inputs, count),
+                            fields.pixels, fields.taps};
         grouped_product(c, out.begin(n, count), places, left, c.group_inputs, right, bias,
                         count * c.pixels, c.group_outputs, c.fan_in, false);
         out.finish(n, count);
@@ -189,10 +191,11 @@ void conv2d(float* y, std::uint8_t* winner, const float* x, const float* weight,
 }
 
 void conv2d_gradients(float* dweight, float* dbias, const float* dy, const std::uint8_t* winner,
-                      const float* rectified, const float* x, Offset images, Offset height,
-                      Offset width, Offset inputs, Offset outputs, Offset kernel, Offset pad,
-                      Offset stride, Offset groups, Offset pool) {
-    const Convolution c{images, height, width, inputs, outputs, kernel, pad, stride, groups};
+                      const float* rectified, const float* x, const ConvolutionShape& shape,
+                      Offset pool) {
+    const Convolution c{shape};
+    const Offset images = c.images;
+    const Offset outputs = c.outputs;
     const OutputGradient gradient{c.pooling(pool), dy, winner, rectified};
     std::memset(dbias, 0, outputs * sizeof(float));
     if (prefers_winograd(c) && images * c.pixels >= kMinPixels)
@@ -202,7 +205,7 @@ void conv2d_gradients(float* dweight, float* dbias, const float* dy, const std::
     std::memset(dweight, 0, c.fan_in * outputs * sizeof(float));
     for (Offset n = 0; n < images; n += c.images_per_pass) {
         const Offset count = smaller(c.images_per_pass, images - n);
-        const float* padded = fields.window.of(x + n * height * width * inputs, count);
+        const float* padded = fields.window.of(x + n * c.height * c.width * c.inputs, count);
         const float* dz = gradient.of(n, count);
         for (Offset first = 0; first < count * c.pixels; first += kSteps) {
             const Offset rows = smaller(kSteps, count * c.pixels - first);
@@ -219,12 +222,12 @@ void conv2d_gradients(float* dweight, float* dbias, const float* dy, const std::
 // `count` pixels from `first` on, a stride apart. The last of the `taps` reads the first pixel for
 // the output pixel `output`, which may lie outside the image.
 struct Phase {
-    Phase(const Convolution& c, Offset length, Offset phase)
+    Phase(const Convolution& c, Offset length, Offset pad, Offset phase)
         : tap(phase),
-          first(((phase - c.pad) % c.stride + c.stride) % c.stride),
+          first(((phase - pad) % c.stride + c.stride) % c.stride),
           count((length - first + c.stride - 1) / c.stride),
           taps((c.kernel - phase + c.stride - 1) / c.stride),
-          output((first + c.pad) / c.stride - (taps - 1)) {}
+          output((first + pad) / c.stride - (taps - 1)) {}
     const Offset tap, first, count, taps, output;
 };
 
@@ -251,50 +254,57 @@ const float* reversed_taps(const Convolution& c, const float* weight, const Phas
     return right;
 }
 
+// The convolution that turns dy into dx, if the stride is 1.
+ConvolutionShape transposed(const ConvolutionShape& c) {
+    ConvolutionShape back{c.images, c.out_height,         c.out_width, c.outputs, c.inputs,
+                          c.kernel, c.kernel - 1 - c.pad, 1,           c.groups};
+    back.out_height = c.height;
+    back.pad_above = c.kernel - 1 - c.pad_above;
+    back.image_out_height = c.image_height;
+    return back;
+}
+
 // The pixels of each pair of phases are a convolution of dy with stride 1 and a part of the kernel,
 // reversed and transposed.
 void conv2d_backward(float* dx, const float* dy, const std::uint8_t* winner, const float* rectified,
-                     const float* weight, Offset images, Offset height, Offset width, Offset inputs,
-                     Offset outputs, Offset kernel, Offset pad, Offset stride, Offset groups,
-                     Offset pool) {
-    const Convolution c{images, height, width, inputs, outputs, kernel, pad, stride, groups};
+                     const float* weight, const ConvolutionShape& shape, Offset pool) {
+    const Convolution c{shape};
     const OutputGradient gradient{c.pooling(pool), dy, winner, rectified};
-    if (stride == 1) {
-        const Convolution back{images, c.out_height,     c.out_width, outputs, inputs,
-                               kernel, kernel - 1 - pad, 1,           groups};
-        if (prefers_winograd(back)) {
-            const float* taps = reversed_taps(c, weight, Phase(c, height, 0), Phase(c, width, 0));
-            return winograd(back, {back.pooling(1), dx, nullptr, false}, gradient, taps, nullptr);
-        }
+    const auto rows_of = [&](Offset phase) { return Phase(c, c.height, c.pad_above, phase); };
+    const auto columns_of = [&](Offset phase) { return Phase(c, c.width, c.pad, phase); };
+    if (const Convolution back{transposed(c)}; c.stride == 1 && prefers_winograd(back)) {
+        const float* taps = reversed_taps(c, weight, rows_of(0), columns_of(0));
+        return winograd(back, {back.pooling(1), dx, nullptr, false}, gradient, taps, nullptr);
     }
-    const Offset corner = pad / stride - (kernel - 1) / stride;
-    const Offset image = height * width * inputs;
-    const Window window(c.out_height, c.out_width, outputs, corner,
-                        (height - 1 + pad) / stride + 1 - corner,
-                        (width - 1 + pad) / stride + 1 - corner, c.images_per_pass);
-    const Offset phases = smaller(stride, kernel);
+    const Offset stride = c.stride;
+    const Offset top = c.pad_above / stride - (c.kernel - 1) / stride;
+    const Offset left = c.pad / stride - (c.kernel - 1) / stride;
+    const Offset image = c.height * c.width * c.inputs;
+    const Window window(c.out_height, c.out_width, c.outputs, top, left,
+                        (c.height - 1 + c.pad_above) / stride + 1 - top,
+                        (c.width - 1 + c.pad) / stride + 1 - left, c.images_per_pass);
+    const Offset phases = smaller(stride, c.kernel);
     // no tap reads the other pixels
-    if (phases < stride) std::memset(dx, 0, images * image * sizeof(float));
+    if (phases < stride) std::memset(dx, 0, c.images * image * sizeof(float));
     for (Offset phase = 0; phase < phases * phases; ++phase) {
-        const Phase down(c, height, phase / phases);
-        const Phase across(c, width, phase % phases);
+        const Phase down = rows_of(phase / phases);
+        const Phase across = columns_of(phase % phases);
         if (down.count == 0 || across.count == 0) continue;
         const float* right = reversed_taps(c, weight, down, across);
         const Offset* pixels = grid(scratch_pixels, c.images_per_pass, window.image, down.count,
-                                    window.row, across.count, outputs);
+                                    window.row, across.count, c.outputs);
         const Offset* taps =
-            grid(scratch_taps, down.taps, window.row, across.taps, outputs, c.group_outputs, 1);
+            grid(scratch_taps, down.taps, window.row, across.taps, c.outputs, c.group_outputs, 1);
         const Offset* places = grid(scratch_places, c.images_per_pass, image, down.count,
-                                    stride * width * inputs, across.count, stride * inputs);
-        const Offset read =
-            (down.output - corner) * window.row + (across.output - corner) * outputs;
-        for (Offset n = 0; n < images; n += c.images_per_pass) {
-            const Offset count = smaller(c.images_per_pass, images - n);
-            float* out = dx + n * image + (down.first * width + across.first) * inputs;
-            const Indirect left{window.of(gradient.of(n, count), count) + read, pixels, taps};
+                                    stride * c.width * c.inputs, across.count, stride * c.inputs);
+        const Offset read = (down.output - top) * window.row + (across.output - left) * c.outputs;
+        for (Offset n = 0; n < c.images; n += c.images_per_pass) {
+            const Offset count = smaller(c.images_per_pass, c.images - n);
+            float* out = dx + n * image + (down.first * c.width + across.first) * c.inputs;
+            const Indirect dz{window.of(gradient.of(n, count), count) + read, pixels, taps};
             const Offset rows = count * down.count * across.count;
             const Offset terms = down.taps * across.taps * c.group_outputs;
-            grouped_product(c, out, places, left, c.group_outputs, right, nullptr, rows,
+            grouped_product(c, out, places, dz, c.group_outputs, right, nullptr, rows,
                             c.group_inputs, terms, false);
         }
     }

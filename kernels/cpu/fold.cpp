@@ -227,7 +227,7 @@ bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* con
         to *= itemsize_of(type);
         type = UI8;
     }
-    parallel_for(to - from, itemsize_of(type), [=](std::size_t i, std::size_t count) {
+    parallel_sum(to - from, itemsize_of(type), ranks, [=](std::size_t i, std::size_t count) {
         kernel(outs, n_outs, xs, ranks, divisor, from + i, from + i + count);
     });
     return true;

@@ -130,6 +130,8 @@ void add_loops(nb::module_ module) {
     module.def("weighted_softmax_cross_entropy",
                &FirstOf<ONE, weighted_softmax_cross_entropy>::call);
     module.def("cross_entropy_backward", &FirstOf<BY_ROWS, cross_entropy_backward>::call);
+    module.def("squared_errors",
+               &FirstOf<ONE, squared_errors<float>, squared_errors<double>>::call);
     module.def("sgd", &FirstOf<BY_ROWS, sgd>::call);
     module.def("momentum", &FirstOf<BY_ROWS, momentum>::call);
     module.def("nesterov", &FirstOf<BY_ROWS, nesterov>::call);

@@ -6,10 +6,12 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <numeric>
 #include <utility>
 
 #include "hpcai/counter.hpp"
 #include "hpcai/exponential.hpp"
+#include "parallel.hpp"
 
 // An output may be an input, but no iteration reads what another writes.
 #if defined(__clang__)
@@ -51,8 +53,10 @@ HPCAI_TILE void gather(Out out, Table<T> rows, Integers index, float scale, floa
     for (Index i = 0; i < out.shape[0]; i++) {
         float* to = out.row(i);
         const T* from = rows.row(index[i]);
-        HPCAI_INDEPENDENT
-        for (Index j = 0; j < width; j++) to[j] = float(from[j] * scale + shift);
+        parallel_for(width, 4, [=](Index first, Index count) {  // a row may be a whole field
+            HPCAI_INDEPENDENT
+            for (Index j = first; j < first + count; j++) to[j] = float(from[j] * scale + shift);
+        });
     }
 }
 
@@ -73,8 +77,9 @@ HPCAI_TILE void embed(Out y, Integers tokens, Table<> table, Index first, Table<
 
 HPCAI_TILE void embed_backward(Out dtable, Out dpositions, In dy, Integers tokens, Index first) {
     const Index width = dy.shape[1];
-    std::fill_n(dtable.data, dtable.size, 0.0f);
-    std::fill_n(dpositions.data, dpositions.size, 0.0f);
+    for (const Out& sums : {dtable, dpositions})
+        parallel_for(sums.size, 4,
+                     [=](Index i, Index count) { std::fill_n(sums.data + i, count, 0.0f); });
     for (Index i = 0; i < tokens.size; i++) {
         const float* from = dy.row(i);
         if (tokens[i] >= first && tokens[i] - first < dtable.shape[0]) {
@@ -403,6 +408,32 @@ HPCAI_TILE void lamb_direction(Out u, In p, In g, Out m, Out v, float beta1, flo
 HPCAI_TILE void lamb_step(Out p, In u, float step) {
     HPCAI_INDEPENDENT
     for (Index i = 0; i < p.size; i++) p[i] -= step * u[i];
+}
+
+// dy = factor * (y - target). Returns the sum of the squared errors, whose parts do not depend on
+// the threads. Its twin is numpy, which sums in another order.
+template <class T>
+HPCAI_TILE double squared_errors(Out dy, In y, Array<const T> target, double factor) {
+    constexpr int kParts = 64;
+    constexpr Index kSums = 8;
+    double totals[kParts];
+    run_parts(kParts, [=, &totals](int part) {
+        const auto [first, end] = cut(y.size, kSums, kParts, part);
+        double sums[kSums] = {};
+        const auto add = [&](Index i, Index lane) {
+            const double error = double(y[i]) - double(target[i]);
+            dy[i] = float(error * factor);
+            sums[lane] += error * error;
+        };
+        Index i = first;
+        for (; i + kSums <= Index(end); i += kSums) {
+            HPCAI_INDEPENDENT
+            for (Index lane = 0; lane < kSums; lane++) add(i + lane, lane);
+        }
+        for (; i < Index(end); i++) add(i, 0);
+        totals[part] = std::accumulate(sums, sums + kSums, 0.0);
+    });
+    return std::accumulate(totals, totals + kParts, 0.0);
 }
 
 }  // namespace hpcai::cpu::fused

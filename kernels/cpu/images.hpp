@@ -5,25 +5,44 @@
 namespace hpcai::cpu::LAYERS {
 namespace {
 
-thread_local KeptMemory<float> scratch_channels;
+thread_local KeptMemory<float> scratch_channels, scratch_blocks;
 
 // sums[j] = the sum over pixels of term(get, offset of the pixel's channel j, j). Blocks of pixels
-// keep rounding errors small.
+// keep rounding errors small, and are added in their order on any number of threads.
 template <class Term>
 INLINE void channel_sums(float* sums, Offset pixels, Offset channels, Term term) {
     constexpr Offset kBlock = 64;
-    std::memset(sums, 0, channels * sizeof(float));
-    for (Offset first = 0; first < pixels; first += kBlock)
-        for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
-            const Offset end = smaller(first + kBlock, pixels);
-            V even{}, odd{};
-            for (Offset i = first; i + 1 < end; i += 2) {
-                even += term(get, i * channels + j, j);
-                odd += term(get, (i + 1) * channels + j, j);
-            }
-            if (end % 2) even += term(get, (end - 1) * channels + j, j);
-            put(sums + j, get(sums + j) + (even + odd));
-        });
+    const Offset blocks = (pixels + kBlock - 1) / kBlock;
+    float* const block_sums = scratch_blocks.of(blocks * channels);
+    for_ranges(blocks, 4 * kBlock * channels, [=](Offset first_block, Offset end_block) {
+        for (Offset block = first_block; block < end_block; ++block)
+            for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
+                const Offset end = smaller((block + 1) * kBlock, pixels);
+                V even{}, odd{};
+                for (Offset i = block * kBlock; i + 1 < end; i += 2) {
+                    even += term(get, i * channels + j, j);
+                    odd += term(get, (i + 1) * channels + j, j);
+                }
+                if (end % 2) even += term(get, (end - 1) * channels + j, j);
+                put(block_sums + block * channels + j, even + odd);
+            });
+    });
+    for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
+        V sum{};
+        for (Offset block = 0; block < blocks; ++block)
+            sum += get(block_sums + block * channels + j);
+        put(sums + j, sum);
+    });
+}
+
+// Call body(offset of the pixel's channel j, j, get, put) for each vector of each pixel.
+template <class Body>
+INLINE void for_each_pixel(Offset pixels, Offset channels, Body body) {
+    for_ranges(pixels, 4 * channels, [=](Offset first, Offset end) {
+        for (Offset at = first * channels; at < end * channels; at += channels)
+            for_each_vector(channels, [&](std::size_t j, auto get, auto put)
+                                          INLINED { body(at + j, j, get, put); });
+    });
 }
 
 // Replace the sum of each channel by the mean of its group, which has `size` channels.
@@ -42,9 +61,9 @@ void group_norm(float* y, float* mean, float* inverse, const float* x, const flo
     for (Offset n = 0; n < images; ++n, x += pixels * channels, y += pixels * channels,
                 mean += channels, inverse += channels) {
         channel_sums(mean, pixels, channels,
-                     [&](auto get, Offset at, Offset) INLINED { return get(x + at); });
+                     [=](auto get, Offset at, Offset) INLINED { return get(x + at); });
         group_means(mean, pixels, channels, channels / groups);
-        channel_sums(inverse, pixels, channels, [&](auto get, Offset at, Offset j) INLINED {
+        channel_sums(inverse, pixels, channels, [=](auto get, Offset at, Offset j) INLINED {
             const V centered = get(x + at) - get(mean + j);
             return centered * centered;
         });
@@ -53,11 +72,9 @@ void group_norm(float* y, float* mean, float* inverse, const float* x, const flo
             inverse[j] = 1 / __builtin_sqrtf(inverse[j] + epsilon);
             factor[j] = inverse[j] * weight[j];
         }
-        for (Offset at = 0; at < pixels * channels; at += channels)
-            for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
-                put(y + at + j,
-                    (get(x + at + j) - get(mean + j)) * get(factor + j) + get(bias + j));
-            });
+        for_each_pixel(pixels, channels, [=](Offset at, Offset j, auto get, auto put) INLINED {
+            put(y + at, (get(x + at) - get(mean + j)) * get(factor + j) + get(bias + j));
+        });
     }
 }
 
@@ -66,8 +83,8 @@ void group_norm_gradients(float* dweight, float* dbias, const float* dy, const f
                           Offset channels) {
     for (Offset n = 0; n < images; ++n, x += pixels * channels, dy += pixels * channels) {
         channel_sums(dbias, pixels, channels,
-                     [&](auto get, Offset at, Offset) INLINED { return get(dy + at); });
-        channel_sums(dweight, pixels, channels, [&](auto get, Offset at, Offset j) INLINED {
+                     [=](auto get, Offset at, Offset) INLINED { return get(dy + at); });
+        channel_sums(dweight, pixels, channels, [=](auto get, Offset at, Offset j) INLINED {
             return get(dy + at) * (get(x + at) - get(mean + j));
         });
         for (Offset j = 0; j < channels; ++j) dweight[j] *= inverse[j];
@@ -95,12 +112,11 @@ void group_norm_backward(float* dx, const float* dy, const float* x, const float
         }
         group_means(projection, pixels, channels, channels / groups);
         group_means(shift, pixels, channels, channels / groups);
-        for (Offset at = 0; at < image; at += channels)
-            for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
-                const V centered = get(x + at + j) - get(mean + j);
-                put(dx + at + j, get(dy + at + j) * get(factor + j) - get(shift + j) -
-                                     centered * get(projection + j));
-            });
+        for_each_pixel(pixels, channels, [=](Offset at, Offset j, auto get, auto put) INLINED {
+            const V centered = get(x + at) - get(mean + j);
+            put(dx + at,
+                get(dy + at) * get(factor + j) - get(shift + j) - centered * get(projection + j));
+        });
     }
 }
 

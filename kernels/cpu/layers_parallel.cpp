@@ -207,90 +207,52 @@ void layer_norm_backward(float* dx, const float* dy, const float* x, const float
     });
 }
 
-// Heads.
+// Heads and images.
 
-size_t head_bytes(size_t context, size_t width) {
-    return context * width * (16 + context / kProductsPerByte);
+// Call body(first, count) for ranges of items whose kernel can use `most_threads` within one item.
+// Each thread takes whole items, but a rest that would leave threads idle is left to the kernel.
+template <class Body>
+void for_items(size_t count, size_t item_bytes, size_t setup_bytes, size_t most_threads,
+               const Body& body) {
+    const size_t threads = thread_count;
+    size_t rest = count < 4 * threads ? count % threads : 0;
+    if (4 * rest > 3 * std::min(threads, most_threads)) rest = 0;
+    if (count > rest) parallel_for(count - rest, item_bytes, setup_bytes, body);
+    if (rest) body(count - rest, rest);
+}
+
+template <class Body>
+void for_heads(size_t count, size_t context, size_t width, const Body& body) {
+    const size_t head_bytes = context * width * (16 + context / kProductsPerByte);
+    for_items(count, head_bytes, 2 * context * width, context / 32, body);
 }
 
 void attention(float* y, float* norms, const float* x, size_t first, size_t end, size_t context,
                size_t heads, size_t width, float scale) {
-    parallel_for(end - first, head_bytes(context, width), 2 * context * width,
-                 [&](size_t i, size_t count) {
-                     layers().attention(y, norms, x, first + i, first + i + count, context, heads,
-                                        width, scale);
-                 });
+    for_heads(end - first, context, width, [&](size_t i, size_t count) {
+        layers().attention(y, norms, x, first + i, first + i + count, context, heads, width, scale);
+    });
 }
 
 void attention_backward(float* dx, const float* dy, const float* y, const float* norms,
                         const float* x, size_t first, size_t end, size_t context, size_t heads,
                         size_t width, float scale) {
-    parallel_for(end - first, head_bytes(context, width), 2 * context * width,
-                 [&](size_t i, size_t count) {
-                     layers().attention_backward(dx, dy, y, norms, x, first + i, first + i + count,
-                                                 context, heads, width, scale);
-                 });
-}
-
-// Images.
-
-// One image of a convolution: the floats of its input and its output, and its work.
-struct Image {
-    Image(Offset height, Offset width, Offset inputs, Offset outputs, Offset kernel, Offset pad,
-          Offset stride, Offset groups, Offset pool) {
-        const Offset rows = (height + 2 * pad - kernel) / stride + 1;
-        const Offset columns = (width + 2 * pad - kernel) / stride + 1;
-        in = height * width * inputs;
-        out = (rows / pool) * (columns / pool) * outputs;
-        weights = kernel * kernel * (inputs / groups) * outputs;
-        biases = outputs;
-        setup_bytes = 4 * weights;
-        // The same with and without pooling, whose fused and separate passes must sum alike.
-        bytes = 4 * in + rows * columns * (4 * outputs + weights / kProductsPerByte);
-    }
-    size_t in, out, weights, biases, bytes, setup_bytes;
-};
-
-void conv2d(float* y, Byte* winner, const float* x, const float* weight, const float* bias,
-            Offset images, Offset height, Offset width, Offset inputs, Offset outputs,
-            Offset kernel, Offset pad, Offset stride, Offset groups, Offset pool, bool rectify) {
-    const Image image(height, width, inputs, outputs, kernel, pad, stride, groups, pool);
-    parallel_for(images, image.bytes, image.setup_bytes, [&](size_t i, size_t count) {
-        const size_t at = i * image.out;
-        layers().conv2d(y + at, advanced(winner, at), x + i * image.in, weight, bias, count, height,
-                        width, inputs, outputs, kernel, pad, stride, groups, pool, rectify);
+    for_heads(end - first, context, width, [&](size_t i, size_t count) {
+        layers().attention_backward(dx, dy, y, norms, x, first + i, first + i + count, context,
+                                    heads, width, scale);
     });
 }
 
-// Fixed parts would cost one thread a copy of the weights for each.
-template <class... Sizes>
-void conv2d_gradients(float* dweight, float* dbias, const float* dy, const Byte* winner,
-                      const float* rectified, const float* x, Offset images, Sizes... sizes) {
-    const Image image(sizes...);
-    const auto of_images = [&](float* weights, float* biases, size_t i, size_t count) {
-        const size_t at = i * image.out;
-        layers().conv2d_gradients(weights, biases, dy + at, advanced(winner, at),
-                                  advanced(rectified, at), x + i * image.in, count, sizes...);
-    };
-    const int parts = parts_for(images, image.bytes, image.setup_bytes);
-    sum_parts(images, parts, {dweight, image.weights}, {dbias, image.biases}, of_images);
-}
-
-template <class... Sizes>
-void conv2d_backward(float* dx, const float* dy, const Byte* winner, const float* rectified,
-                     const float* weight, Offset images, Sizes... sizes) {
-    const Image image(sizes...);
-    parallel_for(images, image.bytes, image.setup_bytes, [&](size_t i, size_t count) {
-        const size_t at = i * image.out;
-        layers().conv2d_backward(dx + i * image.in, dy + at, advanced(winner, at),
-                                 advanced(rectified, at), weight, count, sizes...);
-    });
+template <class Body>
+void for_norms(Offset images, Offset pixels, Offset channels, const Body& body) {
+    const size_t bytes = 4 * pixels * channels;
+    for_items(images, bytes, 0, parts_for(pixels, 4 * channels), body);
 }
 
 void group_norm(float* y, float* mean, float* inverse, const float* x, const float* weight,
                 const float* bias, Offset images, Offset pixels, Offset channels, Offset groups,
                 float epsilon) {
-    parallel_for(images, 4 * pixels * channels, [&](size_t i, size_t count) {
+    for_norms(images, pixels, channels, [&](size_t i, size_t count) {
         const size_t row = i * channels;
         const size_t at = row * pixels;
         layers().group_norm(y + at, mean + row, inverse + row, x + at, weight, bias, count, pixels,
@@ -301,7 +263,7 @@ void group_norm(float* y, float* mean, float* inverse, const float* x, const flo
 void group_norm_gradients(float* dweight, float* dbias, const float* dy, const float* x,
                           const float* mean, const float* inverse, Offset images, Offset pixels,
                           Offset channels) {
-    parallel_for(images, 4 * pixels * channels, [&](size_t i, size_t count) {
+    for_norms(images, pixels, channels, [&](size_t i, size_t count) {
         const size_t row = i * channels;
         const size_t at = row * pixels;
         layers().group_norm_gradients(dweight + row, dbias + row, dy + at, x + at, mean + row,
@@ -312,7 +274,7 @@ void group_norm_gradients(float* dweight, float* dbias, const float* dy, const f
 void group_norm_backward(float* dx, const float* dy, const float* x, const float* mean,
                          const float* inverse, const float* weight, Offset images, Offset pixels,
                          Offset channels, Offset groups) {
-    parallel_for(images, 4 * pixels * channels, [&](size_t i, size_t count) {
+    for_norms(images, pixels, channels, [&](size_t i, size_t count) {
         const size_t row = i * channels;
         const size_t at = row * pixels;
         layers().group_norm_backward(dx + at, dy + at, x + at, mean + row, inverse + row, weight,
@@ -320,23 +282,175 @@ void group_norm_backward(float* dx, const float* dy, const float* x, const float
     });
 }
 
+// Whole images, or some rows of one.
+struct Band {
+    Offset image, images, top, bottom;
+};
+
+// The cut of a batch into bands, and of those into the parts of threads.
+class Bands {
+public:
+    // step: bands begin at its multiples. fewest: bands of an image, for the cache.
+    Bands(Offset images, Offset rows, Offset step, size_t image_bytes, size_t setup_bytes,
+          Offset fewest = 1)
+        : images_(images), rows_(rows), step_(step), steps_(std::max<Offset>(rows / step, 1)) {
+        parts = std::max(1, parts_for(images * steps_, image_bytes / steps_, setup_bytes));
+        if (0 < images && images < 4 * thread_count && images % parts)
+            fewest = std::max(fewest, ceil_div(parts, images));
+        per_image_ = std::clamp<Offset>(fewest, 1, steps_);
+        parts = int(std::clamp<Offset>(images * per_image_, 1, parts));
+    }
+
+    // Call body(band) for each band of a part.
+    template <class Body>
+    void of_part(int part, const Body& body) const {
+        const auto [first, end] = cut(images_ * per_image_, 1, parts, part);
+        if (per_image_ == 1) return body(Band{Offset(first), Offset(end - first), 0, rows_});
+        for (Offset i = first; i < Offset(end); ++i)
+            body(Band{i / per_image_, 1, row(i % per_image_), row(i % per_image_ + 1)});
+    }
+
+    template <class Body>
+    void each(const Body& body) const {
+        run_parts(parts, [&](int part) { of_part(part, body); });
+    }
+
+    int parts;
+
+private:
+    Offset row(Offset band) const {
+        return band == per_image_ ? rows_ : steps_ * band / per_image_ * step_;
+    }
+    const Offset images_, rows_, step_, steps_;
+    Offset per_image_;
+};
+
+// A band of this many pixels stays in the cache while a convolution pads, reads and pools it.
+constexpr Offset kBandPixels = 4096;
+
+// The bands of a convolution whose input or output has so many rows.
+Bands bands_of(const ConvolutionShape& c, Offset rows, Offset step) {
+    const size_t weights = c.kernel * c.kernel * (c.inputs / c.groups) * c.outputs;
+    const Offset pixels = c.out_height * c.out_width;
+    const size_t bytes =
+        4 * c.height * c.width * c.inputs + pixels * (4 * c.outputs + weights / kProductsPerByte);
+    const Offset for_cache = std::min(pixels / kBandPixels, rows / (2 * c.kernel));
+    return {c.images, rows, step, bytes, 4 * weights, for_cache};
+}
+
+// Bands of the output begin with a tile of Winograd's, and of the pooling.
+Bands output_bands(const ConvolutionShape& c, Offset pool) {
+    return bands_of(c, c.out_height, std::lcm<Offset>(2, pool));
+}
+
+// A part of a convolution, and where its arrays begin in those of the whole.
+struct Piece {
+    // rows, out_rows: the first and the end.
+    Piece(const ConvolutionShape& c, Offset pool, Band band, std::pair<Offset, Offset> rows,
+          std::pair<Offset, Offset> out_rows)
+        : shape(c),
+          input((band.image * c.height + rows.first) * c.width * c.inputs),
+          output((band.image * (c.out_height / pool) + out_rows.first / pool) *
+                 (c.out_width / pool) * c.outputs) {
+        shape.images = band.images;
+        shape.height = rows.second - rows.first;
+        shape.out_height = out_rows.second - out_rows.first;
+        shape.pad_above = c.pad + rows.first - out_rows.first * c.stride;
+    }
+    ConvolutionShape shape;
+    const Offset input, output;
+};
+
+// A band of the output, with the input that it reads.
+Piece piece_for_output(const ConvolutionShape& c, Offset pool, Band band) {
+    const auto in_image = [&](Offset row) { return std::clamp<Offset>(row - c.pad, 0, c.height); };
+    const Offset bottom =
+        band.bottom == c.out_height ? c.height : in_image((band.bottom - 1) * c.stride + c.kernel);
+    return {c, pool, band, {in_image(band.top * c.stride), bottom}, {band.top, band.bottom}};
+}
+
+// A band of the input, with the whole tiles of the output that read it.
+Piece piece_for_input(const ConvolutionShape& c, Offset pool, Band band) {
+    const Offset first = band.top ? (band.top + c.pad - c.kernel + 1) / c.stride : 0;
+    const Offset end = ceil_div((band.bottom - 1 + c.pad) / c.stride + 1, pool) * pool;
+    const Offset top = std::clamp<Offset>(first, 0, c.out_height) / pool * pool;
+    const Offset bottom = band.bottom == c.height ? c.out_height : std::min(end, c.out_height);
+    return {c, pool, band, {band.top, band.bottom}, {top, bottom}};
+}
+
+// Call body(offset in x, offset in the pooled images, images, rows) for bands of whole tiles.
+template <class Body>
+void for_tiles(Offset images, Offset height, Offset width, Offset channels, Offset size,
+               const Body& body) {
+    Bands(images, height, size, 4 * height * width * channels, 0).each([&](Band band) {
+        const Offset row = band.image * height + band.top;
+        const Offset pooled_row = band.image * (height / size) + band.top / size;
+        body(row * width * channels, pooled_row * (width / size) * channels, band.images,
+             band.bottom - band.top);
+    });
+}
+
 void max_pool(float* out, Byte* winner, const float* x, Offset images, Offset height, Offset width,
               Offset channels, Offset size) {
-    const size_t before = height * width * channels;
-    const size_t after = (height / size) * (width / size) * channels;
-    parallel_for(images, 4 * before, [&](size_t i, size_t count) {
-        layers().max_pool(out + i * after, winner + i * after, x + i * before, count, height, width,
-                          channels, size);
-    });
+    const auto of_band = [&](Offset before, Offset after, Offset count, Offset rows) {
+        layers().max_pool(out + after, winner + after, x + before, count, rows, width, channels,
+                          size);
+    };
+    for_tiles(images, height, width, channels, size, of_band);
 }
 
 void max_pool_backward(float* dx, const float* dy, const Byte* winner, Offset images, Offset height,
                        Offset width, Offset channels, Offset size) {
-    const size_t before = height * width * channels;
-    const size_t after = (height / size) * (width / size) * channels;
-    parallel_for(images, 4 * before, [&](size_t i, size_t count) {
-        layers().max_pool_backward(dx + i * before, dy + i * after, winner + i * after, count,
-                                   height, width, channels, size);
+    const auto of_band = [&](Offset before, Offset after, Offset count, Offset rows) {
+        layers().max_pool_backward(dx + before, dy + after, winner + after, count, rows, width,
+                                   channels, size);
+    };
+    for_tiles(images, height, width, channels, size, of_band);
+}
+
+void conv2d(float* y, Byte* winner, const float* x, const float* weight, const float* bias,
+            const ConvolutionShape& c, Offset pool, bool rectify) {
+    output_bands(c, pool).each([&](Band band) {
+        const Piece piece = piece_for_output(c, pool, band);
+        layers().conv2d(y + piece.output, advanced(winner, piece.output), x + piece.input, weight,
+                        bias, piece.shape, pool, rectify);
+    });
+}
+
+// Fixed parts would cost one thread a copy of the weights for each.
+void conv2d_gradients(float* dweight, float* dbias, const float* dy, const Byte* winner,
+                      const float* rectified, const float* x, const ConvolutionShape& c,
+                      Offset pool) {
+    const size_t weights = c.kernel * c.kernel * (c.inputs / c.groups) * c.outputs;
+    const Bands bands = output_bands(c, pool);
+    const auto of_part = [&](float* weight_sums, float* bias_sums, size_t part, size_t) {
+        std::vector<float> later;  // the gradients of each band after the first
+        bands.of_part(int(part), [&](Band band) {
+            const Piece piece = piece_for_output(c, pool, band);
+            const bool is_first = later.empty();
+            layers().conv2d_gradients(is_first ? weight_sums : later.data(),
+                                      is_first ? bias_sums : later.data() + weights,
+                                      dy + piece.output, advanced(winner, piece.output),
+                                      advanced(rectified, piece.output), x + piece.input,
+                                      piece.shape, pool);
+            if (!is_first) {
+                fold(F32, SUM, weight_sums, later.data(), weights);
+                fold(F32, SUM, bias_sums, later.data() + weights, c.outputs);
+            } else if (band.bottom - band.top < c.out_height) {
+                later.resize(weights + c.outputs);
+            }
+        });
+    };
+    sum_parts(bands.parts, bands.parts, {dweight, weights}, {dbias, size_t(c.outputs)}, of_part);
+}
+
+void conv2d_backward(float* dx, const float* dy, const Byte* winner, const float* rectified,
+                     const float* weight, const ConvolutionShape& c, Offset pool) {
+    bands_of(c, c.height, 2).each([&](Band band) {
+        const Piece piece = piece_for_input(c, pool, band);
+        layers().conv2d_backward(dx + piece.input, dy + piece.output,
+                                 advanced(winner, piece.output), advanced(rectified, piece.output),
+                                 weight, piece.shape, pool);
     });
 }
 
@@ -366,6 +480,15 @@ Layers with_threads(Layers table) {
 }
 
 }  // namespace
+
+void run_ranges(Offset count, size_t item_bytes, void (*call)(const void*, Offset, Offset),
+                const void* body) {
+    const int parts = available_threads() > 1 ? parts_for(count, item_bytes) : 1;
+    run_parts(parts, [&](int part) {
+        const auto [first, end] = cut(count, 1, parts, part);
+        call(body, first, end);
+    });
+}
 
 const Layers& parallel_layers() {
     static const Layers table = with_threads(layers());

@@ -30,6 +30,32 @@ static inline Offset depth(Offset k) {
     return ((k + slices - 1) / slices + 7) / 8 * 8;
 }
 
+// The threads that a kernel may use; 1 if it runs on one of several already.
+int available_threads();
+void run_ranges(Offset count, std::size_t item_bytes,
+                void (*call)(const void* body, Offset first, Offset end), const void* body);
+
+// Call body(first, end) on those threads, for ranges that cover `count` items. Kernels cannot use
+// parallel.hpp, whose inline functions they would compile for their instruction set.
+template <class Body>
+static inline void for_ranges(Offset count, std::size_t item_bytes, const Body& body) {
+    const auto call = [](const void* at, Offset first, Offset end) {
+        (*static_cast<const Body*>(at))(first, end);
+    };
+    run_ranges(count, item_bytes, call, &body);
+}
+
+// A convolution of images (height, width, inputs), or of a *band*: some rows of one image.
+struct ConvolutionShape {
+    Offset images, height, width, inputs, outputs, kernel, pad, stride, groups;
+    Offset out_height = (height + 2 * pad - kernel) / stride + 1;
+    Offset out_width = (width + 2 * pad - kernel) / stride + 1;
+    Offset pad_above = pad;  // rows from the kernel's first position to the first row of x
+    // Of the whole image, which alone chooses the algorithm.
+    Offset image_height = height;
+    Offset image_out_height = out_height;
+};
+
 struct Layers {
     // out (m, n), in rows of ld floats, = a b + bias; a: (m, k). bias: a row, or null.
     void (*product)(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m,
@@ -100,19 +126,14 @@ struct Layers {
     // y = the cross-correlation of x, with `pad` zeros on each side, at every stride-th pixel, +
     // bias; then max_pool of the size `pool`, unless that is 1; then relu, if `rectify`.
     void (*conv2d)(float* y, std::uint8_t* winner, const float* x, const float* weight,
-                   const float* bias, Offset images, Offset height, Offset width, Offset inputs,
-                   Offset outputs, Offset kernel, Offset pad, Offset stride, Offset groups,
-                   Offset pool, bool rectify);
+                   const float* bias, const ConvolutionShape& shape, Offset pool, bool rectify);
     // rectified: y, if it went through relu; else null.
     void (*conv2d_gradients)(float* dweight, float* dbias, const float* dy,
                              const std::uint8_t* winner, const float* rectified, const float* x,
-                             Offset images, Offset height, Offset width, Offset inputs,
-                             Offset outputs, Offset kernel, Offset pad, Offset stride,
-                             Offset groups, Offset pool);
+                             const ConvolutionShape& shape, Offset pool);
     void (*conv2d_backward)(float* dx, const float* dy, const std::uint8_t* winner,
-                            const float* rectified, const float* weight, Offset images,
-                            Offset height, Offset width, Offset inputs, Offset outputs,
-                            Offset kernel, Offset pad, Offset stride, Offset groups, Offset pool);
+                            const float* rectified, const float* weight,
+                            const ConvolutionShape& shape, Offset pool);
     // y = (x - mean) * inverse * weight + bias. mean, inverse: (images, channels), of the channel's
     // group in this image.
     void (*group_norm)(float* y, float* mean, float* inverse, const float* x, const float* weight,

@@ -14,6 +14,7 @@
 #include <type_traits>
 
 #include "compress.hpp"
+#include "copy.hpp"
 #include "deadline.hpp"
 #include "signature.hpp"
 #include "float_mode.hpp"
@@ -134,12 +135,16 @@ static void run_sparse_steps(const std::array<Address, 4>& tables,
 }
 
 // functions: those of OpenMp, or zeros.
-static void use_functions(int threads, const std::array<Address, 3>& functions, Address owner) {
+static void use_functions(int threads, const std::array<Address, 5>& functions, Address owner,
+                          const std::vector<int>& cpus) {
     using hpcai::cpu::OpenMp;
     const OpenMp openmp{from_python<decltype(OpenMp::parallel)>(functions[0]),
-                        from_python<int (*)()>(functions[1]), from_python<int (*)()>(functions[2]),
+                        from_python<int (*)()>(functions[1]),
+                        from_python<int (*)()>(functions[2]),
+                        from_python<int (*)()>(functions[3]),
+                        from_python<int (*)(int)>(functions[4]),
                         pthread_t(owner)};
-    hpcai::cpu::use_team(threads, openmp);
+    hpcai::cpu::use_team(threads, openmp, cpus);
 }
 
 static nb::tuple string_tuple(std::initializer_list<const char*> all) {
@@ -242,6 +247,7 @@ NB_MODULE(_native, m) {
     m.def("tables", &tables);
     add_codec(m, "encode_wire", &encode_wire);
     add_codec(m, "decode_wire", &decode_wire);
+    add_codec(m, "copy", &copy);
     add_codec(m, "absmax", &absmax);
     add_codec(m, "encode_blocks", &encode_blocks);
     m.def(
@@ -296,6 +302,8 @@ NB_MODULE(_native, m) {
     add_layer(m, "packed_product", &Layers::packed_product);
     add_layer(m, "paged_attention", &Layers::paged_attention);
     add_layer(m, "pruned_product", &Layers::pruned_product);
+    nb::class_<ConvolutionShape>(m, "ConvolutionShape")
+        .def(nb::init<Offset, Offset, Offset, Offset, Offset, Offset, Offset, Offset, Offset>());
     add_layer(m, "conv2d", &Layers::conv2d);
     add_layer(m, "conv2d_gradients", &Layers::conv2d_gradients);
     add_layer(m, "conv2d_backward", &Layers::conv2d_backward);

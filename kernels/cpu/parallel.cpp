@@ -1,5 +1,9 @@
 #include "parallel.hpp"
 
+#include <dirent.h>
+#include <sys/stat.h>
+
+#include <cstdlib>
 #include <exception>
 #include <mutex>
 #include <new>
@@ -11,6 +15,10 @@ namespace hpcai::cpu {
 namespace {
 
 OpenMp openmp;
+// The size of the owner's team, by which a program also limits our own threads.
+std::atomic<int> openmp_threads{kMaxThreads};
+bool is_openmp_started = false;
+nlink_t threads_at_probe = 0;
 Pool pool;
 std::mutex team_in_use;
 thread_local bool is_background = false;
@@ -27,7 +35,7 @@ struct Region {
     const int parts;
     void (*const call)(const void*, int);
     const void* const body;
-    const int most_threads = std::min(parts, thread_count.load());
+    const int most_threads = std::min({parts, thread_count.load(), openmp_threads.load()});
     const FloatMode::Bits mode = FloatMode::current();
     std::atomic<bool> has_failed{false};
     std::exception_ptr error{};
@@ -67,6 +75,45 @@ void run_in_openmp(Region& region) {
     openmp.parallel(task, &region, 0, 0);
 }
 
+bool owns_openmp() { return openmp.parallel && pthread_equal(openmp.owner, pthread_self()); }
+
+void note_openmp_threads() {
+    if (owns_openmp() && openmp.get_max_threads) openmp_threads = openmp.get_max_threads();
+}
+
+constexpr char kThreadsFolder[] = "/proc/self/task";
+
+std::vector<long> threads_of_process() {
+    std::vector<long> ids;
+    if (DIR* const folder = opendir(kThreadsFolder)) {
+        while (const dirent* entry = readdir(folder)) ids.push_back(std::atol(entry->d_name));
+        closedir(folder);
+    }
+    return ids;
+}
+
+// Whether the program has started OpenMP's team. If we did, its forked workers would wait for
+// threads that they do not have. OpenMP cannot be asked, so an empty region shows whether the
+// second thread is new, and a new team is ended at once.
+bool has_started_openmp() {
+    if (is_openmp_started || !openmp.pause_resource_all) return true;
+    struct stat folder;  // it has a link for each thread
+    if (stat(kThreadsFolder, &folder) || folder.st_nlink == threads_at_probe) return false;
+    threads_at_probe = folder.st_nlink;
+    const std::vector<long> before = threads_of_process();
+    if (before.empty()) return false;
+    long second = 0;
+    const auto identify = [](void* id) {
+        if (openmp.get_thread_num() == 1) *static_cast<long*>(id) = syscall(SYS_gettid);
+    };
+    openmp.parallel(identify, &second, 0, 0);
+    if (!second) return false;
+    is_openmp_started = std::find(before.begin(), before.end(), second) != before.end();
+    constexpr int kSoftPause = 1;
+    if (!is_openmp_started) openmp.pause_resource_all(kSoftPause);
+    return is_openmp_started;
+}
+
 // False if this thread cannot have the team now.
 bool try_team(Region& region) {
     if (is_in_region || (is_background && is_computing)) return false;
@@ -74,34 +121,47 @@ bool try_team(Region& region) {
     if (!lock || region.most_threads == 1) return false;
     for (int thread = 0; thread < region.most_threads; ++thread)
         taken[thread].count.store(1, std::memory_order_relaxed);
-    if (!openmp.parallel)
-        run_in_pool(region);
-    else if (pthread_equal(openmp.owner, pthread_self()))
+    if (owns_openmp() && has_started_openmp())
         run_in_openmp(region);
     else
-        return false;
+        run_in_pool(region);
     return true;
 }
 
 // A child has none of the team's threads, and GNU OpenMP would wait for them.
 void forget_team() {
     thread_count = 1;
+    openmp = {};
     new (&pool) Pool;
     new (&team_in_use) std::mutex;
 }
 
 }  // namespace
 
-void use_team(int threads, const OpenMp& runtime) {
+void use_team(int threads, const OpenMp& runtime, const std::vector<int>& cpus) {
     [[maybe_unused]] static const int once = pthread_atfork(nullptr, nullptr, forget_team);
     const std::lock_guard lock(team_in_use);
+    if (runtime.parallel != openmp.parallel) {
+        is_openmp_started = false;
+        threads_at_probe = 0;
+        openmp_threads = kMaxThreads;
+    }
     openmp = runtime;
+    pool.place_on(cpus);
     thread_count = std::clamp(threads, 1, kMaxThreads);
+}
+
+int available_threads() { return is_in_region ? 1 : thread_count.load(); }
+
+void set_computing(bool computing) {
+    note_openmp_threads();
+    is_computing = computing;
 }
 
 void mark_as_background() { is_background = true; }
 
 void run_parts(int parts, void (*call)(const void*, int), const void* body) {
+    note_openmp_threads();
     Region region{parts, call, body};
     if (!try_team(region))
         for (int part = 0; part < parts; ++part) call(body, part);

@@ -1,5 +1,5 @@
 // The one way to run a kernel on a rank's cores. Its *team* of threads is that of OpenMP if the
-// program computes with one, since its idle threads spin on the same cores. Else it is pool.hpp.
+// program has started one, since its idle threads spin on the same cores. Else it is pool.hpp.
 #pragma once
 #include <pthread.h>
 
@@ -7,6 +7,7 @@
 #include <atomic>
 #include <cstddef>
 #include <utility>
+#include <vector>
 
 namespace hpcai::cpu {
 
@@ -17,6 +18,9 @@ struct OpenMp {
                      unsigned flags) = nullptr;
     int (*get_thread_num)() = nullptr;
     int (*get_num_threads)() = nullptr;
+    // Without these two, the team counts as started and as large enough.
+    int (*get_max_threads)() = nullptr;
+    int (*pause_resource_all)(int kind) = nullptr;
     // Only this thread may use it. Another would get a second team, which slows down the first.
     pthread_t owner{};
 };
@@ -24,12 +28,17 @@ struct OpenMp {
 constexpr int kMaxThreads = 256;
 
 // Kernels take up to so many threads from now on. A forked child has one.
-void use_team(int threads, const OpenMp& openmp = {});
+// cpus: the processors of our own threads; if empty, those of the thread that starts them.
+void use_team(int threads, const OpenMp& openmp = {}, const std::vector<int>& cpus = {});
 inline std::atomic<int> thread_count{1};
+
+// thread_count, but 1 within a part of a kernel.
+int available_threads();
 
 // While the program computes, a thread that runs its collectives in the background leaves it the
 // team.
 inline std::atomic<bool> is_computing{false};
+void set_computing(bool computing);
 void mark_as_background();
 
 void run_parts(int parts, void (*call)(const void* body, int part), const void* body);
@@ -90,6 +99,20 @@ __attribute__((always_inline)) inline void parallel_for(std::size_t count, std::
                                                         const Body& body) {
     if (count * item_bytes < kShortestParallel) return body(std::size_t(0), count);
     parallel_for(count, item_bytes, 0, Body(body));
+}
+
+// As parallel_for, for a sum of so many arrays, whose work grows with their number.
+template <class Body>
+__attribute__((always_inline)) inline void parallel_sum(std::size_t count, std::size_t item_bytes,
+                                                        int arrays, const Body& body) {
+    const std::size_t work_bytes = item_bytes * unsigned(arrays + 1) / 2;
+    if (arrays <= 2 || count * work_bytes < kShortestParallel)
+        return parallel_for(count, item_bytes, body);
+    const int parts = parts_for(count, work_bytes);
+    run_parts(parts, [=](int part) {
+        const auto [first, end] = cut(count, 1024 / item_bytes, parts, part);
+        body(first, end - first);
+    });
 }
 
 // x + offset, for an array that may be null.

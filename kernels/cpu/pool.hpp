@@ -1,4 +1,4 @@
-// Threads of our own, for a program without OpenMP (parallel.hpp). They start at their
+// Threads of our own, where OpenMP has none to lend (parallel.hpp). They start at their
 // first use, take no signals, and never end.
 #pragma once
 #include <linux/futex.h>
@@ -39,6 +39,12 @@ public:
             while (workers_[i].state != IDLE) sched_yield();
     }
 
+    // Threads that start from now on run on these processors; if there are none, on the caller's.
+    void place_on(const std::vector<int>& cpus) {
+        CPU_ZERO(&cpus_);
+        for (const int cpu : cpus) CPU_SET(cpu, &cpus_);
+    }
+
 private:
     enum State { IDLE, ASKED, BUSY };
     struct alignas(128) Worker {
@@ -56,7 +62,7 @@ private:
         pthread_sigmask(SIG_SETMASK, &blocked, &before);
         try {
             for (; started_ < threads; ++started_)
-                std::thread(&Pool::work, this, started_).detach();
+                std::thread(&Pool::work, this, started_, cpus_).detach();
         } catch (const std::exception&) {
             started_ = kMaxThreads;  // as under ulimit -u; the caller stands in
         }
@@ -71,7 +77,8 @@ private:
         state.store(IDLE, std::memory_order_release);
     }
 
-    void work(int thread) {
+    void work(int thread, cpu_set_t cpus) {
+        if (CPU_COUNT(&cpus)) sched_setaffinity(0, sizeof cpus, &cpus);
         pthread_setname_np(pthread_self(), "hpcai kernels");
         for (;;) {
             const std::uint32_t seen = calls_;
@@ -98,6 +105,7 @@ private:
     }
 
     Worker workers_[kMaxThreads];
+    cpu_set_t cpus_{};
     std::atomic<std::uint32_t> calls_{0}, sleepers_{0};
     std::atomic<int> callers_core_{-1};
     Task task_ = nullptr;

@@ -21,10 +21,10 @@ thread_local KeptMemory<float> scratch_filters, scratch_inputs, scratch_products
 // The choice depends on the shape of one image alone, so that its results are the same in any batch
 // and any run.
 bool prefers_winograd(const Convolution& c) {
-    const Offset tiles = ((c.out_height + 1) / 2) * ((c.out_width + 1) / 2);
+    const Offset tiles = ((c.image_out_height + 1) / 2) * ((c.out_width + 1) / 2);
     return c.kernel == 3 && c.stride == 1 && c.groups == 1 && c.inputs % kLane == 0 &&
            c.outputs % kLane == 0 && larger(c.inputs, c.outputs) <= kMaxChannels && tiles >= 4 &&
-           5 * tiles <= 2 * c.pixels;
+           5 * tiles <= 2 * c.image_out_height * c.out_width;
 }
 
 // A matrix (rows, columns) for each of the 16 elements. A cache line between them keeps them in
@@ -112,7 +112,7 @@ struct Tiles {
         : down((c.out_height + 1) / 2),
           across((c.out_width + 1) / 2),
           images_per_pass(larger<Offset>(smaller(kTiles / (down * across), c.images), 1)),
-          window(c.height, c.width, c.inputs, -c.pad, 2 * down + 2, 2 * across + 2,
+          window(c.height, c.width, c.inputs, -c.pad_above, -c.pad, 2 * down + 2, 2 * across + 2,
                  images_per_pass) {}
 
     // Call visit(first, end) for each block of the tiles of `count` images.

@@ -16,7 +16,7 @@ from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
-from hpcai.comm.launch import host
+from hpcai.comm.launch import placement
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog.background import Background
 from hpcai.core import memory
@@ -130,7 +130,7 @@ def test_calls_and_bytes_are_those_of_a_real_run(nodes, per_node, flags, monkeyp
     shape = WorldShape(nodes, per_node, nodes * per_node)
     training = f"--batch 60 {flags}"
     options = parse(training.split())
-    monkeypatch.setattr(host, "has_spare_core", lambda: False)
+    monkeypatch.setattr(placement, "has_spare_core", lambda: False)
     row = run(
         f"--nodes {nodes} --ranks-per-node {per_node} --compute-ms 1 --coding-ms 0", training
     )["rows"][0]
@@ -200,7 +200,7 @@ def test_early_buckets_hide_behind_backward(seconds, spare_core, step_s):
 def test_the_cores_of_a_rank_share_its_coding_and_its_folds(run, monkeypatch):
     real = StepRehearsal.trace
     monkeypatch.setattr(StepRehearsal, "trace", lambda *its: with_coding(real(*its), 0.08))
-    monkeypatch.setattr(host, "cores_per_rank", lambda: 2)
+    monkeypatch.setattr(placement, "cores_per_rank", lambda: 2)
     job = "--nodes 2 --ranks-per-node 2 --compute-ms 6 --cores-per-rank"
     rows = [run(f"{job} {cores}", "--compress fp8")["rows"][0] for cores in (2, 8, 64)]
     assert [row["coding_s"] for row in rows] == pytest.approx([0.08, 0.02, 0.01])

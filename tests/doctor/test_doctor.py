@@ -199,12 +199,9 @@ def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_
     if not native.is_native():
         assert "nothing to tune" in out
         return
-    assert [line.split("|")[1].strip() for line in out.splitlines() if line.startswith("| ")] == [
-        "bytes",
-        "16 KiB",
-        "32 KiB",
-        "64 KiB",
-    ]
+    assert out.count("| bytes | segments | cross-memory attach | MPI | choice |") == 1
+    assert out.count("| bytes | segments | cross-memory attach | choice |") == 4
+    assert out.count("| 64 KiB |") == 5
     (kept,) = json.loads((tmp_path / "node.json").read_text()).values()
     assert set(kept) == set(staging.Limits._fields)
     assert all(limit in (0, 1 << 14, 1 << 15, 1 << 16) for limit in kept.values())

@@ -10,7 +10,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.launch import host, launcher
+from hpcai.comm.launch import host, launcher, placement
 from hpcai.comm.launch.host import FabricAdapter
 from hpcai.comm.launch.launcher import Launch
 from hpcai.doctor import __main__ as doctor
@@ -205,10 +205,8 @@ def test_binding(bound, words, ok, ok_on_one_node):
     ],
 )
 def test_each_launcher_has_its_own_words_for_whole_cores(monkeypatch, row, library, command):
-    monkeypatch.setattr(launcher, "launch", lambda: Launch(row.name, 0, 12, 12))
-    assert (
-        site.binding_command(library, NodeCores(cpus=256, threads=2, numa_nodes=8), 12) == command
-    )
+    monkeypatch.setattr(placement, "launch", lambda: Launch(row.name, 0, 12, 12))
+    assert placement.binding_command(library, 256, 2, 12) == command
 
 
 def test_a_small_dev_shm():

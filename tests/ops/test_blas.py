@@ -1,33 +1,79 @@
-"""The threads of numpy's BLAS are a rank's share of the cores, unless the environment says how
-many.
-"""
+"""The threads of numpy's BLAS are a rank's share of the cores, unless someone has set them."""
 
+import importlib.util
+import sys
+
+import pytest
 import threadpoolctl
 
-from hpcai.ops import blas
+from hpcai.core import importing
+from hpcai.ops import blas, pools, threads
 
 
-def test_threads_are_limited_unless_a_variable_sets_them(monkeypatch):
+def counts():
+    return {pool["num_threads"] for pool in blas.pools()}
+
+
+@pytest.fixture(autouse=True)
+def threads_end_with_their_test(monkeypatch):
     for name in blas.THREADS:
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(blas, "threads", None)
-    with threadpoolctl.threadpool_limits(None):  # which gives back what was
-        blas.default_threads(2)
-        assert blas.threads == 2
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    monkeypatch.setattr(pools, "_fit_torch", lambda share: None)
+    with blas.restoring_threads():
         blas.limit_threads(1)
-        assert blas.threads == 1
-        assert {pool["num_threads"] for pool in threadpoolctl.threadpool_info()} <= {1}
-        blas.limit_threads(2)
+        yield
+
+
+@pytest.mark.parametrize(
+    "before, variable, after, kernels",
+    [
+        (8, "", 3, 3),  # a thread for each processor
+        (4, "", 3, 3),  # for each core
+        (9, "", 9, 3),
+        (2, "", 2, 3),
+        (1, "", 1, 3),
+        (8, "OMP_NUM_THREADS", 8, 3),
+        (8, "OPENBLAS_NUM_THREADS", 8, 3),
+        (2, "OPENBLAS_NUM_THREADS", 2, 2),
+        (8, "MKL_NUM_THREADS", 3, 3),
+    ],
+)
+def test_only_a_count_that_blas_has_chosen_is_lowered(
+    monkeypatch, before, variable, after, kernels
+):
+    if "openblas" not in blas.describe():
+        pytest.skip("numpy has another BLAS")
+    if variable:
+        monkeypatch.setenv(variable, str(before))
+    threadpoolctl.threadpool_limits(before, "blas")
+    pools.fit(pools.Share(threads=3, cpus=8, cores=4))
+    assert (counts(), blas.threads, threads.team.threads) == ({after}, after, kernels)
+
+
+def test_one_thread_lasts_for_its_context():
+    blas.limit_threads(2)
+    with blas.one_thread():
+        assert (counts(), blas.threads, threads.team.threads) == ({1}, 1, 1)
+    assert (counts(), blas.threads, threads.team.threads) == ({2}, 2, 2)
+
+
+def test_a_count_that_the_program_sets_meanwhile_is_not_undone():
+    with blas.restoring_threads():
         with blas.one_thread():
-            assert (
-                blas.threads,
-                {pool["num_threads"] for pool in threadpoolctl.threadpool_info()},
-            ) == (1, {1})
-        assert (
-            blas.threads,
-            {pool["num_threads"] for pool in threadpoolctl.threadpool_info()},
-        ) == (2, {2})
-        blas.limit_threads(1)
-        monkeypatch.setenv("MKL_NUM_THREADS", "7")
-        blas.default_threads(3)
-        assert blas.threads == 1, "what the libraries say counts"
+            pass
+        threadpoolctl.threadpool_limits(3, "blas")
+    assert counts() == {3}
+
+
+def test_a_function_follows_the_import_of_a_module_but_not_a_search(tmp_path, monkeypatch):
+    (tmp_path / "late_library.py").write_text("VALUE = 7")
+    monkeypatch.syspath_prepend(tmp_path)
+    seen = []
+    importing.after_import("late_library", lambda: seen.append(sys.modules["late_library"].VALUE))
+    finders = len(sys.meta_path)
+    assert importlib.util.find_spec("late_library")
+    assert not seen
+    __import__("late_library")
+    del sys.modules["late_library"]
+    assert (seen, len(sys.meta_path)) == ([7], finders - 1)

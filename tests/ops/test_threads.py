@@ -9,7 +9,7 @@ import pytest
 
 from hpcai import ops
 from hpcai.core.xp import DTYPES
-from hpcai.ops import blas, native, threads, wire
+from hpcai.ops import native, wire
 from hpcai.reduce.reducers.reproducible import largest_magnitude
 from tests.support import command
 from tests.support.comm.same_bytes import other_mode
@@ -226,16 +226,113 @@ def test_several_callers_share_the_team():
         assert list(callers.map(count_up, (1, 2, 3))) == [{50}, {100}, {150}]
 
 
-def test_kernels_follow_blas_but_stay_within_the_share_of_the_rank(monkeypatch):
-    monkeypatch.setattr(blas, "threads", None)
-    monkeypatch.setenv("OMP_NUM_THREADS", "4")
-    monkeypatch.setattr(blas, "_pools", lambda: [{"num_threads": 4}])
-    with with_threads(1):
-        for share, expected in ((2, 2), (16, 4)):
-            blas.default_threads(share)
-            with blas.one_thread():
-                assert threads.team.threads == 1
-            assert threads.team.threads == expected
+def busiest_thread(call, out):
+    """Return the largest share of `out` that one of 16 threads writes; serial work is the first's."""
+    flat = out.reshape(-1)
+    flat[:] = np.nan
+    writers = np.zeros(flat.size, int)
+    unwritten = np.isnan(flat)
+
+    def look():
+        unwritten[:] = np.isnan(flat)
+
+    def after(thread):
+        writers[unwritten & ~np.isnan(flat)] = thread
+        look()
+
+    with watched_team(16, after, before=look):
+        call()
+    assert not np.isnan(flat).any()
+    return np.bincount(writers).max() / flat.size
+
+
+field, by_field = Random(1, 130, 100, 16), Random(1, 16)
+tiles, field_winners = Random(1, 65, 50, 16), Random(1, 65, 50, 16, dtype="u1", below=4)
+head, head_qkv, head_norms = Random(1003, 40), Random(1003, 120), Random(1, 1, 1003)
+
+ONE_SAMPLE = [
+    ("conv2d_into", tiles, field, filters, channels, 3, 1, 1, 1, 2, field_winners, True),
+    ("conv2d_into", Random(1, 44, 34, 16), field, Random(392, 16), channels, 7, 3, 3, 2),
+    ("conv2d_into", Random(1, 140, 110, 16), field, Random(16, 16), channels, 1, 5, 1),
+    ("conv2d_backward_into", field, tiles, filters, 3, 1, 1, 1, 2, field_winners, tiles),
+    ("conv2d_backward_into", field, Random(1, 44, 34, 16), Random(392, 16), 7, 3, 3, 2),
+    ("conv2d_backward_into", field, Random(1, 33, 25, 16), Random(64, 16), 2, 0, 4),
+    ("max_pool_into", tiles, field_winners, field, 2),
+    (
+        "max_pool_backward_into",
+        field,
+        Random(1, 43, 33, 16),
+        Random(1, 43, 33, 16, dtype="u1", below=9),
+        3,
+    ),
+    ("group_norm_into", field, by_field, by_field, field, channels, channels, 4),
+    ("group_norm_backward_into", field, field, field, by_field, by_field, channels, 4),
+    ("attention_into", head, head_norms, head_qkv, 1),
+    ("attention_backward_into", head_qkv, head, head, head_norms, head_qkv, 1),
+    ("gather_into", Random(1, N), Random(2, N), Random(1, dtype="i64", below=2), 2.0, 1.0),
+    ("mean_squared_error_into", Random(1, N), Random(1, N), Random(1, N, dtype="f64"), 0.5),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ONE_SAMPLE, ids=lambda call: call[0])
+def test_threads_share_one_large_sample(call):
+    assert_same_bytes_on_any_threads(lambda: outcome(*call))
+    name, *described = call
+    rng = np.random.default_rng(0)
+    arguments = [x.draw(rng) if isinstance(x, Random) else x for x in described]
+    assert busiest_thread(lambda: getattr(ops, name)(*arguments), arguments[0]) < 0.25
+
+
+@pytest.mark.parametrize("count", [1, 5])
+@pytest.mark.parametrize("kernel, pad, stride", [(3, 1, 1), (5, 6, 2)])
+def test_bands_of_a_large_image_give_the_results_of_the_reference(count, kernel, pad, stride):
+    rng = np.random.default_rng(0)
+    sides = [((side + 2 * pad - kernel) // stride + 1) // 2 for side in (183, 181)]
+    shapes = (1, 183, 181, 16), (16 * kernel**2, 16), (16,), (1, *sides, 16)
+    arrays = [rng.integers(-3, 4, shape) for shape in shapes]  # so sums are exact, and ties equal
+
+    def results(dtype):
+        x, weight, bias, dy = (array.astype(dtype) for array in arrays)
+        y, dx, dweight, dbias = map(np.empty_like, (dy, x, weight, bias))
+        settings = kernel, pad, stride, 1, 2, np.empty(dy.shape, np.uint8)
+        ops.conv2d_into(y, x, weight, bias, *settings, True)
+        ops.conv2d_backward_into(dx, dy, weight, *settings, y)
+        ops.conv2d_gradients_into(dweight, dbias, dy, x, *settings, y)
+        return y, dx, dweight, dbias
+
+    with with_threads(count):
+        for found, expected in zip(results(np.float32), results(np.float64), strict=True):
+            np.testing.assert_array_equal(found, expected)
+
+
+@pytest.mark.parametrize("dtype", ["f32", "f64"])
+def test_the_squared_errors_of_a_long_row_are_numpys(dtype):
+    rng = np.random.default_rng(0)
+    dy, y, target = (Random(3, N, dtype=name).draw(rng) for name in ("f32", "f32", dtype))
+    total, _ = ops.mean_squared_error_into(dy, y, target, 0.5)
+    errors = y.astype(np.float64) - target
+    np.testing.assert_array_equal(dy, (errors * (1 / N)).astype(np.float32))
+    assert total == pytest.approx(np.square(errors).mean(1).sum(), rel=1e-12)
+
+
+def test_long_rows_are_taken_as_numpy_takes_them():
+    table = Random(4, N, dtype="f64").draw(np.random.default_rng(0))
+    with with_threads(3):
+        np.testing.assert_array_equal(
+            native.take_rows(table, np.array([3, 0, 3])), table[[3, 0, 3]]
+        )
+
+
+def test_a_sum_of_many_short_arrays_is_shared():
+    out, *terms = np.ones((17, 8192), np.float32)
+    addresses = [native.address(term) for term in terms]
+
+    def add():
+        native.fold_ranks_into([native.address(out)], addresses, out.dtype, "sum", 0, out.size)
+
+    assert busiest_thread(add, out) <= 1 / 8
+    assert (out == 16).all()
 
 
 FORKS_AND_SIGNALS = """
@@ -245,9 +342,11 @@ import numpy as np
 from hpcai import ops
 from hpcai.ops import threads
 
-if sys.argv[1] == "torch":
+if sys.argv[1] != "numpy":
     import torch
     torch.set_num_threads(3)
+if sys.argv[1] == "torch at work":
+    torch.ones(1 << 20)  # which starts its team
 threads.limit(3)
 
 def add():
@@ -263,6 +362,8 @@ while len(signals) < 20:
     add()
 signal.setitimer(signal.ITIMER_REAL, 0)
 
+names = [path.read_text() for path in pathlib.Path("/proc/self/task").glob("*/comm")]
+
 for _ in range(5):
     busy = threading.Thread(target=add)
     busy.start()
@@ -275,17 +376,21 @@ for _ in range(5):
     assert os.wait()[1] == 0
     busy.join()
     add()
-names = [path.read_text() for path in pathlib.Path("/proc/self/task").glob("*/comm")]
 print(threads.team, names.count("hpcai kernels\\n"), os.environ["OPENBLAS_THREAD_TIMEOUT"])
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "library, expected", [("numpy", "3 threads 2 20"), ("torch", "3 threads of OpenMP 0 20")]
+    "library, expected",
+    [
+        ("numpy", "3 threads 2 20"),
+        ("torch", "3 threads of OpenMP 2 20"),
+        ("torch at work", "3 threads of OpenMP 0 20"),
+    ],
 )
 def test_teams_survive_forks_and_signals(library, expected):
-    pytest.importorskip(library)
+    pytest.importorskip(library.split()[0])
     variables = command.environment()
     variables.pop("OPENBLAS_THREAD_TIMEOUT")
     program = [sys.executable, "-c", FORKS_AND_SIGNALS, library]

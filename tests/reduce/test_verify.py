@@ -271,7 +271,7 @@ def test_an_error_says_where_the_ranks_run(monkeypatch, ranks, certain, cores, w
 
     host = SimpleNamespace(gethostname=lambda: threading.current_thread().name[-1])
     monkeypatch.setattr(verify, "socket", host)
-    monkeypatch.setattr(verify, "os", SimpleNamespace(sched_getaffinity={0: cores}.get))
+    monkeypatch.setattr(verify.topology, "own_cpus", lambda: cores)
     monkeypatch.setattr(verify, "MAX_NAMED_HOSTS", 2)
     assert backward(3, program) == {f"silent corruption on {who}: x"}
 

@@ -11,7 +11,7 @@ from hpcai.comm import threads
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
-from hpcai.comm.launch import host
+from hpcai.comm.launch import placement
 from hpcai.comm.watchdog.background import Background
 from hpcai.data import sources
 from hpcai.train import buckets
@@ -97,7 +97,7 @@ def test_a_replica_between_nodes_follows_the_tuning(
     tmp_path, tune, monkeypatch, flags, constants, spare_core, nbytes, overlaps
 ):
     tune(constants)
-    monkeypatch.setattr(host, "has_spare_core", lambda: spare_core)
+    monkeypatch.setattr(placement, "has_spare_core", lambda: spare_core)
     replica = replica_of(options(tmp_path, *TWO_LAYERS, *flags.split()))
     assert replica.bucket_bytes == nbytes
     assert len(replica.buckets) == (2 if nbytes <= MIB else 1)

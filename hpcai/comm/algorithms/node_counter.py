@@ -59,6 +59,20 @@ def min_staged_bytes(kind: str, ranks: int) -> int:
     return ranks * halves * SYSTEM_CALL_BYTES
 
 
+def suits_attach(kind: str, domains: Domains) -> bool:
+    """Return whether long arrays of this kind of call can go by cross-memory attach."""
+    if len(domains) > 1:
+        return kind == "alltoall"
+    return len(domains[0]) <= MAX_RANKS_TO_FOLD or kind in ("allgather", "alltoall")
+
+
+def allreduce_segment(nbytes: int, domains: Domains, threads: int) -> int:
+    """Return the bytes of each thread's segments in an all-reduce of f32 through shared memory."""
+    if len(domains) == 1 and len(domains[0]) <= FEW_RANKS:
+        return SEGMENT
+    return _chain_segment(nbytes // threads, len(domains), widens=False)
+
+
 @functools.lru_cache(maxsize=64)
 def polled_flags(domains: Domains) -> int:
     """Return the most flags that a rank polls at one barrier.
@@ -132,8 +146,7 @@ def _barriers_and_system_calls(
         return _chain_barriers(step, len(domains), widens), 0
     if is_symmetric:
         return 2, 0
-    suits_attach = ranks <= MAX_RANKS_TO_FOLD or kind in ("allgather", "alltoall")
-    if suits_attach and nbytes > min_staged_bytes(kind, ranks):
+    if suits_attach(kind, domains) and nbytes > min_staged_bytes(kind, ranks):
         return 2, _system_calls(step, ranks)
     if kind == "allreduce" and ranks > FEW_RANKS:
         return _chain_barriers(step, 1, widens), 0
@@ -149,15 +162,21 @@ def _in_opening(domains: Domains) -> int:
     return max(INLINE, min(REPORTED, LEADER_BYTES // max(map(len, domains))))
 
 
-def _chain_barriers(step: OnNode, domains: int, widens: bool) -> int:
-    nbytes = step.span.nbytes
+def _chain_segment(nbytes: int, domains: int, widens: bool) -> int:
     longest = SEGMENT // (4 if widens else 2)
     segment = BARRIER_BYTES
     while segment < longest and segment**2 * (domains - 1) < BARRIER_BYTES * nbytes:
         segment *= 2
+    return segment
+
+
+def _chain_barriers(step: OnNode, domains: int, widens: bool) -> int:
+    nbytes = step.span.nbytes
     folds = domains if step.kind in ("allreduce", "reduce_scatter") else 0
     relays = not folds or (step.kind == "allreduce" and domains > 1)
-    return ceil_div(nbytes, segment) + folds + relays
+    if folds and nbytes <= SHORT:  # one segment, which the domains fold in turns
+        return 2 + relays
+    return ceil_div(nbytes, _chain_segment(nbytes, domains, widens)) + folds + relays
 
 
 def _system_calls(step: OnNode, ranks: int) -> int:

@@ -203,15 +203,21 @@ class Dispatch:
             kind_code = checks.KINDS.index(kind)
             dtype_code = FOLD_CODES.get(flat.dtype, checks.BYTES)
             divisor = self.size if op == "mean" else 1
-            status = self.memory.native.collective(
-                kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size
-            )
+            work = kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size
+            status = self.memory.native.collective(*work, allows_mpi=algorithm == "auto")
+            if status == node.FOR_MPI:
+                self.run_mpi(flat, op)
+                return
         else:
             status = self.runner.run(key, kind, flat, op, root, algorithm)
         if status:
             self.fail(status, compared)
             self.checked_calls += 1
             self.run(call, flat, outer)
+
+    def run_mpi(self, x: Array, op: str) -> None:
+        """Finish an all-reduce of a contiguous array, which the node has left to MPI."""
+        executors.runner.run_library(self.transport, x.ravel(order="K"), op)
 
     def run_compressed(
         self, call: CallRecord, bucket: CompressedCall, arrays: Buffers, random_key: int

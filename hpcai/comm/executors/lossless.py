@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.base.protocols import Pending, Transport
-from hpcai.comm.launch import host
+from hpcai.comm.launch import placement
 from hpcai.comm.watchdog import background
 from hpcai.core.xp import DTYPES, Array
 from hpcai.ops.lossless import decode_lossless_into, encode_lossless_into, longest_payload
@@ -82,7 +82,7 @@ class LinkCoder:
         frame[:HEADER_BYTES].view(np.int64)[:] = length, itemsize
         self.plain_bytes += raw.size
         self.coded_bytes += HEADER_BYTES + length
-        if background.computing and not host.has_spare_core():
+        if background.computing and not placement.has_spare_core():
             self.hidden_bytes += raw.size
         return self.transport.send(frame[: HEADER_BYTES + length], to, lane)
 

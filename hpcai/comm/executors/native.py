@@ -32,7 +32,7 @@ from hpcai.comm.algorithms.schedule import (
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.checking import checks
 from hpcai.comm.executors.python import LANE, Buffers, Routine
-from hpcai.comm.launch import host
+from hpcai.comm.launch import host, placement
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.mpi import abi
@@ -157,7 +157,7 @@ class NativeExecutor:
             *binding(transport, LANE),
             None if node is None else node.native,
             is_oversubscribed,
-            host.has_spare_core(),
+            placement.has_spare_core(),
         )
         self.native.rank = transport.rank
         self.native.timeout_s = transport.timeout_s

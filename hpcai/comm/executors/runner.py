@@ -162,7 +162,7 @@ class Runner:
             return self._run_long(key, call, x.dtype, algorithm, execute)
         status = execute(checks.digest(key), Way(has_fast_path=algorithm != "mpi"))
         if status == DONE and algorithm == "mpi" and x.size:
-            self._run_library(x, op)
+            run_library(self.transport, x, op)
         return status
 
     def run_compressed(
@@ -299,15 +299,16 @@ class Runner:
             self.executor.native.add_fast_path(digest ^ WITH_OUT, plan.routine, digest)
         self._plans.keep((digest, "out"), plan)
 
-    def _run_library(self, x: Array, op: str) -> None:
-        """Run MPI_Allreduce, and unify NaNs.
 
-        The library may add in another order on each rank, and so produce different NaNs.
-        """
-        assert isinstance(self.transport, MpiTransport)
-        native.in_default_float_mode(self.transport.library_allreduce, x, op)
-        if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
-            native.unify_nans(x)
+def run_library(transport: Transport, x: Array, op: str) -> None:
+    """Run MPI_Allreduce, and unify NaNs.
+
+    The library may add in another order on each rank, and so produce different NaNs.
+    """
+    assert isinstance(transport, MpiTransport)
+    native.in_default_float_mode(transport.library_allreduce, x, op)
+    if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
+        native.unify_nans(x)
 
 
 Build = Callable[[Runner], Schedule]

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import arrival, guest
-from hpcai.comm.launch import host, identity, launcher, mismatch
+from hpcai.comm.launch import host, identity, launcher, mismatch, placement
 from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
@@ -39,7 +39,7 @@ from hpcai.errors import (
     StallError,
     UsageError,
 )
-from hpcai.ops import blas
+from hpcai.ops import pools
 
 if TYPE_CHECKING:
     from hpcai.comm.launch.programs import Program
@@ -84,6 +84,8 @@ class _Job:
     """See the function of this name."""
     aborts = False
     """Whether an uncaught error aborts the job."""
+    placed = False
+    """Whether `_place` has set the threads."""
     prepared = False
     """Whether `_prepare_process` has run."""
 
@@ -102,8 +104,9 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
 
     From here on an uncaught exception ends the job on all ranks, with a traceback that names its
     rank. A rank that ends while others wait for it in a collective causes an error on them. numpy's
-    BLAS uses this rank's share of the cores (unless OMP_NUM_THREADS or its like is set). A later
-    call with the same argument returns the same communicator.
+    BLAS, OpenMP and PyTorch use this rank's share of the cores, unless the program or a variable
+    such as OMP_NUM_THREADS has set their threads. A later call with the same argument returns the
+    same communicator.
 
     Args:
         comm: a communicator of mpi4py or petsc4py, a Fortran handle (int) or a C handle
@@ -257,13 +260,30 @@ def _adopt_world(MPI: Any) -> None:
     launcher.adopt_world(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
 
 
-def _adopt_node(MPI: Any, world: Any) -> None:
-    """Ask MPI for this rank's node. Collective over `world`, a duplicate of MPI_COMM_WORLD."""
-    if ulfm.enabled():  # a failure would not end the split; Open MPI's launcher states the node
+def _place(MPI: Any, mpi_comm: Any, is_world: bool = False) -> None:
+    """Decide this rank's share of the cores, and set its threads, unless that has been done.
+
+    Collective over an mpi4py communicator, before hpcai's own, which depends on the threads.
+    """
+    neighbors = [placement.own_binding()]
+    index = 0
+    if not ulfm.enabled():  # a failure would not end the split; Open MPI's launcher states the node
+        node = MPI.Intracomm(mpi_comm).Split_type(MPI.COMM_TYPE_SHARED)
+        neighbors = node.allgather(neighbors[0])
+        index = node.rank
+        if is_world:
+            launcher.adopt_node(index, node.size)
+        node.Free()
+    if _job.placed:
         return
-    node = world.Split_type(MPI.COMM_TYPE_SHARED)
-    launcher.adopt_node(node.rank, node.size)
-    node.Free()
+    _job.placed = True
+    placed = placement.decide(neighbors, index)
+    share = pools.Share(
+        threads=min(placed.threads, placed.cores),  # or ranks would wait for each other's cores
+        cpus=len(placed.binding.cpus),
+        cores=len(placed.binding.cores),
+    )
+    pools.fit(share._replace(notify=log.notice) if mpi_comm.rank == 0 else share)
 
 
 def position() -> Launch:
@@ -291,12 +311,12 @@ def _start(program: str) -> Communicator:
     else:
         with arrival.of_job(MPI):
             duplicate = MPI.COMM_WORLD.Dup()
-            _adopt_node(MPI, duplicate)
+            _place(MPI, duplicate, is_world=True)
             world = Communicator(first_transport(duplicate))
             world.program_mpi = MPI.COMM_WORLD
             timeouts.start_watchdog(world)
     _install_hooks(world)
-    _prepare_process(world.rank)
+    _prepare_process(world)
     return world
 
 
@@ -311,6 +331,7 @@ def _start_program(MPI: Any, name: str) -> Communicator:
         program_comm = mpi_programs.communicator_of(MPI, found[index])
         names = mpi_programs.gather_names(program_comm, name)
         named_comm = program_comm.Split(names.index(name), program_comm.rank)
+        _place(MPI, program_comm)
         program_comm.Free()
         transport = first_transport(named_comm.Dup())
         transport.family.serve_host()
@@ -330,26 +351,27 @@ def _start_guest(mpi_comm: Any) -> Communicator:
     MPI = library.load()
     _adopt_world(MPI)
     with arrival.of_communicator(MPI, mpi_comm):
+        _place(MPI, mpi_comm)
         comm = guest.make(mpi_comm)
     if not _job.aborts and max(comm.size, MPI.COMM_WORLD.size) > 1:
         _install_guest_hooks(comm.rank, MPI)
-    _prepare_process(comm.rank)
+    _prepare_process(comm)
     return comm
 
 
-def _prepare_process(rank: int) -> None:
-    """Once per process, limit BLAS threads, and warn of missing kernels and unknown variables."""
-    if _job.prepared:
-        return
+def _prepare_process(comm: Communicator) -> None:
+    """Once per process, warn of idle cores, missing kernels and unknown variables, on rank 0."""
+    is_first = not _job.prepared
     _job.prepared = True
-    # so that ranks on a node do not crowd each other out
-    blas.default_threads(host.cores_per_rank())
-    if rank == 0 and not ops.is_native():
+    if not is_first or comm.rank != 0:
+        return
+    if cure := placement.idle_cores(comm.transport.describe()):
+        log.notice(cure)
+    if not ops.is_native():
         log.notice(
             f"the native kernels are not built; numpy folds instead, slower ({ops.remedy()})"
         )
-    if rank == 0:
-        environment.warn_unknown("hpcai")
+    environment.warn_unknown("hpcai")
 
 
 def _check_environment() -> None:

@@ -1,9 +1,8 @@
-"""The host of a process: its addresses, the states of its processes, and its cores per rank."""
+"""The host of a process: its addresses, the states of its processes, and its cores."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import re
 import socket
@@ -13,7 +12,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.comm.launch.launcher import knows_local_size, launch
 from hpcai.comm.launch.processes import ancestors as ancestors
 from hpcai.comm.launch.processes import name as name
 from hpcai.comm.launch.processes import status
@@ -202,17 +200,8 @@ def namespace(kind: str = "pid") -> str:
         return ""
 
 
-def cores_per_rank() -> int:
-    """Return this rank's share of `node_cores`: at least 1, at most the cores it is bound to."""
-    bound = len(os.sched_getaffinity(0))
-    # Without the number of ranks on the node, a binding is the only sign of this rank's share.
-    is_unbound = bound >= (os.cpu_count() or 1)
-    ranks = launch().local_size if knows_local_size() or is_unbound else 1
-    return max(1, min(bound, node_cores() // ranks))
-
-
 def node_cores() -> int:
-    """Return the cores of this node, as limited by the cgroup's cpuset and CPU quota."""
+    """Return the logical processors of this node, within the cgroup's cpuset and CPU quota."""
     return max(1, min([os.cpu_count() or 1, *_cpusets(), *_quotas()]))
 
 
@@ -237,9 +226,3 @@ def _cpusets() -> Iterator[int]:
         for file in ("cpuset.cpus.effective", "cpuset.effective_cpus"):
             if cores := linux.read_cores(group / file):
                 yield len(cores)
-
-
-@functools.cache
-def has_spare_core() -> bool:
-    """Return whether one thread can compute while another polls."""
-    return cores_per_rank() > 1

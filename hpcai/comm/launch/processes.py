@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.core import linux
@@ -32,6 +33,17 @@ def name(pid: int) -> str:
 def words(pid: int, file: str) -> list[str]:
     """Return the words of a process's file in /proc; none if this process may not read it."""
     return linux.read(f"/proc/{pid}/{file}").split("\0")[:-1]
+
+
+def children(pid: int) -> list[int]:
+    """Return the children of a process's threads; none if /proc does not show them."""
+    lists = Path(f"/proc/{pid}/task").glob("*/children")
+    return [int(child) for path in lists for child in linux.read(path).split()]
+
+
+def allowed_cpus(pid: int) -> set[int]:
+    """Return the logical processors on which a process's main thread may run."""
+    return linux.parse_cores(linux.read_field(f"/proc/{pid}/status", "Cpus_allowed_list"))
 
 
 def ancestors(pid: int) -> list[int]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.core import linux
+from hpcai.ops import pools
 
 _SYSTEM = Path("/sys/devices/system")
 
@@ -22,9 +23,28 @@ class Location(NamedTuple):
     numa: int | None
 
 
+def own_cpus() -> frozenset[int]:
+    """Return this process's logical processors, also if OpenMP has bound its main thread."""
+    return pools.bound_cpus() | os.sched_getaffinity(0)
+
+
+def physical_cores(cpus: Iterable[int]) -> frozenset[int]:
+    """Return the physical cores of these logical processors, each by its lowest processor."""
+    core_of: dict[int, int] = {}
+    for cpu in cpus:
+        if cpu not in core_of:
+            siblings = _siblings(cpu)
+            core_of |= dict.fromkeys(siblings, min(siblings))
+    return frozenset(core_of.values())
+
+
+def _siblings(cpu: int) -> set[int]:
+    return linux.read_cores(_SYSTEM / f"cpu/cpu{cpu}/topology/thread_siblings_list") | {cpu}
+
+
 def location(cores: Iterable[int] | None = None) -> Location:
-    """Return the location of these cores; default: those on which the calling thread may run."""
-    bound = set(os.sched_getaffinity(0) if cores is None else cores)
+    """Return the location of these cores; default: those on which this process may run."""
+    bound = set(own_cpus() if cores is None else cores)
     caches = [
         (linux.read(folder / "level"), linux.read_cores(folder / "shared_cpu_list"))
         for folder in _SYSTEM.glob(f"cpu/cpu{min(bound)}/cache/index*")
@@ -45,7 +65,7 @@ def domain(world_rank: int) -> Hashable:
     """
     if (pretended := pretended_domain(world_rank)) is not None:
         return pretended
-    bound = os.sched_getaffinity(0)
+    bound = own_cpus()
     return frozenset(number for number, cores in numa_nodes().items() if cores & bound)
 
 
@@ -66,6 +86,4 @@ def numa_nodes() -> dict[int, set[int]]:
 
 def threads_per_core() -> int:
     """Return the number of logical processors of a core; 1 if Linux does not tell."""
-    core = min(os.sched_getaffinity(0))
-    siblings = linux.read_cores(_SYSTEM / f"cpu/cpu{core}/topology/thread_siblings_list")
-    return len(siblings) or 1
+    return len(_siblings(min(os.sched_getaffinity(0))))

@@ -13,7 +13,7 @@ import queue
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -262,7 +262,7 @@ class OwnBackground(Background):
     _handed_back: list[Callable[[], Any]] | None = None
 
     def take_over(self, handles: Iterable[Any]) -> None:
-        """Run the calls that have not begun on this thread, if only here they get OpenMP's cores.
+        """Run the calls that have not begun on this thread, where they get OpenMP's threads.
 
         handles: the requests or futures of the caller's own calls, which also get their errors.
         While any other call is pending, nothing is taken: its callbacks may depend on the thread.
@@ -313,6 +313,7 @@ Calls = queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None
 
 def _run_calls(calls: Calls) -> None:
     """Run the calls of a Background, without keeping it alive between calls."""
+    threads.use_all_cpus()
     if native.is_native():
         native.kernels().mark_as_background()
     while (entry := calls.get()) is not None:
@@ -437,6 +438,22 @@ def why_abandoned(error: BaseException) -> str:
 def acting_for(thread: threading.Thread) -> threading.Thread:
     """Return the thread on whose behalf `thread` makes calls: itself, unless it is a deputy."""
     return deputies.get(thread, thread)
+
+
+def only_waits() -> None:
+    """Say that the program waits for its background calls, until it starts another."""
+    _set_computing(False)
+
+
+@contextlib.contextmanager
+def waiting() -> Iterator[None]:
+    """Within this context the program only waits for a call, so the background gets its cores."""
+    was_computing = computing
+    only_waits()
+    try:
+        yield
+    finally:
+        _set_computing(was_computing and bool(outstanding))
 
 
 def _set_computing(is_computing: bool) -> None:

@@ -19,6 +19,7 @@ from hpcai.data.loading.columns import MEDIA, BrokenCell, Rows
 from hpcai.data.loading.feed import Share
 from hpcai.data.loading.index import Broken, SourceIndex
 from hpcai.data.loading.reading import INTACT, num_rows, read_block
+from hpcai.ops.threads import use_all_cpus
 
 SAMPLE_RATE = "sample_rate"
 
@@ -186,7 +187,7 @@ class Decoder:
         limit_bytes = max(MIN_AHEAD_BYTES, self.index.format.options.block_limit // 4)
         waiting = collections.deque[Share]()
         started = collections.deque[Future[Decoded]]()
-        pool = ThreadPoolExecutor(workers, "hpcai-decode")
+        pool = ThreadPoolExecutor(workers, "hpcai-decode", use_all_cpus)
         try:
             while True:
                 waiting.extend(itertools.islice(shares, workers + 1 - len(waiting) - len(started)))

@@ -21,6 +21,7 @@ from hpcai.data.loading.formats.format import even_blocks
 from hpcai.data.loading.index import REMOTE_THREADS, Broken, SourceIndex
 from hpcai.data.loading.order import run_bounds
 from hpcai.data.node_cache import once_per_node
+from hpcai.ops.threads import use_all_cpus
 
 TASK_BYTES = 2 << 20
 TASK_BLOCKS = 128
@@ -279,7 +280,7 @@ class ReadAhead:
         self._lock = threading.Lock()
         threads = _prefetch_threads(index)
         self._prefetches = threads > 0
-        self._pool = ThreadPoolExecutor(max(1, threads), "hpcai-read")
+        self._pool = ThreadPoolExecutor(max(1, threads), "hpcai-read", use_all_cpus)
 
     def _divide(self, blocks: Array) -> ReadPlan:
         """Assign the reading of these blocks to the ranks that have the least to read so far."""

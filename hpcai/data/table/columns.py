@@ -5,7 +5,6 @@ The first rows suggest each column's kind, so that numbers are kept as f64 and n
 
 from __future__ import annotations
 
-import os
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from hpcai.comm.launch import topology
 from hpcai.core.memory import available
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
@@ -22,6 +22,7 @@ from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.guess import Guess
 from hpcai.data.table.layout import RowBlock
 from hpcai.errors import DataError
+from hpcai.ops.threads import use_all_cpus
 
 HEAD_ROWS = 20_000
 """At least this many rows suggest the kinds.
@@ -196,11 +197,11 @@ def in_threads(work: Callable[[Any], T], blocks: Iterable[Any], ahead: int = 2) 
     Args:
         ahead: the number of blocks in flight per thread.
     """
-    threads = min(MAX_THREADS, len(os.sched_getaffinity(0)))
+    threads = min(MAX_THREADS, len(topology.own_cpus()))
     if threads == 1:
         yield from map(work, blocks)
         return
-    with ThreadPoolExecutor(threads) as pool:
+    with ThreadPoolExecutor(threads, initializer=use_all_cpus) as pool:
         running = deque[Future[T]]()
         for block in blocks:
             running.append(pool.submit(work, block))

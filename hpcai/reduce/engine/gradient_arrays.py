@@ -19,7 +19,7 @@ from hpcai import ops
 from hpcai.core.text import one_line
 from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
 from hpcai.errors import UsageError
-from hpcai.ops import foreign, native, threads
+from hpcai.ops import foreign, native
 from hpcai.ops.gpu import copy_launches
 from hpcai.reduce.engine.gradient_pytree import MISSING_ADVICE, UNCHANGED_ADVICE
 
@@ -259,7 +259,6 @@ def _torch_views(leaves: list[Any]) -> list[Any] | None:
     """
     if not foreign.is_torch(leaves[0]) or not leaves[0].is_cpu:
         return None
-    threads.follow_torch()
     torch = sys.modules["torch"]
 
     def view(tensor: Any) -> Any:

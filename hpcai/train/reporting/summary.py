@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcai.comm import has_two_levels
+from hpcai.comm.launch import placement
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression
@@ -42,6 +43,7 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
     """
     rows = [
         ("ranks", f"{summary['ranks']}{_mesh_suffix(summary['mesh'])} ({summary['mpi']})"),
+        ("cores", placement.describe(summary["ranks"], summary["threads"])),
         ("parameters", f"{summary['parameters']:,}{_frozen_suffix(summary)}"),
         ("steps", f"{summary['steps']:,}"),
         *_loss_rows(summary),

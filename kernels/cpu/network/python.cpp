@@ -266,7 +266,7 @@ void serve_python(PythonExecutor& executor, unsigned long main_thread, nb::dict 
 }  // namespace
 
 void add_executor(nb::module_& module) {
-    module.def("set_computing", [](bool computing) { is_computing = computing; });
+    module.def("set_computing", &set_computing);
     nb::class_<Compiled>(module, "Routine");
     const auto any = nb::arg().none();
     nb::class_<Mailbox>(module, "Mailbox")

@@ -67,7 +67,8 @@ bool membarrier(int command) { return syscall(SYS_membarrier, command, 0, 0) == 
 }  // namespace
 
 Barrier::Barrier(int rank, int size, Slot* slots, double timeout, bool crowded)
-    : timeout_s(timeout),
+    : predecessors(size, kNobody),
+      timeout_s(timeout),
       rank_(rank),
       size_(size),
       spins_(crowded ? 20 : 100),
@@ -127,6 +128,21 @@ inline bool Barrier::await(int rank, const Word& watched, Word& futex) {
 
 inline bool Barrier::has_passed() { return !(anyone_left() && is_abandoned()) || leave(ABANDONED); }
 
+bool Barrier::pass() {
+    if (!gather(kNoAnnouncement) || (is_tree() && !release(0))) return false;
+    epoch_in_turns_.store(-1, std::memory_order_relaxed);
+    return true;
+}
+
+bool Barrier::await_turn(bool waits) {
+    epoch_in_turns_.store(++epoch_, std::memory_order_relaxed);
+    spins_left_ = spins_;
+    if (const int before = predecessors[rank_]; waits && before != kNobody)
+        if (!await(before, slots_[before].arrivals, slots_[before].arrivals)) return false;
+    --epoch_;  // `pass` counts it
+    return true;
+}
+
 // A flat barrier waits on the announcements, whose cache lines bring all that the ranks must know.
 bool Barrier::gather(int announcement) {
     ++epoch_;
@@ -136,7 +152,10 @@ bool Barrier::gather(int announcement) {
     if (announces)
         mine.announcements[announcement].arrivals.store(epoch_, std::memory_order_release);
     if (is_tree()) {
-        mine.arrivals.store(epoch_, std::memory_order_release);  // the report has the fence
+        if (epoch_in_turns_.load(std::memory_order_relaxed) < 0)
+            mine.arrivals.store(epoch_, std::memory_order_release);  // the report has the fence
+        else
+            publish(mine.arrivals);
         for (const int child : children())
             if (!await(child, slots_[child].report)) return false;
         return true;
@@ -285,10 +304,16 @@ bool Barrier::await_quiet(std::uint32_t epoch, double limit_s) const {
     return true;
 }
 
-// From any thread. Once all ranks have arrived, a rank that holds up the tree is missing.
+// From any thread. A rank that waits for its turn is not missing. Once all ranks have arrived, a
+// rank that holds up the tree is.
 bool Barrier::is_missing(int rank) const {
-    const std::uint32_t epoch = slots_[rank_].arrivals.load(std::memory_order_relaxed);
-    if (!reached(slots_[rank].arrivals, epoch)) return true;
+    const std::int64_t in_turns = epoch_in_turns_.load(std::memory_order_relaxed);
+    const std::uint32_t epoch =
+        in_turns < 0 ? slots_[rank_].arrivals.load(std::memory_order_relaxed) : in_turns;
+    if (!reached(slots_[rank].arrivals, epoch)) {
+        const int before = in_turns < 0 ? kNobody : predecessors[rank];
+        return before == kNobody || reached(slots_[before].arrivals, epoch);
+    }
     return is_tree() && rank != rank_ && holds_up_tree(rank, epoch) && all_reached(epoch);
 }
 

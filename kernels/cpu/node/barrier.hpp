@@ -28,7 +28,7 @@ public:
     bool is_tree() const { return !places_.empty(); }
 
     // Arrive, and wait for all ranks. False: this rank has left, and failure() says why.
-    bool pass() { return gather(kNoAnnouncement) && (!is_tree() || release(0)); }
+    bool pass();
 
     // The steps of `pass`, for the barrier at the start of a call. Arrive with the announcement of
     // this index, and wait for all ranks; in a tree only for the children.
@@ -37,6 +37,12 @@ public:
     bool await_previous();
     // Publish this rank's report, and wait for the verdict with so many bytes of its message.
     bool release(std::size_t message_bytes);
+
+    // Before a `pass`: ranks arrive at that barrier in turns, each after its predecessor, and can
+    // then read what that one wrote. All ranks call it; `waits` is false for one that reads nothing.
+    bool await_turn(bool waits);
+    // For each rank its predecessor, or kNobody. Equal on all ranks.
+    Ranks predecessors;
 
     const Ranks& children() const { return places_[rank_].children; }
     // The group of a leader; empty for other ranks.
@@ -119,6 +125,8 @@ private:
     Slot* const slots_;
     std::uint32_t epoch_;  // the number of the last barrier; it wraps
     int spins_left_ = 0;   // in that barrier
+    // From await_turn to the end of its barrier: the barrier's number. Else -1.
+    std::atomic<std::int64_t> epoch_in_turns_{-1};
     std::vector<Place> places_;
     Ranks group_;
     int root_ = kNobody;

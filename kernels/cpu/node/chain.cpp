@@ -8,13 +8,18 @@ namespace {
 // bytes that a core passes through the chain in the time of a barrier
 constexpr std::size_t kBarrierBytes = 4096;
 
+bool is_short_sum(const Work& work) { return work.reduces() && work.bytes() <= kShort; }
+
 // Short segments take more barriers, and long ones keep the later domains waiting. The sum of both
 // times is least at sqrt(threads * kBarrierBytes * bytes / hops).
-std::size_t segment_bytes_for(const Work& work, int domains, std::size_t threads) {
-    const std::size_t longest = threads * (work.widens() ? kSegment / 4 : kSegment / 2);
+std::size_t segment_bytes_for(const Work& work, int domains, const Ring& ring) {
+    const std::size_t threads = ring.width();
+    const std::size_t room = work.widens() ? kSegment / 4 : kSegment / 2;
+    const std::size_t longest =
+        threads * (work.kind == ALLREDUCE ? std::min(room, ring.longest_segment) : room);
     const auto hops = std::size_t(domains - 1);
     const std::size_t shortest = threads * kBarrierBytes;
-    std::size_t bytes = shortest;
+    std::size_t bytes = is_short_sum(work) ? kShort : shortest;
     while (bytes < longest && bytes * bytes * hops < shortest * work.bytes()) bytes *= 2;
     return std::min(bytes, (work.bytes() + kLine - 1) / kLine * kLine);
 }
@@ -35,8 +40,10 @@ void around(Range range, Range gap, Use use) {
 
 void Chain::prepare(const Work& work, std::ptrdiff_t stride) {
     position_ = int(std::find(neighbors().begin(), neighbors().end(), rank_) - neighbors().begin());
+    in_turns_ = is_short_sum(work) && domains_.count() > 1;
+    parts_ = in_turns_ ? domains_.smallest() : int(neighbors().size());
     stride_ = stride;
-    segment_bytes_ = segment_bytes_for(work, domains_.count(), ring_.width());
+    segment_bytes_ = segment_bytes_for(work, domains_.count(), ring_);
     tick_bytes_ = segment_bytes_ * (work.widens() ? 3 : 2);
     writes_ = ring_.next(tick_bytes_);
 }
@@ -54,20 +61,20 @@ bool Chain::run(const Work& work, std::ptrdiff_t stride, bool has_started) {
         if (!barrier_.pass()) return false;
     }
     const std::size_t segments = (work.bytes() + segment_bytes_ - 1) / segment_bytes_;
-    const int folds = work.reduces() ? domains_.count() : 0;
+    const int folds = work.reduces() ? delay(domains_.count() - 1) + 1 : 0;
     const bool relays = !work.reduces() || (work.kind == ALLREDUCE && domains_.count() > 1);
     const std::size_t last = segments + folds + relays;
     for (std::size_t number = 1;; ++number) {
         reads_ = writes_;
         ring_.advance(tick_bytes_);
         writes_ = ring_.next(tick_bytes_);
-        tick(work, number);
+        if (!tick(work, number)) return false;
         if (number == last) return true;
         if (!barrier_.pass()) return false;
     }
 }
 
-void Chain::tick(const Work& work, std::size_t number) {
+bool Chain::tick(const Work& work, std::size_t number) {
     // The segment that entered the chain so many ticks ago; empty if there is none.
     const auto segment = [&](std::size_t age) {
         if (age > number) return Range{};
@@ -77,16 +84,21 @@ void Chain::tick(const Work& work, std::size_t number) {
     if (!work.reduces()) {
         put(work, segment(0));
         relay(work, segment(1));
-        return get(work, segment(2), relayed(reads_));
+        get(work, segment(2), relayed(reads_));
+        return true;
     }
     const int last = domains_.count() - 1;
-    put(work, segment(domain()));
-    fold(work, segment(domain() + 1));
+    const int finished = delay(last) + 2;
+    put(work, segment(delay(domain())));
+    if (!fold(work, segment(delay(domain()) + 1))) return false;
     // A relay serves only bytes that several ranks read from another domain.
-    if (work.kind == REDUCE_SCATTER || domain() == last || neighbors().size() == 1)
-        return get(work, segment(last + 2), sums(last, reads_));
-    relay(work, segment(last + 2));
-    get(work, segment(last + 3), relayed(reads_));
+    if (work.kind == REDUCE_SCATTER || domain() == last || neighbors().size() == 1) {
+        get(work, segment(finished), sums(last, reads_));
+    } else {
+        relay(work, segment(finished));
+        get(work, segment(finished + 1), relayed(reads_));
+    }
+    return true;
 }
 
 void Chain::put(const Work& work, Range segment) const {
@@ -98,19 +110,23 @@ void Chain::put(const Work& work, Range segment) const {
     if (const auto [from, to] = overlap(segment, work.sent_by(rank_)); from < to) copy_in(from, to);
 }
 
-void Chain::fold(const Work& work, Range segment) {
+bool Chain::fold(const Work& work, Range segment) {
     const auto [from, to] = part_of(segment);
-    if (from == to) return;
+    if (in_turns_ && segment.first < segment.second && !barrier_.await_turn(from < to))
+        return false;
+    if (from == to) return true;
     const bool is_last = domain() == domains_.count() - 1;
     const std::size_t offset = from - segment.first;
     const std::size_t partial_offset = work.widens() ? 2 * offset : offset;
     int count = 0;
-    if (domain() > 0) operands_[count++] = sums(domain() - 1, reads_) + partial_offset;
+    if (domain() > 0)
+        operands_[count++] = sums(domain() - 1, in_turns_ ? writes_ : reads_) + partial_offset;
     for (const int r : neighbors())
         operands_[count++] = r == rank_ ? work.x + from : input(work, r, segment, from);
     unsigned char* const out = sums(domain(), writes_) + (is_last ? offset : partial_offset);
     work.fold_link(out, operands_.data(), count, (to - from) / work.itemsize, domain() == 0,
                    is_last);
+    return true;
 }
 
 void Chain::relay(const Work& work, Range segment) const {
@@ -142,7 +158,7 @@ void Chain::get(const Work& work, Range segment, const unsigned char* finished) 
 // segment.
 Range Chain::part_of(Range segment) const {
     const std::size_t lines = (segment.second - segment.first + kLine - 1) / kLine;
-    const auto [from, to] = chunk(lines, int(neighbors().size()), position_);
+    const auto [from, to] = chunk(lines, parts_, position_);
     return {std::min(segment.first + from * kLine, segment.second),
             std::min(segment.first + to * kLine, segment.second)};
 }

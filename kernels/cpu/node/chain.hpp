@@ -8,6 +8,9 @@
 //
 // A tick does each step on a different segment, so all domains work at once. What a tick writes,
 // the next one reads. No rank writes another rank's array.
+//
+// A short sum is a single segment, which would wait for a barrier in each domain. So all domains
+// fold it in one tick, *in turns*: a rank waits only for the one whose part it continues.
 #pragma once
 #include "domains.hpp"
 #include "ring.hpp"
@@ -31,9 +34,9 @@ public:
 
 private:
     void prepare(const Work& work, std::ptrdiff_t stride);
-    void tick(const Work& work, std::size_t number);
+    bool tick(const Work& work, std::size_t number);
     void put(const Work& work, Range segment) const;
-    void fold(const Work& work, Range segment);
+    bool fold(const Work& work, Range segment);
     void relay(const Work& work, Range segment) const;
     void get(const Work& work, Range segment, const unsigned char* finished) const;
 
@@ -41,6 +44,8 @@ private:
     const unsigned char* input(const Work& work, int rank, Range segment, std::size_t at) const;
     unsigned char* sums(int domain, std::size_t tick_offset) const;
     unsigned char* relayed(std::size_t tick_offset) const;
+    // How many ticks after the first domain this one folds a segment.
+    int delay(int domain) const { return in_turns_ ? 0 : domain; }
     int domain() const { return domains_.of[rank_]; }
     const Ranks& neighbors() const { return domains_.ranks[domain()]; }
 
@@ -51,7 +56,9 @@ private:
     std::vector<const void*> operands_;
 
     // Of the running call.
+    bool in_turns_ = false;
     int position_ = 0;  // of this rank in its domain
+    int parts_ = 0;     // of a segment, for the first ranks of the domain
     std::ptrdiff_t stride_ = 0;
     std::size_t segment_bytes_ = 0;
     std::size_t tick_bytes_ = 0;  // what a tick takes of each ring: a segment, then its sums

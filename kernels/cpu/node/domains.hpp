@@ -1,5 +1,6 @@
 // The NUMA domains of a node's ranks, as hpcai/comm/base/domains.py finds them.
 #pragma once
+#include <algorithm>
 #include <numeric>
 #include <vector>
 
@@ -23,6 +24,22 @@ struct Domains {
     }
 
     int count() const { return int(ranks.size()); }
+
+    // The number of ranks in the smallest domain.
+    int smallest() const {
+        std::size_t fewest = order.size();
+        for (const Ranks& list : ranks) fewest = std::min(fewest, list.size());
+        return int(fewest);
+    }
+
+    // For each rank, the rank at its position in the previous domain; -1 without one in all domains.
+    Ranks predecessors() const {
+        Ranks before(order.size(), -1);
+        for (int domain = 1; domain < count(); ++domain)
+            for (int position = 0; position < smallest(); ++position)
+                before[ranks[domain][position]] = ranks[domain - 1][position];
+        return before;
+    }
 
     std::vector<Ranks> ranks;  // of each domain
     std::vector<int> of;       // the domain of each rank

@@ -2,10 +2,11 @@
 // path that fits:
 //
 //   arrays                                      path           file        barriers in all
+//   private sums that were tuned so (c)         MPI            Python      1
 //   all-reduce up to 32 bytes; in a tree 512    FOLD_INLINE    node.cpp    1
 //   private all-reduce up to unshared_bytes     STAGE          ring.cpp    1
 //   in several NUMA domains, but all-to-all;    CHAIN          chain.cpp   1 per segment and
-//     reduce-scatter with few owners                                         domain
+//     reduce-scatter with few owners                                         domain (d)
 //   symmetric on all ranks, over 512 bytes      WORK_IN_PLACE  heap.cpp    2
 //   over staged_bytes and 8 KiB (a)             ATTACH         attach.cpp  2
 //   all-reduce of more than 3 ranks             CHAIN          chain.cpp   1 per segment, and 1
@@ -20,11 +21,14 @@
 //
 // (a) With more than 16 ranks only all-gather and all-to-all.
 // (b) All-gather and broadcast: 1 per peer and 16 MiB.
+// (c) Of f32 and f64. MPI has no 16-bit floats, and `reproducible` sums integers.
+// (d) Sums of up to 8 KiB: at most 3 in all.
 //
 // A Fetch takes STAGE if its pieces are short or a broadcast of its longest offer would (with one
 // reader: of all offers), else ATTACH.
-// Waits beyond a microsecond make system calls on every path. All paths fold in Domains::order, and
-// so give the same bytes. hpcai/comm/algorithms/node_counter.py counts their work.
+// Waits beyond a microsecond make system calls on every path. All paths but MPI fold in
+// Domains::order, and so give the same bytes.
+// hpcai/comm/algorithms/node_counter.py counts their work.
 #include "node.hpp"
 
 #include <cstring>
@@ -69,6 +73,7 @@ void Node::arrange(const std::vector<Ranks>& lists, const Ranks& parents,
                    const std::vector<Ranks>& groups) {
     domains = Domains(lists);
     barrier.arrange(parents, groups);
+    barrier.predecessors = domains.predecessors();
     inline_bytes_ = groups.empty() ? kInline : kReported;
     for (const Ranks& group : groups)
         inline_bytes_ = std::clamp(kLeaderBytes / group.size(), kInline, inline_bytes_);
@@ -163,6 +168,7 @@ Status Node::run(const Work& work, const std::int64_t* key) {
     const Agreement agreed = agreement();
     switch (const Path path = choose(work, agreed)) {
         case NOTHING: return agreed.same_call ? DONE : MISMATCH;
+        case MPI: return FOR_MPI;
         case FOLD_INLINE: fold_inline(work); return DONE;
         case STAGE: return ring.run(work, agreed.none_symmetric) ? DONE : barrier.failure();
         case CHAIN: {
@@ -218,6 +224,12 @@ inline Agreement Node::agreement() const {
     return barrier.is_tree() ? barrier.verdict().agreement : compare();
 }
 
+inline bool Node::prefers_mpi(const Work& work) const {
+    if (!mpi_sizes || !work.allows_mpi || work.kind != ALLREDUCE || work.op != SUM) return false;
+    if (work.type != F32 && work.type != F64) return false;
+    return mpi_sizes >> (64 - __builtin_clzll(work.bytes() - 1)) & 1;
+}
+
 // In an all-to-all each byte has one reader, and crosses between domains once on every path.
 inline bool Node::needs_chain(const Work& work) const {
     if (domains.count() > 1) return work.kind != ALLTOALL;
@@ -226,6 +238,7 @@ inline bool Node::needs_chain(const Work& work) const {
 
 inline Node::Path Node::private_path(const Work& work) const {
     if (work.n == 0) return NOTHING;
+    if (prefers_mpi(work)) return MPI;
     if (work.kind == ALLREDUCE && work.bytes() <= inline_bytes_) return FOLD_INLINE;
     if (work.kind == ALLREDUCE && work.bytes() <= unshared_bytes) return STAGE;
     if (needs_chain(work)) return CHAIN;

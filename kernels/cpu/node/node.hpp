@@ -41,6 +41,9 @@ public:
     // Up to so many bytes, kShort at most, each rank folds a whole all-reduce: it reads P - 1
     // arrays instead of 2, and saves barriers. Equal on all ranks.
     std::size_t unshared_bytes = kShort;
+    // Bit k: MPI sums private arrays of up to 2**k bytes faster, and longer than half of that. Equal
+    // on all ranks.
+    std::uint64_t mpi_sizes = 0;
     // For benchmarks, equal on all ranks: false skips the comparison of calls.
     bool checks = true;
     // Seconds for which a rank that leaves a call waits for ranks that work in its array.
@@ -50,7 +53,7 @@ public:
     bool must_keep_array = false;
 
 private:
-    enum Path { NOTHING, FOLD_INLINE, STAGE, CHAIN, WORK_IN_PLACE, ATTACH };
+    enum Path { NOTHING, FOLD_INLINE, STAGE, CHAIN, WORK_IN_PLACE, ATTACH, MPI };
 
     Status run(const Work& work, const std::int64_t* key);
     Status run(const Fetch& fetch, const std::int64_t* key);
@@ -64,6 +67,7 @@ private:
     Announcement& announced(int r) const { return slots_[r].announcements[turn()]; }
     Agreement compare() const;
     Agreement agreement() const;
+    bool prefers_mpi(const Work& work) const;
     bool needs_chain(const Work& work) const;
     Path private_path(const Work& work) const;
     Path choose(const Work& work, Agreement agreement) const;

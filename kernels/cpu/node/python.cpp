@@ -108,6 +108,7 @@ Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
     PlainCall call;
     if (!read_plain_call(node.caller, node.rank, node.size, arguments, call)) return NOT_HERE;
     ++node.fast_calls;
+    call.work.allows_mpi = true;
     const bool works_in_out = call.source && !call.work.out;
     return run(node, call.work, call.key, arguments[works_in_out ? 4 : 1],
                works_in_out ? call.source : nullptr);
@@ -117,7 +118,7 @@ Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
 // 0. owner_ranks: as in Work, or empty.
 int collective(PythonNode& node, int kind, int type, int op, long divisor, int root,
                nb::handle array, std::vector<std::int64_t> key, int owners, Address out,
-               std::vector<std::int64_t> owner_ranks) {
+               std::vector<std::int64_t> owner_ranks, bool allows_mpi) {
     if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
     auto* x = reinterpret_cast<PyArrayObject*>(array.ptr());
     const Work work{Kind(kind),
@@ -132,7 +133,8 @@ int collective(PythonNode& node, int kind, int type, int op, long divisor, int r
                     std::size_t(PyArray_ITEMSIZE(x)),
                     owners,
                     reinterpret_cast<unsigned char*>(out),
-                    owner_ranks.empty() ? nullptr : owner_ranks.data()};
+                    owner_ranks.empty() ? nullptr : owner_ranks.data(),
+                    allows_mpi};
     key.resize(kKey);
     return run(node, work, key.data(), array.ptr());
 }
@@ -336,7 +338,7 @@ void add_node(nb::module_& module) {
         .def_prop_ro("try_fast_path", &bind_fast_path<N, try_fast_path>)
         .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
              nb::arg(), nb::arg(), nb::arg(), nb::arg("out") = 0,
-             nb::arg("owner_ranks") = std::vector<std::int64_t>())
+             nb::arg("owner_ranks") = std::vector<std::int64_t>(), nb::arg("allows_mpi") = false)
         .def("agree", &agree)
         .def("fetch", &fetch)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())
@@ -345,6 +347,12 @@ void add_node(nb::module_& module) {
         .def_rw("checks", &N::checks)
         .def_rw("attaches", &N::attaches)
         .def_rw("staged_bytes", &N::staged_bytes)
+        .def_rw("mpi_sizes", &N::mpi_sizes)
+        .def_prop_rw(
+            "longest_segment", [](N& node) { return node.ring.longest_segment; },
+            [](N& node, std::size_t bytes) {
+                node.ring.longest_segment = std::clamp(bytes, kShort, kSegment);
+            })
         .def_rw("grace_s", &N::grace_s)
         .def("probe_attach", [](N& node) { return node.attach.probe(); })
         .def("add_block",

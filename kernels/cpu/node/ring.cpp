@@ -45,6 +45,17 @@ void copy_claiming(unsigned char* out, const unsigned char* x, std::size_t bytes
     });
 }
 
+// Call body(rank) for all ranks, for each of which it copies so many bytes. With more ranks than
+// threads the copies are too short to share, so each thread takes some ranks.
+template <class Body>
+void for_each_rank(int ranks, std::size_t bytes, const Body& body) {
+    const auto of_ranks = [&](std::size_t first, std::size_t count) {
+        for (std::size_t r = first; r < first + count; ++r) body(int(r));
+    };
+    if (ranks <= 2 || ranks < thread_count) return of_ranks(0, ranks);
+    parallel_for(ranks, bytes, of_ranks);
+}
+
 // bytes that are copied one way before the other way has its turn
 constexpr std::size_t kTurn = 512;
 
@@ -176,6 +187,7 @@ bool Ring::gather_both_ways(const Work& work, bool has_first) {
 std::size_t Ring::step_of_thread(const Work& work) const {
     if (size_ == 2 && work.owners == 1 && work.scatters()) return kOneWay;
     if (work.scatters()) return kSegment / unsigned(size_) / kLine * kLine;
+    if (work.kind == ALLREDUCE) return longest_segment;
     if (size_ > 2) return kSegment;
     if (work.kind == BROADCAST) return kSegment / 4;
     return work.kind == ALLGATHER && both_ways ? kSegment / 2 : kSegment;
@@ -235,11 +247,11 @@ void Ring::put(const Work& work, std::size_t at) {
     const std::size_t bytes_per_rank = bytes / unsigned(size_);
     unsigned char* mine = segment(rank_, bytes);
     if (work.scatters()) {
-        for (int r = 0; r < size_; ++r)
+        return for_each_rank(size_, bytes_per_rank, [&](int r) {
             if (auto [from, to] = work.part(r); r != rank_ && from + at < to)
                 copy(mine + r * bytes_per_rank, work.x + from + at,
                      std::min(bytes_per_rank, to - from - at));
-        return;
+        });
     }
     auto [from, to] = work.sent_by(rank_);
     from = std::min(from + at, to);
@@ -251,10 +263,10 @@ void Ring::put(const Work& work, std::size_t at) {
 void Ring::copy_out(const Work& work, std::size_t at) {
     const std::size_t bytes = segment_bytes(work, at);
     const std::size_t bytes_per_rank = bytes / unsigned(size_);
-    for (int ahead = 1; ahead < size_; ++ahead) {
+    for_each_rank(size_, work.kind == ALLTOALL ? bytes_per_rank : 0, [&](int ahead) {
         const int r = work.peer(ahead);
         auto [from, to] = work.kind == ALLTOALL ? work.part(r) : work.sent_by(r);
-        if (from + at >= to) continue;
+        if (r == rank_ || from + at >= to) return;
         const unsigned char* theirs =
             segment(r, bytes) + (work.kind == ALLTOALL ? rank_ * bytes_per_rank : 0);
         const std::size_t count = std::min(step(work), to - from - at);
@@ -262,7 +274,7 @@ void Ring::copy_out(const Work& work, std::size_t at) {
             copy_claiming(work.x + from + at, theirs, count);
         else
             copy(work.x + from + at, theirs, count);
-    }
+    });
 }
 
 // Each rank folds all that it gets: the whole segment of an all-reduce.

@@ -44,6 +44,10 @@ public:
     // pays on AMD's processors. Equal on all ranks.
     bool both_ways = on_amd();
 
+    // The bytes of an all-reduce's segment for each thread, at most: a power of two from kShort on.
+    // Equal on all ranks.
+    std::size_t longest_segment = kSegment;
+
     // The chain uses the rings of more than two ranks too.
     unsigned char* of(int rank) const { return rings_ + rank * stride_; }
     std::size_t width() const { return width_; }

@@ -13,7 +13,7 @@ void Work::fold_link(void* result, const void* const* operands, int count, std::
         fold_ranks(type, op, &result, 1, operands, count, by, 0, length);
         return;
     }
-    parallel_for(length, 4, [&](std::size_t first, std::size_t part_length) {
+    parallel_sum(length, 4, count, [&](std::size_t first, std::size_t part_length) {
         constexpr std::size_t kTile = 2048;
         float tile[kTile];
         for (std::size_t at = first, end = first + part_length; at < end; at += kTile) {

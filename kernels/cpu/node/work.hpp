@@ -29,7 +29,8 @@ enum Kind : int { HPCAI_KINDS(HPCAI_MEMBER) kKinds };
     EACH(INTERRUPTED) /* a signal handler raised an exception */                      \
     EACH(NESTED)      /* a signal handler made this call within another */            \
     EACH(LINK_FAILED) /* a message to or from another node failed */                  \
-    EACH(COUNTED)     /* the counts of an uneven call have traveled, but not its data */
+    EACH(COUNTED)     /* the counts of an uneven call have traveled, not its data */  \
+    EACH(FOR_MPI)     /* the calls agree, and MPI_Allreduce is to do the work */
 enum Status : int { HPCAI_STATUSES(HPCAI_MEMBER) };
 
 // A call in numbers, as `key` in hpcai/comm/checking/checks.py makes them.
@@ -86,6 +87,8 @@ struct Work {
     unsigned char* out = nullptr;
     // the ranks that have chunks, ascending; null if they are the first ranks
     const std::int64_t* owner_ranks = nullptr;
+    // the caller can pass the work on to MPI; equal on all ranks
+    bool allows_mpi = false;
 
     std::size_t bytes() const { return n * itemsize; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }

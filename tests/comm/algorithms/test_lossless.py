@@ -286,9 +286,9 @@ def test_the_codec_runs_while_the_link_is_slow_and_the_arrays_become_shorter(
 def test_the_codec_pauses_if_the_program_computes_on_the_core_of_the_transfers(trials, monkeypatch):
     trials.append(0.85)
     monkeypatch.setattr(background, "computing", True)
-    monkeypatch.setattr(lossless.host, "has_spare_core", lambda: True)
+    monkeypatch.setattr(lossless.placement, "has_spare_core", lambda: True)
     assert threads.run(2, calls_coded, ["normal"] * 9)[0] == [True] * 9
-    monkeypatch.setattr(lossless.host, "has_spare_core", lambda: False)
+    monkeypatch.setattr(lossless.placement, "has_spare_core", lambda: False)
     assert threads.run(2, calls_coded, ["normal"] * 9)[0] == [True] * 4 + [False] * 4 + [True]
 
 

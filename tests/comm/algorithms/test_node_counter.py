@@ -42,6 +42,14 @@ def test_an_allreduce_of_128_ranks_crosses_each_link_once_each_way(placement, co
         assert work.system_calls == 0
 
 
+@pytest.mark.parametrize("count", [1, 2, 8])
+@pytest.mark.parametrize("is_symmetric", [False, True])
+def test_up_to_8_kib_an_allreduce_of_128_ranks_takes_3_barriers_at_most(count, is_symmetric):
+    for nbytes in (8, 512, 516, 4096, 4100, 8192):
+        step = step_of("allreduce", nbytes, range(128))
+        assert node_counter.count(step, domains.in_blocks(128, count), is_symmetric).barriers <= 3
+
+
 def test_no_rank_polls_more_than_16_flags_on_any_node():
     for ranks, count in itertools.product([*range(2, 140), 288, 2048], [1, 2, 3, 8, 9, 16, 32]):
         assert node_counter.polled_flags(domains.named([r % count for r in range(ranks)])) <= 16
@@ -129,7 +137,7 @@ def traced(tracer, node, calls):
 
 NODES = {
     "2 x 64": (domains.in_blocks(128, 2), [8, 256, 4096, 128 << 10]),
-    "8 x 16": (domains.in_blocks(128, 8), [8, 512, 1024, 128 << 10]),
+    "8 x 16": (domains.in_blocks(128, 8), [8, 512, 516, 8192, 8196, 128 << 10]),
     "8 x 16, interleaved": (interleaved(128, 8), [8, 64 << 10]),
     "128": (domains.in_blocks(128), [8, 128, 512, 132 << 10]),
     "uneven": (domains.named("abbbacbb"), [8, 512, 544, 20_000, 1 << 20]),
@@ -164,10 +172,12 @@ def check_against_trace(tracer, node, sizes):
         assert trace.barriers == work.barriers, where
         assert trace.system_calls == work.system_calls, where
         assert trace.shortest_system_call >= node_counter.SYSTEM_CALL_BYTES, where
-        assert trace.flags <= node_counter.polled_flags(node), where
+        assert trace.flags <= node_counter.polled_flags(node) + 1, where  # and its predecessor's
         if step.kind == "allreduce" and step.span.nbytes == 8:  # which also polls the last leader
             assert trace.flags == node_counter.polled_flags(node), where
         assert trace.crossing_bytes == work.crossing_bytes, where
         if len(node) > 1 and step.kind != "alltoall":  # on the chain
-            assert trace.header_lines <= 3 * (len(node) - 1), where
+            in_turns = step.kind in checks.REDUCING and step.span.nbytes <= node_counter.SHORT
+            turns = min(map(len, node)) if in_turns else 0
+            assert trace.header_lines <= (3 + turns) * (len(node) - 1), where
             assert trace.memory_bytes == work.memory_bytes or is_symmetric, where

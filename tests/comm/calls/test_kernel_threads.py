@@ -218,3 +218,38 @@ executor.wait()
 def test_the_background_starts_the_pool_only_once_the_program_waits():
     output = subprocess.check_output([sys.executable, "-c", IN_THE_BACKGROUND], timeout=100)
     assert output.split() == [b"0", b"3"]
+
+
+BESIDE_PYTORCH = """
+import sys, time, hpcai, numpy as np, torch
+from hpcai import ops
+from hpcai.comm.watchdog import background
+from hpcai.ops import threads
+from hpcai.torch.background import start
+from pathlib import Path
+
+def fold():
+    while background.computing:
+        time.sleep(0.001)
+    ops.fold_into(*np.ones((2, 1 << 18), np.float32), "sum")
+
+torch.set_num_threads(3)
+x = torch.ones(1 << 20, requires_grad=True)
+threads.limit(4)
+if sys.argv[1] == "work":
+    start(fold, []).wait()
+else:
+    futures = []
+    x.register_hook(lambda _: futures.append(start(fold, []).get_future()))
+    x.sum().backward()
+    futures[0].wait()
+print([path.read_text() for path in Path("/proc/self/task").glob("*/comm")].count("hpcai kernels\\n"))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("waits_for", ["work", "a future after backward"])
+def test_a_running_call_gets_as_many_threads_as_pytorch_once_the_program_waits(waits_for):
+    pytest.importorskip("torch")
+    output = subprocess.check_output([sys.executable, "-c", BESIDE_PYTORCH, waits_for], timeout=100)
+    assert output.split() == [b"2"]

@@ -53,9 +53,14 @@ def test_a_faster_library_is_never_used_in_a_schedule_or_under_ulfm(monkeypatch,
     assert runner.schedule(call, "auto", FABRIC) == runner.schedule(call, "short", FABRIC)
 
 
-def test_the_library_gets_no_complex_products_bit_operations_or_empty_arrays():
+def test_the_library_gets_no_complex_products_bit_operations_or_empty_arrays(monkeypatch):
+    def run_library(transport, x, op):
+        transport.library_allreduce(x, op)
+
+    monkeypatch.setattr("hpcai.comm.executors.runner.run_library", run_library)
+
     def program(comm):
-        comm.runner._run_library = comm.transport.library_allreduce = library = Mock()
+        comm.transport.library_allreduce = library = Mock()
         for dtype, op in [("c8", "prod"), ("i4", "bor"), ("c8", "sum"), ("f4", "prod")]:
             for length in (0, 2):
                 comm.allreduce(np.ones(length, dtype), op, algorithm="mpi")

@@ -5,7 +5,7 @@ import io
 import sys
 import threading
 from types import SimpleNamespace
-from unittest.mock import Mock, call
+from unittest.mock import MagicMock, Mock, call
 
 import pytest
 
@@ -398,7 +398,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     monkeypatch, capsys, rank, native, words
 ):
     did = []
-    transport = SimpleNamespace(rank=rank)
+    transport = SimpleNamespace(rank=rank, transport=Mock())
     monkeypatch.setattr(job, "_check_environment", lambda: did.append("environment"))
     monkeypatch.setattr(job, "_start_deadline", contextlib.nullcontext)
     monkeypatch.setattr(
@@ -406,12 +406,11 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     )
     monkeypatch.setattr(job.arrival, "of_job", contextlib.nullcontext)
     monkeypatch.setattr(job, "_adopt_world", lambda MPI: did.append("singletons"))
-    monkeypatch.setattr(job, "_adopt_node", lambda MPI, world: did.append("node"))
+    monkeypatch.setattr(job, "_place", lambda MPI, world, is_world: did.append("cores"))
     monkeypatch.setattr(job, "first_transport", lambda comm: {"dup": transport}[comm])
     monkeypatch.setattr(job, "Communicator", lambda transport: transport)
     monkeypatch.setattr(timeouts, "start_watchdog", lambda world: did.append("watch"))
     monkeypatch.setattr(job, "_install_hooks", lambda world: did.append("hooks"))
-    monkeypatch.setattr(job.blas, "default_threads", lambda count: did.append("cores"))
     monkeypatch.setattr(job.ops, "is_native", lambda: native)
     monkeypatch.setattr(job.environment, "warn_unknown", lambda who: did.append("unknown"))
     assert job.init() is transport
@@ -419,10 +418,9 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     assert did == [
         "environment",
         "singletons",
-        "node",
+        "cores",
         "watch",
         "hooks",
-        "cores",
         *["unknown"] * (rank == 0),
     ]
     assert ("native kernels are not built" in capsys.readouterr().err) is words
@@ -564,8 +562,13 @@ def start_guest(ends, hooks, monkeypatch):
     """A function that starts hpcai on one rank of a host program that has `size` ranks."""
     monkeypatch.setattr(job.handles, "intracommunicator", lambda handle: threads.alone())
     monkeypatch.setattr(job, "guest", Mock(known=lambda comm: None, make=lambda comm: comm))
-    for name in ("launcher", "blas", "environment"):
+    for name in ("launcher", "placement", "pools", "environment"):
         monkeypatch.setattr(job, name, Mock())
+
+    place = job._place
+    monkeypatch.setattr(job, "_place", lambda MPI, comm: place(MagicMock(), MagicMock()))
+    job.placement.idle_cores.return_value = ""
+    job.placement.decide.return_value = MagicMock(threads=1, cores=1)
 
     def start(size):
         vars(job.library.load().COMM_WORLD).update(rank=size - 1, size=size)
@@ -580,7 +583,7 @@ def test_guests_prepare_their_process_once_and_hook_it_only_among_other_ranks(st
         start_guest(size)
         excepthooks.append(sys.excepthook)
     assert excepthooks[0] is excepthooks[1] is not excepthooks[2] is excepthooks[3]
-    assert job.blas.default_threads.call_count == 1
+    assert job.pools.fit.call_count == 1
     assert job.environment.check.called
     job.launcher.adopt_world.assert_called_with(1, 2)
 

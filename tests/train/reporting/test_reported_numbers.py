@@ -28,6 +28,7 @@ def run_and_report(**more):
         "constant_score": 0.11117,
         "samples_per_s": 23456.7,
         "unit": "samples",
+        "threads": [16],
         "step_ms": 12.345,
         "comm_ms": 1.2345,
         "wall_s": 98.76,
@@ -44,6 +45,7 @@ ROWS = {
         {},
         [
             ("ranks", "6 (an MPI)"),
+            ("cores", "6 ranks x 16 threads"),
             ("parameters", "12,345,678"),
             ("steps", "4,321"),
             ("training loss", "0.8765"),

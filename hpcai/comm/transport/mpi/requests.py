@@ -12,7 +12,7 @@ import time
 from typing import Any, Protocol
 
 from hpcai.comm.base.protocols import Pending, Transport, start_expected
-from hpcai.comm.launch import host
+from hpcai.comm.launch import placement
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import background, stacks, streams, timeouts
 from hpcai.errors import RankFailed
@@ -159,7 +159,7 @@ class MpiRequest:
         for _ in range(POLLS):
             if self._poll():
                 return
-            if background.computing and not host.has_spare_core():
+            if background.computing and not placement.has_spare_core():
                 break
         with timeouts.TimedWait(self.transport, for_late=self.activity == AGREEMENT) as wait:
             self._wait_long(wait)
@@ -169,7 +169,7 @@ class MpiRequest:
         sleep_s = OVERLAP_NAP_S / 16
         while not self._poll():
             waited = wait.seconds()
-            if background.computing and not host.has_spare_core():
+            if background.computing and not placement.has_spare_core():
                 time.sleep(sleep_s)
                 sleep_s = min(2 * sleep_s, OVERLAP_NAP_S)
             elif waited < YIELD_S:

@@ -6,17 +6,18 @@ shared memory and are reduced in place. Other arrays are read and written in pla
 cross-memory attach; if a site forbids that (or HPCAI_REACH=0), they are copied through small
 segments in shared memory. Ranks in several NUMA domains pass segments from domain to domain.
 Values are always folded in the same order, so arrays of either kind and any length give the same
-bytes.
+bytes, unless the tuner has left some lengths to MPI (ways.py).
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
@@ -24,11 +25,11 @@ import numpy as np
 
 from hpcai.comm.base import votes
 from hpcai.comm.base.domains import Domains
-from hpcai.comm.base.protocols import Transport
+from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.launch import host, topology
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.comm.transport.shared_memory import barriers, mapping, staging
+from hpcai.comm.transport.shared_memory import barriers, mapping, staging, ways
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
@@ -60,10 +61,39 @@ STATUSES = (
     "NESTED",
     "LINK_FAILED",
     "COUNTED",
+    "FOR_MPI",
 )
 DONE, MISMATCH, STALLED, NOT_HERE, UNREACHED = range(5)
-ABANDONED, INTERRUPTED, NESTED, LINK_FAILED, COUNTED = range(5, len(STATUSES))
+ABANDONED, INTERRUPTED, NESTED, LINK_FAILED, COUNTED, FOR_MPI = range(5, len(STATUSES))
 """How a native call ended (kernels/cpu/node/work.hpp)."""
+
+
+class _Tuning(NamedTuple):
+    """What rank 0 decides for all ranks of a node. limits, plan: each with its origin."""
+
+    limits: tuple[staging.Limits, str]
+    plan: tuple[barriers.BarrierPlan, str]
+    ways_key: str
+    ways: ways.Ways
+    allows_mpi: bool
+    width: int
+
+    @staticmethod
+    def read(transport: Transport, domains: Domains) -> _Tuning:
+        """Return what the cache of `hpcai doctor --tune` says, or else the defaults."""
+        key = ways.key(domains, threads.team.threads, transport.describe())
+        # MPI_Allreduce would not encrypt, and would hide a failure. Any thread may call it.
+        is_plain = not is_encrypted(transport) and not ulfm.enabled()
+        has_mpi = hasattr(transport, "library_allreduce") and transport.serves_threads()
+        is_whole_job = transport.size == launch().size  # sibling groups must round alike
+        return _Tuning(
+            limits=staging.limits(transport.size),
+            plan=barriers.plan(domains),
+            ways_key=key,
+            ways=ways.read(key),
+            allows_mpi=has_mpi and is_plain and is_whole_job,
+            width=min(threads.team.threads, MAX_RING_WIDTH),
+        )
 
 
 class Node:
@@ -90,11 +120,13 @@ class Node:
         self.blocks = self.pool.blocks
         transport.on_failure(self.revoke)
 
-        tuned = None
-        if transport.rank == 0:
-            width = min(threads.team.threads, MAX_RING_WIDTH)
-            tuned = (staging.limits(transport.size), barriers.plan(domains), width)
-        (limits, self.staged_by), (plan, self.planned_by), width = transport.broadcast_object(tuned)
+        tuning = _Tuning.read(transport, domains) if transport.rank == 0 else None
+        tuning = transport.broadcast_object(tuning)
+        limits, self.staged_by = tuning.limits
+        plan, self.planned_by = tuning.plan
+        self.ways_key = tuning.ways_key
+        self.allows_mpi = tuning.allows_mpi
+        self.threads = width = tuning.width
         self._rings = transport.shared(width * native.slot_bytes()) if width > 1 else None
         if self._rings is not None:
             self.native.widen_rings(native.address(self._rings), width)
@@ -107,6 +139,7 @@ class Node:
         )
         self.stage(limits)
         self.follow(plan)
+        self.take(tuning.ways)
 
     def _probe_abilities(self, may_interrupt: bool) -> None:
         """Find whether all ranks can attach to each other, see each other end, and use membarrier.
@@ -169,6 +202,25 @@ class Node:
     def stage(self, limits: staging.Limits) -> None:
         """Set the staging limits, which must be equal on all ranks."""
         self.native.staged_bytes = [0, *limits]  # the first of the native kinds moves no array
+
+    def take(self, chosen: ways.Ways) -> None:
+        """Set the ways of the all-reduce, which must be equal on all ranks."""
+        self.ways = chosen
+        self.native.longest_segment = chosen.longest_segment
+        self.native.mpi_sizes = sum(set(chosen.mpi_sizes)) if self.allows_mpi else 0
+
+    @contextlib.contextmanager
+    def trying(self, limits: staging.Limits, chosen: ways.Ways) -> Iterator[None]:
+        """Within this context, use these limits and ways."""
+        limits_before = self.staged
+        ways_before = self.ways
+        self.stage(limits)
+        self.take(chosen)
+        try:
+            yield
+        finally:
+            self.stage(limits_before)
+            self.take(ways_before)
 
     def empty(self, shape: int | Sequence[int], dtype: Any) -> Array | None:
         """Return a symmetric array, or None if shared memory has run out.

@@ -13,13 +13,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcai.comm import Communicator, WorkGroup, run_and_agree, ulfm
-from hpcai.comm.launch import host
 from hpcai.core import commands
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import LaunchError, RankFailed, UsageError
-from hpcai.ops import blas
+from hpcai.ops import blas, threads
 from hpcai.train.history import Progress
 from hpcai.train.optional.elastic.state import ElasticTraining, RankState
 from hpcai.train.options import own_name
@@ -112,7 +111,7 @@ def _welcome(training: ElasticTraining, comm: Communicator, with_data: bool = Fa
         decided=training.replica.decided,
         summed_votes=training.summed_votes,
         target_ranks=training.membership.target_size,
-        cores=host.cores_per_rank(),
+        cores=threads.team.threads,
         recoveries=training.job.recoveries,
         lost=training.lost,
         failed_at=training.failed_at,

@@ -68,7 +68,7 @@ def did(monkeypatch):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.s, sleep=sleep))
     monkeypatch.setattr(requests, "os", SimpleNamespace(sched_yield=sched_yield))
     monkeypatch.setattr(requests.background, "computing", False)
-    monkeypatch.setattr(requests.host, "has_spare_core", lambda: False)
+    monkeypatch.setattr(requests.placement, "has_spare_core", lambda: False)
     return done
 
 
@@ -95,7 +95,7 @@ def test_during_computation_a_wait_sleeps_increasingly_unless_there_is_a_spare_c
     did, monkeypatch, spare
 ):
     monkeypatch.setattr(requests.background, "computing", True)
-    monkeypatch.setattr(requests.host, "has_spare_core", lambda: spare)
+    monkeypatch.setattr(requests.placement, "has_spare_core", lambda: spare)
     late = Late(POLLS + 8 if spare else 8)
     MpiRequest(late, Transport(), "a send").wait()
     naps = [

@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 
 import numpy as np
 import pytest
@@ -17,11 +18,11 @@ from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
 from hpcai.core import environment
 from hpcai.core.environment import BARRIERS
 from hpcai.core.xp import DTYPES, accumulation_dtype
-from hpcai.errors import RankMismatch, UsageError
+from hpcai.errors import HpcaiError, RankMismatch, UsageError
 from hpcai.ops import native
 from hpcai.reduce import GradientReducer
 from hpcai.reduce.verify import Verified
-from tests.support.command import needs_mpirun, run
+from tests.support.command import needs_mpirun, run, wait_for
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
@@ -305,3 +306,33 @@ def test_system_calls_are_few_long_and_begin_with_different_peers(ranks, per_dom
     late = calls["late"]
     # A turn every 20 ms, in which the late rank and a few that are still on their way are missing.
     assert 0 < late["pidfds"] <= 2 * ranks + 3 * late["seconds"] / 0.02
+
+
+@pytest.mark.parametrize("groups", ["numa", "flat"])
+@pytest.mark.parametrize("late", [0, 3, 4])
+def test_a_rank_that_misses_its_turn_is_named_and_not_those_behind_it(monkeypatch, groups, late):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NUMA", "2")
+    monkeypatch.setenv("HPCAI_BARRIER", groups)
+
+    def program(comm):
+        group = comm.split(0)
+        kernels = group.dispatch.memory.native
+        kernels.checks = False
+        comm.barrier()
+        if comm.rank == late:
+            group.barrier()  # which is the opening of the others' call, and no more
+        else:
+            threading.Thread(target=revoke_once_all_wait, args=[kernels]).start()
+            with pytest.raises(HpcaiError):
+                group.allreduce(np.ones(500))
+        comm.barrier()
+
+    def revoke_once_all_wait(kernels):
+        wait_for(lambda: kernels.waiting_since and kernels.missing() == [late] and kernels.in_call)
+        named.append(late)
+        wait_for(lambda: len(named) == 5)
+        kernels.revoke()
+
+    named = []
+    threads.run(6, program)
+    assert named == [late] * 5
