@@ -101,18 +101,23 @@ __attribute__((always_inline)) inline void parallel_for(std::size_t count, std::
     parallel_for(count, item_bytes, 0, Body(body));
 }
 
+template <class Body>
+__attribute__((noinline)) void share_sum(std::size_t count, std::size_t item_bytes,
+                                         std::size_t work_bytes, const Body& body) {
+    const int parts = parts_for(count, work_bytes);
+    run_parts(parts, [&](int part) {
+        const auto [first, end] = cut(count, 1024 / item_bytes, parts, part);
+        body(first, end - first);
+    });
+}
+
 // As parallel_for, for a sum of so many arrays, whose work grows with their number.
 template <class Body>
 __attribute__((always_inline)) inline void parallel_sum(std::size_t count, std::size_t item_bytes,
                                                         int arrays, const Body& body) {
-    const std::size_t work_bytes = item_bytes * unsigned(arrays + 1) / 2;
-    if (arrays <= 2 || count * work_bytes < kShortestParallel)
-        return parallel_for(count, item_bytes, body);
-    const int parts = parts_for(count, work_bytes);
-    run_parts(parts, [=](int part) {
-        const auto [first, end] = cut(count, 1024 / item_bytes, parts, part);
-        body(first, end - first);
-    });
+    const std::size_t work_bytes = item_bytes * (unsigned(arrays + 1) / 2);
+    if (count * work_bytes < kShortestParallel) return body(std::size_t(0), count);
+    share_sum(count, item_bytes, work_bytes, Body(body));
 }
 
 // x + offset, for an array that may be null.

@@ -48,12 +48,15 @@ void copy_claiming(unsigned char* out, const unsigned char* x, std::size_t bytes
 // Call body(rank) for all ranks, for each of which it copies so many bytes. With more ranks than
 // threads the copies are too short to share, so each thread takes some ranks.
 template <class Body>
-void for_each_rank(int ranks, std::size_t bytes, const Body& body) {
-    const auto of_ranks = [&](std::size_t first, std::size_t count) {
+__attribute__((always_inline)) inline void for_each_rank(int ranks, std::size_t bytes,
+                                                         const Body& body) {
+    if (ranks <= 2 || ranks < thread_count) {
+        for (int r = 0; r < ranks; ++r) body(r);
+        return;
+    }
+    parallel_for(ranks, bytes, [body](std::size_t first, std::size_t count) {
         for (std::size_t r = first; r < first + count; ++r) body(int(r));
-    };
-    if (ranks <= 2 || ranks < thread_count) return of_ranks(0, ranks);
-    parallel_for(ranks, bytes, of_ranks);
+    });
 }
 
 // bytes that are copied one way before the other way has its turn
@@ -247,7 +250,7 @@ void Ring::put(const Work& work, std::size_t at) {
     const std::size_t bytes_per_rank = bytes / unsigned(size_);
     unsigned char* mine = segment(rank_, bytes);
     if (work.scatters()) {
-        return for_each_rank(size_, bytes_per_rank, [&](int r) {
+        return for_each_rank(size_, bytes_per_rank, [=, &work](int r) {
             if (auto [from, to] = work.part(r); r != rank_ && from + at < to)
                 copy(mine + r * bytes_per_rank, work.x + from + at,
                      std::min(bytes_per_rank, to - from - at));
@@ -263,7 +266,7 @@ void Ring::put(const Work& work, std::size_t at) {
 void Ring::copy_out(const Work& work, std::size_t at) {
     const std::size_t bytes = segment_bytes(work, at);
     const std::size_t bytes_per_rank = bytes / unsigned(size_);
-    for_each_rank(size_, work.kind == ALLTOALL ? bytes_per_rank : 0, [&](int ahead) {
+    for_each_rank(size_, work.kind == ALLTOALL ? bytes_per_rank : 0, [=, &work](int ahead) {
         const int r = work.peer(ahead);
         auto [from, to] = work.kind == ALLTOALL ? work.part(r) : work.sent_by(r);
         if (r == rank_ || from + at >= to) return;
