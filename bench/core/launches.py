@@ -174,7 +174,7 @@ def main() -> None:
     parts = {"gains": print_gains, "serial": print_serial}
     parser = new_parser("core.launches", __doc__)
     parser.add_argument("--parts", default=",".join(parts), type=some_of(*parts))
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--job", choices=JOBS, help="run only this job, in this process")
     arguments = parser.parse_args()
     if arguments.job:
