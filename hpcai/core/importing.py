@@ -84,11 +84,13 @@ class _AfterImport:
     def __init__(self, name: str, callback: Callable[[], object]):
         self._name = name
         self._callback = callback
+        self._pid = os.getpid()
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> machinery.ModuleSpec | None:
-        if name != self._name:
+        if name != self._name or os.getpid() != self._pid:
             return None
-        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        later = (finder for finder in finders if hasattr(finder, "find_spec"))
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
         # A search makes such a loader for this module alone.
         if spec is not None and isinstance(loader := spec.loader, machinery.SourceFileLoader):
@@ -105,7 +107,7 @@ class _AfterImport:
 
 
 def after_import(name: str, callback: Callable[[], object]) -> None:
-    """Call a function when the program has imported this module, which it has not yet."""
+    """Call a function once this process, and not a forked child, has imported the module."""
     sys.meta_path.insert(0, _AfterImport(name, callback))
 
 

@@ -175,7 +175,9 @@ def cores_of_node(node: Communicator) -> tuple[str, bool] | None:
         return None
     used = f"{placement.describe(node.size, counts)} on {counted(placed.node.cores, 'core')}"
     crowded = "; more ranks than cores" if node.size > host.node_cores() else ""
-    return f"{used}{crowded}; the first sums and codes on {threads.team}", True
+    if placed.is_crowded and not crowded:
+        crowded = "; more threads than cores"
+    return f"{used}{crowded}; a rank sums and codes on {threads.team}", True
 
 
 def versions() -> str:

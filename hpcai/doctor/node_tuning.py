@@ -64,7 +64,7 @@ def tune(comm: Communicator, largest: int) -> int:
             if len(settings := _settings(memory, kind, nbytes, tuned)) > 1:
                 table[nbytes] = way_times(comm, kind, nbytes, settings)
         if with_attach := {nbytes: row for nbytes, row in table.items() if ATTACH in row}:
-            limits[kind] = _staged_limit(with_attach)
+            limits[kind] = _staged_limit(with_attach, getattr(memory.staged, kind))
         choices = {
             nbytes: _choice(row, is_staged=nbytes <= limits.get(kind, nbytes))
             for nbytes, row in table.items()
@@ -158,10 +158,12 @@ def _call(comm: Communicator, kind: str, x: np.ndarray) -> object:
     return comm.collective(kind, x, "sum" if "reduce" in kind else "", 0, "auto")
 
 
-def _staged_limit(table: Table) -> int:
+def _staged_limit(table: Table, present: int) -> int:
+    """Return the best limit. If segments win up to the last size, a higher one stays."""
     staged_s = [row[SEGMENTS] for row in table.values()]
     attached_s = [row[ATTACH] for row in table.values()]
-    return staging.best_limit(list(table), staged_s, attached_s)
+    best = staging.best_limit(list(table), staged_s, attached_s)
+    return max(best, present) if best == max(table) else best
 
 
 def _choice(row: Mapping[str, float], is_staged: bool) -> str:

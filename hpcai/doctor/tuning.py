@@ -50,11 +50,7 @@ def tune(comm: Communicator, largest: int) -> int:
     """
     if comm.size == 1:
         if comm.rank == 0:
-            print(
-                "\n"
-                "nothing to tune for long arrays: these ranks reduce them in one way. Start it "
-                "across nodes."
-            )
+            print("\nnothing to tune with 1 rank: start 2 or more, on one node or several")
         return 0
     shape = comm.selection().shape
     names = runnable(comm)

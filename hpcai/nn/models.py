@@ -438,7 +438,8 @@ def backward(
 def _reads_input(model: Model, i: int, lowest_layer: int) -> bool:
     """Return whether layer i begins a residual branch whose shortcut has the first parameters."""
     before = model.layers[i - 1]
-    return before.kind == "switch" and any(
+    begins_branch = before.kind == "switch" and model.layers[i].kind != "join"
+    return begins_branch and any(
         layer.name == before.shares_cache_with for layer in model.layers[:lowest_layer]
     )
 

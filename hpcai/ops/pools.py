@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 from hpcai.core import importing
@@ -29,35 +29,42 @@ SEEN_BY_MKL = (
 MOST_BLAS_THREADS = 64
 """The OpenBLAS of numpy's wheels takes no more threads."""
 
+SOFT_PAUSE = 1
+"""OpenMP's omp_pause_soft: the team ends, and starts again when it is needed."""
+
 
 class Share(NamedTuple):
     """A rank's share of the cores.
 
     Attributes:
         threads: the threads that each library should have.
-        cpus, cores: the numbers of logical processors and physical cores that libraries see.
+        defaults: the numbers of threads that a library may have chosen by itself.
         notify: gets the notice about a count that is raised.
     """
 
     threads: int
-    cpus: int
-    cores: int
+    defaults: Collection[int]
     notify: Callable[[str], object] = lambda text: None
 
     def is_default_above(self, count: int) -> bool:
         """Return whether a count exceeds the share, and is one that libraries choose."""
-        return count > self.threads and min(self.cores, MOST_BLAS_THREADS) <= count <= self.cpus
+        is_capped = count == MOST_BLAS_THREADS < max(self.defaults)
+        return count > self.threads and (count in self.defaults or is_capped)
 
 
-def asked_threads() -> int:
-    """Return the threads of OMP_NUM_THREADS, or 0."""
-    outermost = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
+def asked_threads(variable: str = "OMP_NUM_THREADS") -> int:
+    """Return the threads that a variable asks for, or 0."""
+    outermost = os.environ.get(variable, "").partition(",")[0].strip().removeprefix("+")
     return int(outermost) if outermost.isdecimal() else 0
+
+
+def _binds_threads() -> bool:
+    return any(map(os.environ.get, BINDING_VARIABLES))
 
 
 def bound_cpus() -> frozenset[int]:
     """Return the processors of OpenMP's places; none unless a loaded runtime binds its threads."""
-    if not any(map(os.environ.get, BINDING_VARIABLES)):
+    if not _binds_threads():
         return frozenset()
     runtimes = blas.libraries().select(user_api="openmp").lib_controllers
     return frozenset[int]().union(*(_places_of(runtime.dynlib) for runtime in runtimes))
@@ -74,15 +81,15 @@ def _places_of(openmp: ctypes.CDLL) -> set[int]:
 
 def default_threads(count: int) -> None:
     """As `fit`, for a process that may run on all processors of its present binding."""
-    cpus = len(os.sched_getaffinity(0))
-    fit(Share(count, cpus, cpus))
+    fit(Share(count, defaults=[len(os.sched_getaffinity(0))]))
 
 
 def fit(share: Share) -> None:
     """Set the threads of the kernels, of all loaded libraries, and of PyTorch once it is loaded."""
     import numpy  # noqa: F401 (loads BLAS)
 
-    threads.cpus = bound_cpus()
+    if _binds_threads():  # also for an OpenMP that is loaded later
+        threads.cpus = bound_cpus() | os.sched_getaffinity(0)
     torch = _torch_library()
     loaded = blas.libraries().lib_controllers
     runtimes = [pool for pool in loaded if pool.user_api == "openmp"]
@@ -100,31 +107,34 @@ def fit(share: Share) -> None:
     count = share.threads
     pools = blas.pools()
     blas.threads = max((pool["num_threads"] for pool in pools), default=count)
-    if not asked_threads() and any(_has_variable(pool["internal_api"]) for pool in pools):
+    if not asked_threads() and any(_asked_of(pool["internal_api"]) for pool in pools):
         count = min(count, blas.threads)
     blas.limit_kernels(count)
 
 
-def _has_variable(library: str) -> bool:
-    """Return whether a variable sets the threads of "openblas", "mkl" or "blis"."""
-    return bool(asked_threads() or os.environ.get(f"{library.upper()}_NUM_THREADS"))
+def _asked_of(library: str) -> int:
+    """Return the threads that a variable sets for "openblas", "mkl", "blis" or "openmp", or 0."""
+    return asked_threads(f"{library.upper()}_NUM_THREADS") or asked_threads()
 
 
 def _fit_pool(pool: Any, share: Share, saw_one_place: bool) -> None:
     count = pool.num_threads
-    if count is None or _has_variable(pool.internal_api):
-        return
+    asked = _asked_of(pool.internal_api)
     own_cpus = os.sched_getaffinity(0)
-    if share.is_default_above(count):
-        pool.set_num_threads(share.threads)
-    elif count == 1 < share.threads and pool.internal_api == "mkl" and _is_mkl_launched():
-        pool.set_num_threads(share.threads)
-        share.notify(_raised("MKL", share.threads, "under a launcher"))
-    elif saw_one_place and count == len(own_cpus) < share.threads:
+    wanted = min(asked or share.threads, share.threads)
+    if saw_one_place and count == len(own_cpus) < wanted:  # which also caps a variable
         threads.use_all_cpus()  # for the threads that BLAS starts now
-        pool.set_num_threads(share.threads)
+        pool.set_num_threads(wanted)
         os.sched_setaffinity(0, own_cpus)
-        share.notify(_raised("BLAS", share.threads, "where OpenMP has bound the main thread"))
+        if not asked:
+            share.notify(_raised("BLAS", wanted, "where OpenMP has bound the main thread"))
+    elif count is None or asked:
+        return
+    elif share.is_default_above(count):
+        pool.set_num_threads(wanted)
+    elif count == 1 < wanted and pool.internal_api == "mkl" and _is_mkl_launched():
+        pool.set_num_threads(wanted)
+        share.notify(_raised("MKL", wanted, "under a launcher"))
 
 
 class _LinkMap(ctypes.Structure):
@@ -146,8 +156,8 @@ def _is_mkl_launched() -> bool:
 
 def _raised(library: str, count: int, where: str) -> str:
     return (
-        f"{library} takes one core {where}; it now has {counted(count, 'thread')}, this rank's "
-        "share. To choose another number, set OMP_NUM_THREADS"
+        f"{library} takes one core {where}; raised it to {counted(count, 'thread')}, one for each "
+        "core of this rank. To choose another number, set OMP_NUM_THREADS"
     )
 
 
@@ -166,10 +176,9 @@ def _fit_torch(share: Share) -> None:
     library = _torch_library()
     if library is None:
         return
-    threads.cpus = bound_cpus()
     threads.limit(threads.team.threads)  # which finds PyTorch's OpenMP
     has_mkl = hasattr(library, "MKL_Set_Num_Threads_Local")
-    if asked_threads() or (has_mkl and (_has_variable("mkl") or _has_own_count(library))):
+    if asked_threads() or (has_mkl and (_asked_of("mkl") or _has_own_count(library))):
         return
     torch = sys.modules["torch"]
     count = torch.get_num_threads()
@@ -179,14 +188,22 @@ def _fit_torch(share: Share) -> None:
         torch.set_num_threads(share.threads)
     elif count == 1 < most and has_mkl and _is_mkl_launched():
         torch.set_num_threads(most)
-        os.register_at_fork(after_in_child=lambda: _undo_in_child(torch, most))
+        _protect_forks(torch, library, most)
         share.notify(_raised("PyTorch", most, "under a launcher"))
 
 
-def _undo_in_child(torch: Any, raised_to: int) -> None:
-    """Give a forked child one thread again, since GNU OpenMP would wait for its parent's."""
-    if torch.get_num_threads() == raised_to:
-        torch.set_num_threads(1)
+def _protect_forks(torch: Any, library: ctypes.CDLL, raised_to: int) -> None:
+    """Keep forked workers as they were with one thread. GNU OpenMP would wait for the parent's."""
+
+    def end_team() -> None:
+        if torch.get_num_threads() == raised_to and hasattr(library, "omp_pause_resource_all"):
+            library.omp_pause_resource_all(SOFT_PAUSE)
+
+    def lower_count() -> None:
+        if torch.get_num_threads() == raised_to:
+            torch.set_num_threads(1)
+
+    os.register_at_fork(before=end_team, after_in_child=lower_count)
 
 
 def _has_own_count(library: ctypes.CDLL) -> bool:

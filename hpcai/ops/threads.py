@@ -79,10 +79,9 @@ def use(chosen: Team) -> None:
 
 
 def in_use() -> int:
-    """Return the threads that kernels take now, which the program's OpenMP may limit."""
-    functions = dict(zip(OPENMP_FUNCTIONS, team.openmp, strict=False))
-    if max_threads := functions.get("omp_get_max_threads"):
-        return min(team.threads, int(ctypes.CFUNCTYPE(ctypes.c_int)(max_threads)()))
+    """Return the threads on which the program computes: PyTorch's, or those of the kernels."""
+    if follows_torch and "torch._C" in sys.modules:
+        return int(sys.modules["torch"].get_num_threads())
     return team.threads
 
 

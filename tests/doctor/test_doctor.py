@@ -204,7 +204,7 @@ def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_
     assert out.count("| 64 KiB |") == 5
     (kept,) = json.loads((tmp_path / "node.json").read_text()).values()
     assert set(kept) == set(staging.Limits._fields)
-    assert all(limit in (0, 1 << 14, 1 << 15, 1 << 16) for limit in kept.values())
+    assert all(limit in (0, 1 << 14, 1 << 15) or limit >= 1 << 16 for limit in kept.values())
     expected_line = f"through segments up to: {tuning.format_limits(staging.Limits(**kept))}"
     assert expected_line in out
     _, out, _ = doctors(2, HPCAI_CACHE=str(tmp_path))

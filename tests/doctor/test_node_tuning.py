@@ -51,6 +51,17 @@ def test_only_ways_that_exist_are_timed(monkeypatch, capsys, per_domain, attache
     assert "| bytes | 64 KiB | 32 KiB | 16 KiB | 8 KiB | choice |" in out
 
 
+def test_short_arrays_do_not_lower_the_limit_of_longer_ones(monkeypatch):
+    monkeypatch.setattr(node_tuning, "way_times", made_up_times)
+
+    def program(comm):
+        comm.dispatch.memory.has_cross_memory_attach = True
+        node_tuning.tune(comm, 16 * KIB)
+        return comm.split(0).dispatch.memory.staged == comm.dispatch.memory.staged
+
+    assert threads.run(2, program) == [True] * 2
+
+
 @pytest.mark.parametrize("ranks, per_domain", [(2, 2), (3, 3), (5, 5), (6, 2)])
 def test_shorter_segments_give_the_same_bytes(monkeypatch, ranks, per_domain):
     monkeypatch.setenv("HPCAI_RANKS_PER_NUMA", str(per_domain))
@@ -110,6 +121,7 @@ def test_auto_leaves_to_mpi_the_sums_of_floats_that_it_has_won(tuned):
     assert by_mpi(np.empty((20, 60))[:, :30] if comm.rank else np.empty((20, 30)))
     assert not by_mpi(np.empty(600), "max")
     assert not by_mpi(np.empty(600), algorithm="node")
+    assert not by_mpi(np.empty(600), algorithm="node" if comm.rank else "auto")
     assert not by_mpi(comm.symmetric_empty(1024))
     for name in ("f16", "bf16", "i32"):
         assert not by_mpi(np.empty(1500, DTYPES[name]))

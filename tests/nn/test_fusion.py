@@ -145,3 +145,36 @@ def test_wrong_groups_are_refused(groups, message):
             loss=nn.softmax_cross_entropy(),
             inputs=(4, 4, 6),
         )
+
+
+@pytest.mark.parametrize("branch, skipped", [(2, ["inner0"]), (0, [])])
+def test_a_branch_beside_the_first_shortcut_computes_no_gradient_of_the_input(branch, skipped):
+    ran = []
+
+    def noting(layer):
+        def backward(*arguments):
+            ran.append(layer.name)
+            return layer.backward(*arguments)
+
+        return layer._replace(backward=backward)
+
+    inner = [noting(nn.linear(f"inner{i}", 3, 3)) for i in range(branch)]
+    parts = nn.residual("skip", *inner, shortcut=[nn.linear("shortcut", 3, 3)])
+    model = nn.sequential("model", *parts, loss=nn.mean_squared_error())
+    rng = np.random.default_rng(0)
+    params = [
+        {key: rng.normal(size=value.shape) for key, value in layer.parameters.items()}
+        for layer in model.layers
+    ]
+    x = rng.normal(size=(5, 3))
+
+    def gradients(need_input_grad):
+        ran.clear()
+        grads = [{key: np.zeros_like(value) for key, value in own.items()} for own in params]
+        caches = models.caches(model)
+        y = models.forward(model, params, caches, x)
+        models.backward(model, params, grads, caches, y, need_input_grad=need_input_grad)
+        return [value.tobytes() for own in grads for value in own.values()], set(ran)
+
+    expected, all_layers = gradients(need_input_grad=True)
+    assert gradients(need_input_grad=False) == (expected, all_layers - set(skipped))

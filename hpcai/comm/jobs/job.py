@@ -278,11 +278,8 @@ def _place(MPI: Any, mpi_comm: Any, is_world: bool = False) -> None:
         return
     _job.placed = True
     placed = placement.decide(neighbors, index)
-    share = pools.Share(
-        threads=min(placed.threads, placed.cores),  # or ranks would wait for each other's cores
-        cpus=len(placed.binding.cpus),
-        cores=len(placed.binding.cores),
-    )
+    threads = min(placed.threads, placed.cores)  # or ranks would wait for each other's cores
+    share = pools.Share(threads, placement.default_counts(placed.binding))
     pools.fit(share._replace(notify=log.notice) if mpi_comm.rank == 0 else share)
 
 

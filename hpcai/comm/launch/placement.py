@@ -175,6 +175,17 @@ def _masks_of_launched() -> list[set[int]]:
     return []
 
 
+def default_counts(binding: Binding) -> set[int]:
+    """Return the numbers of processors and of cores that a library may have seen when it loaded.
+
+    The program, or MPI, may have bound the rank since.
+    """
+    of_parent = len(processes.allowed_cpus(os.getppid()))
+    cpus = {len(binding.cpus), of_parent, os.cpu_count() or 1}
+    threads_per_core = topology.threads_per_core()
+    return {len(binding.cores), *cpus, *(count // threads_per_core for count in cpus)}
+
+
 def cores_per_rank() -> int:
     """Return this rank's share of the physical cores."""
     return current().cores

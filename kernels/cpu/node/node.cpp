@@ -44,6 +44,9 @@ namespace {
 constexpr std::size_t kTiny = 512;
 static_assert(kReported <= kTiny, "all ranks send an inline message, wherever their arrays lie");
 
+// A rank that would leave a call to MPI announces this place. So MPI gets it only if all ranks would.
+constexpr std::int64_t kPlaceOfMpi = INT64_MAX;
+
 // bytes of all messages that one leader folds, at most
 constexpr std::size_t kLeaderBytes = 16 << 10;
 
@@ -157,7 +160,7 @@ bool Node::fold_group(const Work& work) {
 }
 
 Status Node::run(const Work& work, const std::int64_t* key) {
-    const std::int64_t place = work.bytes() <= kTiny ? -1 : heap.place_of(work.x, work.bytes());
+    const std::int64_t place = work.bytes() <= kTiny ? -1 : place_of(work);
     const Path expected = place < 0 ? private_path(work) : NOTHING;
     if (expected == STAGE) ring.put(work, 0);
     if (expected == CHAIN) chain.start(work);
@@ -230,6 +233,11 @@ inline bool Node::prefers_mpi(const Work& work) const {
     return mpi_sizes >> (64 - __builtin_clzll(work.bytes() - 1)) & 1;
 }
 
+inline std::int64_t Node::place_of(const Work& work) const {
+    const std::int64_t place = heap.place_of(work.x, work.bytes());
+    return place < 0 && prefers_mpi(work) ? kPlaceOfMpi : place;
+}
+
 // In an all-to-all each byte has one reader, and crosses between domains once on every path.
 inline bool Node::needs_chain(const Work& work) const {
     if (domains.count() > 1) return work.kind != ALLTOALL;
@@ -238,7 +246,6 @@ inline bool Node::needs_chain(const Work& work) const {
 
 inline Node::Path Node::private_path(const Work& work) const {
     if (work.n == 0) return NOTHING;
-    if (prefers_mpi(work)) return MPI;
     if (work.kind == ALLREDUCE && work.bytes() <= inline_bytes_) return FOLD_INLINE;
     if (work.kind == ALLREDUCE && work.bytes() <= unshared_bytes) return STAGE;
     if (needs_chain(work)) return CHAIN;
@@ -252,6 +259,7 @@ inline Node::Path Node::private_path(const Work& work) const {
 inline Node::Path Node::choose(const Work& work, Agreement agreement) const {
     if (!agreement.same_call) return NOTHING;
     if (!agreement.all_symmetric) return private_path(work);
+    if (announced(rank).place == kPlaceOfMpi) return MPI;
     return needs_chain(work) ? CHAIN : WORK_IN_PLACE;
 }
 

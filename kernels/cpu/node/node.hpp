@@ -68,6 +68,7 @@ private:
     Agreement compare() const;
     Agreement agreement() const;
     bool prefers_mpi(const Work& work) const;
+    std::int64_t place_of(const Work& work) const;
     bool needs_chain(const Work& work) const;
     Path private_path(const Work& work) const;
     Path choose(const Work& work, Agreement agreement) const;

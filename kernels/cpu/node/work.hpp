@@ -87,7 +87,7 @@ struct Work {
     unsigned char* out = nullptr;
     // the ranks that have chunks, ascending; null if they are the first ranks
     const std::int64_t* owner_ranks = nullptr;
-    // the caller can pass the work on to MPI; equal on all ranks
+    // the caller can pass the work on to MPI
     bool allows_mpi = false;
 
     std::size_t bytes() const { return n * itemsize; }

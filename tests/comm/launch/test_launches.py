@@ -89,9 +89,10 @@ def test_a_rank_works_on_all_its_cores(request, launcher, binding, openmp, libra
 
 
 @pytest.mark.parametrize(
-    "openmp, library", [("free", "before"), ("free", "after"), ("spread", "before")]
+    "openmp, library",
+    [("free", "before"), ("free", "after"), ("spread", "before"), ("spread", "late openmp")],
 )
-def test_pytorch_gets_its_cores_under_mpirun(request, openmp, library):
+def test_the_order_of_imports_takes_no_core_away(request, openmp, library):
     check_launch(request, "mpirun", "unbound", openmp, library)
 
 
@@ -147,6 +148,8 @@ import multiprocessing, sys, hpcai, numpy as np, torch
 from hpcai import ops
 
 def prepare(x):
+    if multiprocessing.parent_process():
+        torch.set_num_threads(2)
     return float(torch.from_numpy(x).exp().sum())
 
 hpcai.init()
@@ -217,3 +220,48 @@ MPI.COMM_WORLD.Barrier()
 @pytest.mark.parametrize("solver, threads", [("apart", 2), ("on the same cores", 1)])
 def test_a_learner_shares_its_cores_only_with_ranks_that_are_bound_to_them(solver, threads):
     assert int(launched(BESIDE_A_SOLVER, solver, ranks=5).stdout) == threads
+
+
+PINS_ITSELF = """
+import os, numpy, hpcai
+from hpcai.ops import blas
+os.sched_setaffinity(0, {0})
+hpcai.init()
+print(blas.pools()[0]["num_threads"])
+"""
+
+BINDS_FIRST = """
+import ctypes
+ctypes.CDLL("libgomp.so.1")
+import hpcai
+from hpcai.ops import blas, threads
+hpcai.init()
+print(min(blas.pools()[0]["num_threads"], threads.team.threads))
+"""
+
+IMPORTS_IN_A_WORKER = """
+import multiprocessing, sys, types, hpcai
+
+def threads():
+    import torch
+    return torch.get_num_threads()
+
+sys.meta_path.insert(0, types.SimpleNamespace(find_module=lambda *_: None))  # an old kind of finder
+hpcai.init()
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    print(pool.apply(threads), threads())
+"""
+
+
+def test_blas_follows_a_binding_that_came_after_its_import():
+    assert launched(PINS_ITSELF).stdout == "1\n"
+
+
+@pytest.mark.parametrize("variable", ["OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"])
+def test_blas_gets_the_threads_of_a_variable_although_it_saw_one_core(variable):
+    assert launched(BINDS_FIRST, OMP_PROC_BIND="spread", **{variable: "2"}).stdout == "2\n"
+
+
+def test_a_worker_that_imports_pytorch_does_not_take_the_cores_of_its_rank():
+    pytest.importorskip("torch")
+    assert launched(IMPORTS_IN_A_WORKER).stdout == "1 2\n"

@@ -2,7 +2,7 @@
 
 A thread counts if it has written pages of a new array, and so has had their faults.
 
-    python working_threads.py before|after|openmp|never EXPECTED
+    python working_threads.py before|after|openmp|'late openmp'|never EXPECTED
 """
 
 import ctypes
@@ -23,6 +23,8 @@ import hpcai  # noqa: E402
 comm = hpcai.init()
 if when == "after":
     import torch
+if when == "late openmp":
+    ctypes.CDLL("libgomp.so.1")
 
 import numpy as np  # noqa: E402
 
