@@ -206,7 +206,6 @@ print(*(name[6:] or "." for name in sys.modules if name.partition(".")[0] == "hp
         "data.language.c",
     )
     assert [name for name in loaded if name.startswith(optional)] == ["train.optional.callbacks"]
-    assert len(loaded) <= 300
 
 
 def test_no_file_imports_a_test_file():

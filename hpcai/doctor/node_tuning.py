@@ -37,7 +37,7 @@ ALL_STAGED = staging.uniform_limits(1 << 40)
 NONE_STAGED = staging.uniform_limits(0)
 
 
-class Setting(NamedTuple):
+class WaySetting(NamedTuple):
     """What makes a node's ranks take one way."""
 
     limits: staging.Limits
@@ -97,16 +97,16 @@ def describe(memory: Node) -> str:
     return f"; as tuned, MPI sums f32 and f64 {', and '.join(ranges)}" if ranges else ""
 
 
-def _settings(memory: Node, kind: str, nbytes: int, tuned: Ways) -> dict[str, Setting]:
+def _settings(memory: Node, kind: str, nbytes: int, tuned: Ways) -> dict[str, WaySetting]:
     """Return the ways that exist for a call, by their names."""
-    settings = {SEGMENTS: Setting(ALL_STAGED, tuned)}
+    settings = {SEGMENTS: WaySetting(ALL_STAGED, tuned)}
     ranks = memory.transport.size
     is_long = ranks == 2 or nbytes > node_counter.min_staged_bytes(kind, ranks)
     may_attach = memory.has_cross_memory_attach and nbytes >= FIRST_STAGED_BYTES and is_long
     if may_attach and node_counter.suits_attach(kind, memory.domains):
-        settings[ATTACH] = Setting(NONE_STAGED, tuned)
+        settings[ATTACH] = WaySetting(NONE_STAGED, tuned)
     if kind == "allreduce" and memory.allows_mpi:
-        settings[MPI] = Setting(ALL_STAGED, tuned._replace(mpi_sizes=(nbytes,)))
+        settings[MPI] = WaySetting(ALL_STAGED, tuned._replace(mpi_sizes=(nbytes,)))
     return settings
 
 
@@ -119,7 +119,7 @@ def _tune_segments(comm: Communicator, memory: Node, nbytes: int) -> int:
     lengths = [longest >> shift for shift in range(4) if longest >> shift >= node_counter.SHORT]
     if len(lengths) < 2:
         return untuned
-    settings = {format_size(length): Setting(ALL_STAGED, Ways(length)) for length in lengths}
+    settings = {format_size(length): WaySetting(ALL_STAGED, Ways(length)) for length in lengths}
     times = list(way_times(comm, "allreduce", nbytes, settings).values())
     best = times.index(min(times)) if min(times) <= GAIN * times[0] else 0
     if comm.rank == 0:
@@ -130,7 +130,7 @@ def _tune_segments(comm: Communicator, memory: Node, nbytes: int) -> int:
 
 
 def way_times(
-    comm: Communicator, kind: str, nbytes: int, settings: Mapping[str, Setting]
+    comm: Communicator, kind: str, nbytes: int, settings: Mapping[str, WaySetting]
 ) -> dict[str, float]:
     """Return a collective's seconds under each setting. Collective.
 

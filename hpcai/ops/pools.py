@@ -33,7 +33,7 @@ SOFT_PAUSE = 1
 """OpenMP's omp_pause_soft: the team ends, and starts again when it is needed."""
 
 
-class Share(NamedTuple):
+class CoreShare(NamedTuple):
     """A rank's share of the cores.
 
     Attributes:
@@ -81,10 +81,10 @@ def _places_of(openmp: ctypes.CDLL) -> set[int]:
 
 def default_threads(count: int) -> None:
     """As `fit`, for a process that may run on all processors of its present binding."""
-    fit(Share(count, defaults=[len(os.sched_getaffinity(0))]))
+    fit(CoreShare(count, defaults=[len(os.sched_getaffinity(0))]))
 
 
-def fit(share: Share) -> None:
+def fit(share: CoreShare) -> None:
     """Set the threads of the kernels, of all loaded libraries, and of PyTorch once it is loaded."""
     import numpy  # noqa: F401 (loads BLAS)
 
@@ -117,7 +117,7 @@ def _asked_of(library: str) -> int:
     return asked_threads(f"{library.upper()}_NUM_THREADS") or asked_threads()
 
 
-def _fit_pool(pool: Any, share: Share, saw_one_place: bool) -> None:
+def _fit_pool(pool: Any, share: CoreShare, saw_one_place: bool) -> None:
     count = pool.num_threads
     asked = _asked_of(pool.internal_api)
     own_cpus = os.sched_getaffinity(0)
@@ -172,7 +172,7 @@ def _is_openmp_of(library: ctypes.CDLL | None, openmp: ctypes.CDLL) -> bool:
     return library is not None and threads.address(library, name) == threads.address(openmp, name)
 
 
-def _fit_torch(share: Share) -> None:
+def _fit_torch(share: CoreShare) -> None:
     library = _torch_library()
     if library is None:
         return

@@ -8,7 +8,6 @@ message, or in another group, asks one rank through the watchdog.
 from __future__ import annotations
 
 import functools
-import sys
 import threading
 import time
 import weakref
@@ -77,7 +76,7 @@ def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
     waiting = [comm for comm in family if 0 < comm.waiting_since < began_before]
     if not waiting:
         return []
-    calls = [stacks.current(frame, family) for frame in sys._current_frames().values()]
+    calls = [stacks.current(frame, family) for frame in stacks.of_all_threads().values()]
     return [call for call in calls if call is not None and call.comm in waiting]
 
 

@@ -32,6 +32,7 @@ import numpy as np
 import torch
 from torch.utils import _device as default_device
 
+from hpcai.comm import stacks
 from hpcai.core.output import flush
 from hpcai.core.text import one_line
 from hpcai.torch import backends, ending
@@ -319,6 +320,6 @@ def _await_thread(thread: threading.Thread) -> None:
 
 
 def _runs_work_item(thread: threading.Thread) -> bool:
-    innermost = sys._current_frames().get(thread.ident or 0)
+    innermost = stacks.of_all_threads().get(thread.ident or 0)
     frames = traceback.walk_stack(innermost) if innermost else ()
     return any(frame.f_code.co_qualname == "_WorkItem.run" for frame, _ in frames)

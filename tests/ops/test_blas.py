@@ -47,7 +47,7 @@ def test_only_a_count_that_blas_has_chosen_is_lowered(
     if variable:
         monkeypatch.setenv(variable, str(before))
     threadpoolctl.threadpool_limits(before, "blas")
-    pools.fit(pools.Share(threads=3, defaults=[4, 8]))
+    pools.fit(pools.CoreShare(threads=3, defaults=[4, 8]))
     assert (counts(), blas.threads, threads.team.threads) == ({after}, after, kernels)
 
 

@@ -279,7 +279,7 @@ def _place(MPI: Any, mpi_comm: Any, is_world: bool = False) -> None:
     _job.placed = True
     placed = placement.decide(neighbors, index)
     threads = min(placed.threads, placed.cores)  # or ranks would wait for each other's cores
-    share = pools.Share(threads, placement.default_counts(placed.binding))
+    share = pools.CoreShare(threads, placement.default_counts(placed.binding))
     pools.fit(share._replace(notify=log.notice) if mpi_comm.rank == 0 else share)
 
 

@@ -21,7 +21,6 @@ import functools
 import itertools
 import os
 import re
-import sys
 import threading
 import time
 import weakref
@@ -272,7 +271,7 @@ class CallGuard:
         """
         if self.inside:
             return
-        owner_frame = sys._current_frames().get(self.ident or 0)
+        owner_frame = stacks.of_all_threads().get(self.ident or 0)
         is_calling = stacks.current(owner_frame, []) is not None
         if not is_calling and self.owner not in background.outstanding:
             self.hand_over()

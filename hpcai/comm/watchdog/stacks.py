@@ -6,6 +6,7 @@ record nothing and pay nothing.
 
 from __future__ import annotations
 
+import gc
 import inspect
 import itertools
 import math
@@ -172,6 +173,21 @@ def _is_in_blocking_module(frame: FrameType) -> bool:
     return package in _BLOCKING
 
 
+def of_all_threads() -> dict[int, FrameType]:
+    """Return each thread's innermost frame, by the thread's identifier.
+
+    Python 3.11 may collect garbage while it holds the lock of its threads. If a finalizer then lets
+    another thread run that needs this lock, the process hangs.
+    """
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        return sys._current_frames()
+    finally:
+        if was_collecting:
+            gc.enable()
+
+
 def _frames(thread: threading.Thread) -> Iterator[FrameType]:
     """Yield the frames of a thread, innermost first.
 
@@ -179,7 +195,7 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
     """
     # `is_alive` of a native thread may raise once its callback has returned.
     is_alive = thread in threading.enumerate() if is_native(thread) else thread.is_alive()
-    frame = sys._current_frames().get(thread.ident or 0) if is_alive else None
+    frame = of_all_threads().get(thread.ident or 0) if is_alive else None
     while frame is not None:
         yield frame
         frame = frame.f_back
@@ -254,7 +270,7 @@ def snapshot(family: list[Any]) -> dict[str, Any]:
 
 def _is_any_thread_in_method() -> bool:
     """Return whether a method of a communicator is on any thread's stack."""
-    stacks = map(traceback.walk_stack, sys._current_frames().values())
+    stacks = map(traceback.walk_stack, of_all_threads().values())
     return any(frame.f_code in _methods for stack in stacks for frame, _ in stack)
 
 
@@ -263,7 +279,7 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     calls = []
     stacks = []
-    for ident, frame in sys._current_frames().items():
+    for ident, frame in of_all_threads().items():
         name = names.get(ident, "a thread")
         if name.startswith(WATCHDOG_THREADS):
             continue

@@ -374,5 +374,5 @@ class _Warnings:
     def _call(self, comm: Any) -> stacks.ActiveCall | None:
         """Return the call that a thread of this process is making on `comm`, if any."""
         family = _family()
-        calls = [stacks.current(frame, family) for frame in sys._current_frames().values()]
+        calls = [stacks.current(frame, family) for frame in stacks.of_all_threads().values()]
         return next((call for call in calls if call is not None and call.comm is comm), None)

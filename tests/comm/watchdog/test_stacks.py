@@ -1,5 +1,6 @@
 """A rank's report of its threads, from made-up stacks."""
 
+import gc
 import os
 import sys
 import threading
@@ -329,3 +330,9 @@ def test_a_thread_that_starts_another_is_not_blocked(running):
     starting = Mock(f_code=threading.Thread.start.__code__, f_globals=names, f_back=None)
     running(worker=Mock(f_globals=names, f_back=starting))
     assert not stacks.is_blocked(Mock(ident=1))
+
+
+def test_no_garbage_is_collected_while_python_lists_the_frames(monkeypatch):
+    monkeypatch.setattr(sys, "_current_frames", gc.isenabled)
+    assert stacks.of_all_threads() is False
+    assert gc.isenabled()
