@@ -247,7 +247,7 @@ def test_pages_name_no_option_that_there_is_not():
 
 OTHERS = {
     "hpcai data": "test vocab-size special-token",
-    "hpcai doctor": "tune kernels",
+    "hpcai doctor": "tune largest kernels",
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
         "cpus-per-rank max-parallel scheduler sbatch qsub select queue partition"

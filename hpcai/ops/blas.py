@@ -38,6 +38,7 @@ def limit_threads(count: int) -> None:
     """Let numpy's BLAS and hpcai's kernels use at most `count` threads."""
     global threads, _limits
     libraries().limit(limits=count)
+    torch_mkl_threads(count)
     _limits += 1
     threads = count
     limit_kernels(count)
@@ -52,12 +53,14 @@ def restoring_threads() -> Iterator[None]:
     kernels_before = kernel_threads.team.threads
     follows_torch = kernel_threads.follows_torch
     counts = [(pool, pool.num_threads) for pool in libraries().lib_controllers]
+    of_torch_mkl = torch_mkl_threads()
     try:
         yield
     finally:
         if _limits != limits_before:  # else the program itself has changed them, if anyone
             for pool, count in counts:
                 pool.set_num_threads(count)
+            torch_mkl_threads(of_torch_mkl)
         threads = before
         _limits = limits_before
         kernel_threads.follows_torch = follows_torch
@@ -70,6 +73,20 @@ def one_thread() -> Iterator[None]:
     with restoring_threads():
         limit_threads(1)
         yield
+
+
+def torch_mkl_threads(count: int | None = None) -> int:
+    """Return the threads of the MKL within PyTorch, and set them if a count is given.
+
+    threadpoolctl does not see that MKL. 0: nobody has set them, as torch.set_num_threads does.
+    """
+    exchange = getattr(kernel_threads.torch_library(), "MKL_Set_Num_Threads_Local", None)
+    if exchange is None:
+        return 0
+    before: int = exchange(count or 0)
+    if count is None:
+        exchange(before)
+    return before
 
 
 def limit_kernels(count: int) -> None:

@@ -90,7 +90,7 @@ def fit(share: CoreShare) -> None:
 
     if _binds_threads():  # also for an OpenMP that is loaded later
         threads.cpus = bound_cpus() | os.sched_getaffinity(0)
-    torch = _torch_library()
+    torch = threads.torch_library()
     loaded = blas.libraries().lib_controllers
     runtimes = [pool for pool in loaded if pool.user_api == "openmp"]
     for pool in loaded:
@@ -161,24 +161,18 @@ def _raised(library: str, count: int, where: str) -> str:
     )
 
 
-def _torch_library() -> ctypes.CDLL | None:
-    """Return PyTorch's library, in which a name is searched in its dependencies too."""
-    path = getattr(sys.modules.get("torch._C"), "__file__", None)
-    return None if path is None else ctypes.CDLL(path)
-
-
 def _is_openmp_of(library: ctypes.CDLL | None, openmp: ctypes.CDLL) -> bool:
     name = "omp_get_max_threads"
     return library is not None and threads.address(library, name) == threads.address(openmp, name)
 
 
 def _fit_torch(share: CoreShare) -> None:
-    library = _torch_library()
+    library = threads.torch_library()
     if library is None:
         return
     threads.limit(threads.team.threads)  # which finds PyTorch's OpenMP
     has_mkl = hasattr(library, "MKL_Set_Num_Threads_Local")
-    if asked_threads() or (has_mkl and (_asked_of("mkl") or _has_own_count(library))):
+    if asked_threads() or (has_mkl and (_asked_of("mkl") or blas.torch_mkl_threads())):
         return
     torch = sys.modules["torch"]
     count = torch.get_num_threads()
@@ -204,10 +198,3 @@ def _protect_forks(torch: Any, library: ctypes.CDLL, raised_to: int) -> None:
             torch.set_num_threads(1)
 
     os.register_at_fork(before=end_team, after_in_child=lower_count)
-
-
-def _has_own_count(library: ctypes.CDLL) -> bool:
-    """Return whether the program has called torch.set_num_threads, which tells MKL too."""
-    count = library.MKL_Set_Num_Threads_Local(0)
-    library.MKL_Set_Num_Threads_Local(count)
-    return bool(count)

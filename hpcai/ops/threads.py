@@ -92,18 +92,23 @@ def use_all_cpus() -> None:
             os.sched_setaffinity(0, cpus)
 
 
+def torch_library() -> ctypes.CDLL | None:
+    """Return PyTorch's library, in which a name is searched in its dependencies too."""
+    path = getattr(sys.modules.get("torch._C"), "__file__", None)
+    return None if path is None else ctypes.CDLL(path)
+
+
 def address(library: ctypes.CDLL, name: str) -> int:
     """Return the address of a function of the library or its dependencies; 0 without it."""
     return ctypes.cast(getattr(library, name, 0), ctypes.c_void_p).value or 0
 
 
 def _find_openmp() -> tuple[int, ...]:
-    path = blas_openmp
-    if follows_torch and "torch._C" in sys.modules:
-        path = sys.modules["torch._C"].__file__
-    if path is None:
+    library = torch_library() if follows_torch else None
+    if library is None and blas_openmp is not None:
+        library = ctypes.CDLL(blas_openmp)
+    if library is None:
         return ()
-    library = ctypes.CDLL(path)
     addresses = tuple(address(library, name) for name in OPENMP_FUNCTIONS)
     return addresses if all(addresses) else ()
 

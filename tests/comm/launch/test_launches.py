@@ -117,6 +117,7 @@ if own := int(sys.argv[1]):
 
 def note(_=None):
     blas = [pool for pool in threadpoolctl.threadpool_info() if pool["user_api"] == "blas"]
+    assert f"mkl_get_max_threads() : {torch.get_num_threads()}" in torch.__config__.parallel_info()
     seen.append((torch.get_num_threads(), blas[0]["num_threads"]))
 
 seen = []
@@ -126,6 +127,7 @@ comm = hpcai.init()
 folder = comm.on_root(lambda: tempfile.mkdtemp())
 hpcai.fit(torch.nn.Linear(8, 2), data, steps=1, run_dir=f"{folder}/a", after_step=note)
 hpcai.fit("mlp", data, steps=1, run_dir=f"{folder}/b", compress="reproducible")
+hpcai.fit(torch.nn.Linear(8, 2), data, steps=1, run_dir=f"{folder}/c", compress="reproducible")
 note()
 if comm.rank == 0:
     print(seen)
@@ -136,11 +138,12 @@ if comm.rank == 0:
     "ranks, own, expected, notices", [(1, 0, (2, 2), 1), (1, 1, (1, 1), 0), (2, 2, (2, 1), 0)]
 )
 def test_only_a_count_that_the_launcher_explains_is_raised(ranks, own, expected, notices):
-    pytest.importorskip("torch")
+    if not pytest.importorskip("torch").backends.mkl.is_available():
+        pytest.skip("PyTorch has no MKL")
     done = launched(FITS_A_MODULE, str(own), ranks=ranks)
     assert done.stdout.splitlines()[-1] == str([expected] * 2)
     assert done.stderr.count("PyTorch takes one core under a launcher") == notices
-    assert f"{ranks} rank{'s' * (ranks > 1)} x {min(expected)} thread" in done.stdout
+    assert f"{ranks} rank{'s' * (ranks > 1)} x {expected[0]} thread" in done.stdout
 
 
 FORKS = """
