@@ -28,7 +28,7 @@ OPENMP = {"free": {}, "spread": {"OMP_PROC_BIND": "spread", "OMP_PLACES": "cores
 
 # The ranks, the cores that each should use, and the options of MPICH, Open MPI and srun.
 BINDINGS = {
-    "unbound": (1, 2, "-bind-to none", "--bind-to none", "--cpu-bind=none"),
+    "unbound": (1, 2, "-bind-to none", "--bind-to none", "-c 2 --cpu-bind=none"),
     "to 2 cores": (1, 2, "-bind-to core:2", "--map-by slot:PE=2", "-c 2 --cpu-bind=cores"),
     "to 1 core": (1, 1, "-bind-to core", "--bind-to core", "-c 1 --cpu-bind=cores"),
     "2 unbound": (2, 1, "-bind-to none", "--bind-to none", "--cpu-bind=none"),
@@ -70,8 +70,7 @@ def check_launch(request, launcher, binding, openmp, library):
     if launcher == "srun":
         more |= request.getfixturevalue("slurm").environment
         plugin = "--mpi=pmix" if command.OPEN_MPI else "--mpi=pmi2"
-        whole_node = ["--exclusive"] if "unbound" in binding else []
-        words = ["srun", plugin, *whole_node, *of_srun.split()]
+        words = ["srun", plugin, *of_srun.split()]
     else:
         words = [command.MPIRUN, *(of_open_mpi if command.OPEN_MPI else of_mpich).split()]
     words += ["-n", str(ranks), sys.executable, WORKING_THREADS, library, str(cores)]

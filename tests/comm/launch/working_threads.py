@@ -10,7 +10,6 @@ import json
 import mmap
 import os
 import sys
-from pathlib import Path
 
 when, expected = sys.argv[1], int(sys.argv[2])
 if when == "before":
@@ -29,13 +28,16 @@ if when == "late openmp":
 import numpy as np  # noqa: E402
 
 from hpcai import ops  # noqa: E402
+from hpcai.core import linux  # noqa: E402
 
 SIDE = 1024
+TASKS = "/proc/self/task"
 
 
 def faults():
-    tasks = Path("/proc/self/task").iterdir()
-    return {int(t.name): int((t / "stat").read_text().rpartition(")")[2].split()[7]) for t in tasks}
+    """Return each thread's page faults. Those of the start may end meanwhile."""
+    stats = {int(task): linux.read(f"{TASKS}/{task}/stat") for task in os.listdir(TASKS)}
+    return {task: int(stat.rpartition(")")[2].split()[7]) for task, stat in stats.items() if stat}
 
 
 def working_cores(write, dtype):
