@@ -228,7 +228,7 @@ def idle_cores(library: str) -> str:
         cures.append(f"start with `{binding_command(library, cpus, threads_per_core, node.ranks)}`")
     if 2 * node.threads < cores and placement.binding.asked:
         cures.append(f"set OMP_NUM_THREADS={max(1, cores // node.ranks)}")
-    cure = " and ".join(cures) or f"start {cores} ranks on each node"
+    cure = " and ".join(cures) or f"start {counted(cores, 'rank')} on each node"
     return f"the job uses {busy} of a node's {cores} cores; to use all, {cure}"
 
 
