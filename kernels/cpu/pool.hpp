@@ -61,8 +61,11 @@ private:
         for (const int fault : {SIGSEGV, SIGBUS, SIGFPE, SIGILL}) sigdelset(&blocked, fault);
         pthread_sigmask(SIG_SETMASK, &blocked, &before);
         try {
-            for (; started_ < threads; ++started_)
-                std::thread(&Pool::work, this, started_, cpus_).detach();
+            for (; started_ < threads; ++started_) {
+                std::thread worker(&Pool::work, this, started_, cpus_);
+                pthread_setname_np(worker.native_handle(), "hpcai kernels");
+                worker.detach();
+            }
         } catch (const std::exception&) {
             started_ = kMaxThreads;  // as under ulimit -u; the caller stands in
         }
@@ -79,7 +82,6 @@ private:
 
     void work(int thread, cpu_set_t cpus) {
         if (CPU_COUNT(&cpus)) sched_setaffinity(0, sizeof cpus, &cpus);
-        pthread_setname_np(pthread_self(), "hpcai kernels");
         for (;;) {
             const std::uint32_t seen = calls_;
             leave_callers_core();
