@@ -13,8 +13,14 @@ option(HPCAI_SANITIZE "AddressSanitizer and UBSan in the module, for make asan" 
 option(HPCAI_HARNESS "Build the tests' program for the node's collectives instead of the module, for make tsan" OFF)
 
 # Files for newer processors come last: of inline functions that several files have, the linker keeps the first.
-set(COLLECTIVES ${CPU}/copy.cpp ${CPU}/fold.cpp ${CPU}/simd.cpp ${CPU}/node/attach.cpp ${CPU}/node/barrier.cpp ${CPU}/node/chain.cpp
-                ${CPU}/node/heap.cpp ${CPU}/node/node.cpp ${CPU}/node/ring.cpp ${CPU}/node/work.cpp ${CPU}/parallel.cpp)
+set(COLLECTIVES fold/copy.cpp fold/fold.cpp base/simd.cpp node/attach.cpp node/barrier.cpp node/chain.cpp node/heap.cpp node/node.cpp
+                node/ring.cpp node/work.cpp base/parallel.cpp)
+set(OTHERS network/executor.cpp network/python.cpp network/tcp_link.cpp
+           codecs/compress.cpp codecs/groups.cpp codecs/integers.cpp codecs/lossless.cpp codecs/wire.cpp
+           layers/fused.cpp layers/layers.cpp layers/layers_parallel.cpp layers/sparse.cpp layers/svmlight.cpp
+           inference/levels.cpp inference/lowbit.cpp python/signature.cpp)
+list(TRANSFORM COLLECTIVES PREPEND ${CPU}/)
+list(TRANSFORM OTHERS PREPEND ${CPU}/)
 if(HPCAI_HARNESS)
     set(BUILT harness)
     add_executable(harness kernels/models/harness.cpp ${COLLECTIVES})
@@ -24,11 +30,7 @@ else()
     execute_process(COMMAND "${Python_EXECUTABLE}" -m nanobind --cmake_dir
                     OUTPUT_STRIP_TRAILING_WHITESPACE OUTPUT_VARIABLE nanobind_ROOT COMMAND_ERROR_IS_FATAL ANY)
     find_package(nanobind CONFIG REQUIRED)
-    nanobind_add_module(_native NB_STATIC NOMINSIZE ${CPU}/module.cpp ${CPU}/node/python.cpp ${COLLECTIVES} ${CPU}/compress.cpp
-                        ${CPU}/signature.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
-                        ${CPU}/lowbit.cpp ${CPU}/network/tcp_link.cpp)
-    target_sources(_native PRIVATE ${CPU}/groups.cpp ${CPU}/lossless.cpp ${CPU}/network/executor.cpp ${CPU}/network/python.cpp)
-    target_sources(_native PRIVATE ${CPU}/fused.cpp ${CPU}/layers_parallel.cpp ${CPU}/wire.cpp)
+    nanobind_add_module(_native NB_STATIC NOMINSIZE ${CPU}/python/module.cpp ${CPU}/node/python.cpp ${COLLECTIVES} ${OTHERS})
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
     # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.
     include(CheckLinkerFlag)
@@ -44,12 +46,12 @@ target_link_options(${BUILT} PRIVATE -pthread)
 target_compile_options(${BUILT} PRIVATE -O3 -Wall -Wextra -fno-fast-math -ffp-contract=off -fno-math-errno -fno-trapping-math)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
     # Else GCC joins the loops over two ranks' arrays, and vectorizes neither.
-    set_source_files_properties(${CPU}/fold.cpp PROPERTIES COMPILE_OPTIONS -fno-loop-unroll-and-jam)
+    set_source_files_properties(${CPU}/fold/fold.cpp PROPERTIES COMPILE_OPTIONS -fno-loop-unroll-and-jam)
 endif()
 # The layers' kernels stand beside BLAS, whose products vary with the machine anyway: theirs may be fused too.
-set_source_files_properties(${CPU}/layers.cpp ${CPU}/layers_avx2.cpp ${CPU}/layers_avx512.cpp
+set_source_files_properties(${CPU}/layers/layers.cpp ${CPU}/layers/layers_avx2.cpp ${CPU}/layers/layers_avx512.cpp
                             PROPERTIES COMPILE_OPTIONS "-ffp-contract=fast;-Wno-psabi")
-set_source_files_properties(${CPU}/lowbit.cpp ${CPU}/lowbit_avx2.cpp PROPERTIES COMPILE_OPTIONS -Wno-psabi)
+set_source_files_properties(${CPU}/inference/lowbit.cpp ${CPU}/inference/lowbit_avx2.cpp PROPERTIES COMPILE_OPTIONS -Wno-psabi)
 
 # Add a file that is compiled for these extensions of the instruction set.
 function(add_simd_source file)
@@ -66,18 +68,18 @@ if(CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
         list(JOIN ${name} "," extensions)
         target_compile_definitions(${BUILT} PRIVATE HPCAI_${name}="${extensions}")
     endforeach()
-    set_source_files_properties(${CPU}/wire.cpp PROPERTIES COMPILE_OPTIONS -mprfchw)  # older processors ignore that prefetch
-    add_simd_source(fold_avx2.cpp ${AVX2})
+    set_source_files_properties(${CPU}/codecs/wire.cpp PROPERTIES COMPILE_OPTIONS -mprfchw)  # older processors ignore that prefetch
+    add_simd_source(fold/fold_avx2.cpp ${AVX2})
     if(NOT HPCAI_HARNESS)
-        add_simd_source(layers_avx2.cpp ${AVX2})
-        add_simd_source(levels_avx2.cpp ${AVX2})
-        add_simd_source(lossless_avx2.cpp ${AVX2})
-        add_simd_source(lowbit_avx2.cpp ${AVX2})
-        add_simd_source(layers_avx512.cpp ${AVX512})
-        add_simd_source(levels_vnni.cpp ${AVX512} avx512vnni)
-        add_simd_source(lowbit_vnni.cpp ${AVX512} avx512vnni)
+        add_simd_source(layers/layers_avx2.cpp ${AVX2})
+        add_simd_source(inference/levels_avx2.cpp ${AVX2})
+        add_simd_source(codecs/lossless_avx2.cpp ${AVX2})
+        add_simd_source(inference/lowbit_avx2.cpp ${AVX2})
+        add_simd_source(layers/layers_avx512.cpp ${AVX512})
+        add_simd_source(inference/levels_vnni.cpp ${AVX512} avx512vnni)
+        add_simd_source(inference/lowbit_vnni.cpp ${AVX512} avx512vnni)
     endif()
-    add_simd_source(fold_avx512.cpp ${AVX512} prefer-vector-width=512)
+    add_simd_source(fold/fold_avx512.cpp ${AVX512} prefer-vector-width=512)
     if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
         # GCC writes `rep movsq` for copies that it knows to be short, which takes up to twice as long as glibc's memcpy.
         # Before version 11 it also splits loads and stores of 256 bits.

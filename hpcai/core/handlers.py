@@ -2,8 +2,9 @@
 
 Launchers and schedulers signal a rank's workers too, which the rank needs to finish its step. But a
 `multiprocessing.Pool` or a DataLoader ends them by TERM. So children do not inherit hpcai's
-handlers, and get a filter instead (kernels/cpu/signal_filter.hpp). It drops a signal if the rank's
-table lists it and the sender is not the parent. Outside a run the table is empty.
+handlers, and get a filter instead (kernels/cpu/python/signal_filter.hpp). It drops a signal if the
+rank's table lists it and the sender is neither the rank nor the child's parent. Outside a run the
+table is empty.
 """
 
 from __future__ import annotations
@@ -31,10 +32,22 @@ _filtered: set[int] = {
 }
 """The signals that new children filter. They may start before a run names its own."""
 
-_inherited_table = ""
-"""In a rank's descendants, the path of its table."""
+_inherited_table: str = getattr(sys, "hpcai_signal_table", "")
+"""In a rank's descendants, the path of its table. A spawned one has it from _PRELUDE."""
 
 _forking = threading.local()
+
+_blocked_by_launcher = {signal.SIGTERM} if "PBS_JOBID" in os.environ else set()
+"""Ranks under PBS inherit a blocked TERM (job.sh). Their children need it for `terminate`."""
+
+_PRELUDE = """\
+import ctypes, os, signal, sys
+sys.hpcai_signal_table = {table!r}
+for number in {numbers}:
+    ctypes.CDLL({kernels!r}).hpcai_filter_signal(number, {parent}, os.fsencode({table!r}))
+signal.pthread_sigmask(signal.SIG_SETMASK, {mask})
+"""
+"""What a spawned child runs first. It cannot wait for the program's imports, which may hang."""
 
 
 @contextlib.contextmanager
@@ -108,7 +121,7 @@ def _kernels() -> Any:
         import hpcai._native as kernels
     except ImportError:
         return None
-    return kernels if hasattr(kernels, "filter_signals") else None  # not in an older build
+    return kernels if hasattr(kernels, "install_filter") else None  # not in an older build
 
 
 @functools.cache
@@ -134,27 +147,56 @@ class _ChildFilter:
         _filter(*arguments)
 
 
-def _filter(numbers: list[int], parent: int, table: str, mask: Iterable[int] = ()) -> None:
-    """In a new child, filter these blocked signals, and then block only those of `mask`."""
+def _filter(numbers: list[int], parent: int, table: str) -> None:
+    """In a new child, put the filter before the present handlers of these signals."""
     global _inherited_table
     _inherited_table = table
     if kernels := _kernels():
-        install = functools.partial(kernels.filter_signals, numbers, parent, table)
+        install = functools.partial(kernels.install_filter, numbers, parent, table)
         install()
         # A DataLoader's worker sets a handler for TERM, in place of the filter.
         of_torch: Any = sys.modules.get("torch.utils.data._utils.signal_handling")
         if set_handlers := getattr(of_torch, "_set_worker_signal_handlers", None):
-            of_torch._set_worker_signal_handlers = _blocking()(lambda: (set_handlers(), install()))
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            set_both = _blocking(numbers)(lambda: (set_handlers(), install()))
+            of_torch._set_worker_signal_handlers = set_both
 
 
 @contextlib.contextmanager
-def _blocking() -> Iterator[None]:
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _filtered)
+def _blocking(numbers: Iterable[int]) -> Iterator[set[int]]:
+    """Within this context, block these signals too. Yield those that were blocked before."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
     try:
-        yield
+        yield set(map(int, before))
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _listed(table: str) -> list[int]:
+    """Return the signals that the rank answers now; none if it has ended."""
+    with contextlib.suppress(OSError), open(table, "rb") as flags:
+        return [number for number, is_listed in enumerate(flags.read()) if is_listed]
+    return []
+
+
+def _spawn(start: Callable[..., int], path: Any, words: list[Any], descriptors: Any) -> int:
+    """Start an interpreter for multiprocessing: a worker, the fork server or the resource tracker.
+
+    During a run its signals are blocked until the interpreter is up. Otherwise they act at once.
+    """
+    kernels = _kernels()
+    if not kernels or "-c" not in words:
+        return start(path, words, descriptors)
+    numbers, parent, table = _for_new_child()
+    code = words.index("-c") + 1
+    with _blocking(_listed(table)) as mask:
+        prelude = _PRELUDE.format(
+            numbers=list(map(int, numbers)),
+            kernels=kernels.__file__,
+            parent=parent,
+            table=table,
+            mask=list(mask - _blocked_by_launcher),
+        )
+        return start(path, [*words[:code], prelude + words[code], *words[code + 1 :]], descriptors)
 
 
 def _before_fork() -> None:
@@ -168,8 +210,8 @@ def _in_forked_child() -> None:
         number, handler, previous = _installed.pop()
         if signal.getsignal(number) is handler:
             signal.signal(number, previous)
-    numbers, parent, table = _forking.arguments
-    _filter(numbers, parent, table, _forking.mask)
+    _filter(*_forking.arguments)
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask - _blocked_by_launcher)
 
 
 def watch_children() -> None:
@@ -179,11 +221,7 @@ def watch_children() -> None:
         after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask),
         after_in_child=_in_forked_child,
     )
-    # Children of spawn and forkserver unpickle their parent's config, with signals blocked until
-    # then. The fork server and the resource tracker keep them blocked; they end with their parent.
+    util.spawnv_passfds = functools.partial(_spawn, util.spawnv_passfds)
+    # Workers of spawn and forkserver unpickle their parent's config after they have imported the
+    # program, which may have set handlers or loaded PyTorch.
     vars(process.current_process())["_config"]["hpcai"] = _ChildFilter()
-    util.spawnv_passfds = _blocking()(util.spawnv_passfds)
-    # Ranks under PBS may have inherited a blocked TERM (job.sh), which `terminate` sends.
-    util.register_after_fork(
-        util, lambda _: signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    )

@@ -46,7 +46,7 @@ CPU_DTYPES: dict[str, np.dtype] = {
 """Additional element types that collectives reduce in host memory only."""
 
 CODES: dict[np.dtype, int] = {dtype: code for code, dtype in enumerate(DTYPES.values())}
-"""The number of each element type, the same as in `Type` of kernels/cpu/fold.hpp."""
+"""The number of each element type, the same as in `Type` of kernels/cpu/fold/fold.hpp."""
 
 FOLD_CODES: dict[np.dtype, int] = CODES | {
     dtype: code for code, dtype in enumerate(CPU_DTYPES.values(), len(CODES))

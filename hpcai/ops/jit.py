@@ -37,7 +37,7 @@ class NumbaLoop:
 
 
 class NativeLoop(NumbaLoop):
-    """A loop with an f32 version in kernels/cpu/fused.cpp: the same name, arguments and bits."""
+    """A loop whose f32 twin in kernels/cpu/layers/fused.cpp has its name, arguments and bits."""
 
     def __init__(self, function: Any, build: Callable[[], Any]):
         super().__init__(function, build)

@@ -21,9 +21,9 @@ gradient. The `require_*` functions check hyper-parameters, since training with 
 would run, but badly.
 
 Cost: each combination of dtypes and shapes is examined once. A native check
-    (kernels/cpu/signature.cpp) accepts a call like an earlier accepted one in 1 us, or leaves the
-    decision to the check in Python. Without kernels a check takes 10 us. gpu/cached_checks.py does
-    the same for GPU arrays.
+    (kernels/cpu/python/signature.cpp) accepts a call like an earlier accepted one in 1 us, or
+    leaves the decision to the check in Python. Without kernels a check takes 10 us.
+    gpu/cached_checks.py does the same for GPU arrays.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The team of threads on which kernels run (kernels/cpu/parallel.hpp).
+"""The team of threads on which kernels run (kernels/cpu/base/parallel.hpp).
 
 Idle threads of OpenMP spin for milliseconds, and a second pool would fight them for the cores. So
 kernels borrow the threads of PyTorch, or of a BLAS with OpenMP, once the program has started them.

@@ -1,4 +1,4 @@
-// Coding in the wire formats of hpcai/wire.hpp, with the bits of kernels/cpu/wire.cpp. A warp takes
+// Coding in the wire formats of hpcai/wire.hpp, with the bits of kernels/cpu/codecs/wire.cpp. A warp takes
 // a block, and lane l its elements l, l + 32, ... Threads of a block must be a multiple of 32.
 //
 //   encode_wire_FORMAT(const long* table, long blocks, const unsigned char* scratch,

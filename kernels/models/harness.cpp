@@ -9,8 +9,8 @@
 #include <thread>
 
 #include "../cpu/node/node.hpp"
-#include "../cpu/parallel.hpp"
-#include "../cpu/simd.hpp"
+#include "../cpu/base/parallel.hpp"
+#include "../cpu/base/simd.hpp"
 
 using namespace hpcai::cpu;
 

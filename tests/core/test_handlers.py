@@ -1,11 +1,16 @@
-"""Signal handlers that forked children do not inherit."""
+"""Children do not inherit hpcai's signal handlers, and get their program's own signals."""
 
 import signal
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
+import pytest
+
+from hpcai import ops
 from hpcai.core.handlers import handling
+from tests.support.tied import tied
 
 PROGRAM = """
 import os, signal, time
@@ -52,3 +57,85 @@ def test_other_threads_set_no_handlers():
     thread.start()
     thread.join()
     assert seen == [before]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments, expected",
+    [
+        ("spawn import SIGTERM alone", "-15"),
+        ("spawn import SIGINT alone", "-2"),
+        ("spawn site SIGHUP alone", "-1"),
+        ("forkserver import SIGTERM alone", "-15"),
+        ("spawn import SIGTERM run", "alive, -15"),
+        ("forkserver import SIGUSR1 run", "alive, -10"),
+    ],
+)
+def test_a_program_can_end_its_starting_worker(arguments, expected, tmp_path):
+    if "run" in arguments and not ops.is_native():
+        pytest.skip("needs the kernels")
+    program = Path(__file__).with_name("signaled_program.py")
+    command = tied([sys.executable, program, *arguments.split()])
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
+    assert done.stdout == f"{expected}\n", done.stderr
+
+
+MASKS = """
+import multiprocessing, signal, hpcai
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2, signal.SIGHUP])
+for method in ("fork", "spawn", "forkserver"):
+    with multiprocessing.get_context(method).Pool(1) as pool:
+        mask = pool.apply(signal.pthread_sigmask, (signal.SIG_BLOCK, []))
+    assert mask == {signal.SIGUSR2, signal.SIGHUP}, (method, mask)
+"""
+
+
+@pytest.mark.slow
+def test_workers_block_the_signals_that_their_program_blocks():
+    subprocess.run([sys.executable, "-c", MASKS], check=True, timeout=100)
+
+
+GRANDCHILD = """
+import os, signal, time
+from hpcai.core.handlers import handling, sparing_children
+
+with handling({signal.SIGTERM: print}), sparing_children():
+    ours, theirs = os.pipe()
+    if not (child := os.fork()):
+        if not os.fork():
+            os.write(theirs, b"%d" % os.getpid())
+            time.sleep(30)
+            os._exit(0)
+        os._exit(os.wait()[1])
+    os.kill(int(os.read(ours, 99)), signal.SIGTERM)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == signal.SIGTERM
+"""
+
+
+def test_during_a_run_a_rank_can_end_the_child_of_a_worker():
+    subprocess.run([sys.executable, "-c", GRANDCHILD], check=True, timeout=60)
+
+
+CHAINS = """
+import faulthandler, multiprocessing, signal, time, hpcai
+faulthandler.register(signal.SIGTERM, chain=True)
+
+def work(ready):
+    ready.set()
+    time.sleep(30)
+
+if __name__ == "__main__":
+    context = multiprocessing.get_context("spawn")
+    worker = context.Process(target=work, args=[ready := context.Event()])
+    worker.start()
+    ready.wait()
+    worker.terminate()
+    worker.join()
+    assert worker.exitcode == -signal.SIGTERM, worker.exitcode
+"""
+
+
+@pytest.mark.slow
+def test_a_handler_in_c_passes_the_signal_on(tmp_path):
+    (tmp_path / "program.py").write_text(CHAINS)
+    subprocess.run([sys.executable, tmp_path / "program.py"], check=True, timeout=100)

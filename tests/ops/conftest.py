@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-KERNELS = Path(__file__).parents[2] / "kernels/cpu"
+KERNELS = Path(__file__).parents[2] / "kernels/cpu/inference"
 ENTRIES = """
 extern "C" void pack(std::uint8_t* packed, const std::int8_t* weight, long row, long column, std::size_t n, std::size_t k) {
     hpcai::cpu::levels_vnni::kTable.pack(packed, weight, row, column, n, k);

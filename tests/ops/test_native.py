@@ -216,6 +216,6 @@ def test_the_processor_is_asked_for_every_extension_that_the_compiler_may_use():
         pytest.skip("there is no source")
     lists = re.findall(r"set\(AVX\d+ (.*)\)", (root / "CMakeLists.txt").read_text())
     requested = re.findall(
-        r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/simd.cpp").read_text()
+        r'(?:supports\("|bit_)(\w+)', (root / "kernels/cpu/base/simd.cpp").read_text()
     )
     assert {name.lower() for name in requested} == set(" ".join(lists).split()) - {"${AVX2}"}

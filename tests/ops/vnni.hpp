@@ -1,4 +1,4 @@
-// The instructions that kernels/cpu/levels_vnni.cpp uses, in plain C++, as Intel's Intrinsics Guide defines them: so a processor
+// The instructions that kernels/cpu/inference/levels_vnni.cpp uses, in plain C++, as Intel's Intrinsics Guide defines them: so a processor
 // without VNNI runs its text. test_levels.py compiles it.
 #pragma once
 #include <cstdint>

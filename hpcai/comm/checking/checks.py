@@ -56,7 +56,7 @@ BIT_OPERATIONS = (*BITWISE, *LOGICAL)
 OPERATIONS = ("", "sum", "mean", "max", "min", "prod", *BIT_OPERATIONS)
 
 FOLD_NUMBERS = {name: number for number, name in enumerate((*native.OPERATIONS, *BITWISE))}
-"""The folds of the kernels (kernels/cpu/fold.hpp)."""
+"""The folds of the kernels (kernels/cpu/fold/fold.hpp)."""
 
 FOLD_NAMES = {
     "": "sum",

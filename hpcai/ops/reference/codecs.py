@@ -1,6 +1,6 @@
 """References of the operations in blocks.py, groups.py and integers.py, on arrays of any library.
 
-kernels/include/hpcai/blocks.hpp, integers.hpp and kernels/cpu/groups.cpp do the same in C++.
+kernels/include/hpcai/blocks.hpp, integers.hpp and kernels/cpu/codecs/groups.cpp do the same in C++.
 `memory` is the residual of error feedback.
 """
 

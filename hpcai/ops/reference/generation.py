@@ -71,7 +71,10 @@ def _matrix(words, dtype):
 
 
 def pack_lowbit_into(packed, weight, bits):
-    """packed = weight in panels of 32 columns and blocks of 64 inputs (kernels/cpu/lowbit.hpp)."""
+    """packed = weight in panels of 32 columns and blocks of 64 inputs.
+
+    See kernels/cpu/inference/lowbit.hpp.
+    """
     weight = _padded(weight, BLOCK, COLUMNS)
     panels, blocks, _ = packed.shape
     lines = packed.reshape(panels, blocks, -1, COLUMNS, 4)

@@ -1,4 +1,6 @@
-"""References of the operations in lossless.py. kernels/cpu/lossless.hpp writes the same bytes.
+"""References of the operations in lossless.py.
+
+kernels/cpu/codecs/lossless.hpp writes the same bytes.
 
 A payload is a sequence of blocks of 256 elements. A block begins with a byte of flags. ZERO: all
 its bits are 0, and nothing follows. RAW: its own bytes follow, since coding would not shorten them.

@@ -7,10 +7,10 @@
 #include <cstring>
 #include <new>
 
-#include "../clock.hpp"
-#include "../copy.hpp"
-#include "../float_mode.hpp"
-#include "../wire.hpp"
+#include "../base/clock.hpp"
+#include "../fold/copy.hpp"
+#include "../base/float_mode.hpp"
+#include "../codecs/wire.hpp"
 
 namespace hpcai::cpu {
 namespace {

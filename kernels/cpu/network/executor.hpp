@@ -6,7 +6,7 @@
 #include <memory>
 
 #include "../node/node.hpp"
-#include "../parallel.hpp"
+#include "../base/parallel.hpp"
 #include "link.hpp"
 #include "tcp_link.hpp"
 

@@ -5,7 +5,7 @@
 #include <utility>
 #include <vector>
 
-#include "../clock.hpp"
+#include "../base/clock.hpp"
 
 namespace hpcai::cpu {
 

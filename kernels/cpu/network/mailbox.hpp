@@ -9,7 +9,7 @@
 #include <memory>
 #include <unordered_map>
 
-#include "../copy.hpp"
+#include "../fold/copy.hpp"
 #include "../node/python.hpp"
 #include "executor.hpp"
 

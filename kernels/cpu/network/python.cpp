@@ -9,7 +9,7 @@
 #include <unordered_map>
 
 #include "../node/python.hpp"
-#include "../signature.hpp"
+#include "../python/signature.hpp"
 #include "executor.hpp"
 #include "mailbox.hpp"
 #include "stretched.hpp"

@@ -7,8 +7,8 @@
 #include <memory>
 #include <new>
 
-#include "../copy.hpp"
-#include "../parallel.hpp"
+#include "../fold/copy.hpp"
+#include "../base/parallel.hpp"
 
 namespace hpcai::cpu {
 namespace {

@@ -12,7 +12,7 @@
 #include <cmath>
 #include <cstring>
 
-#include "../clock.hpp"
+#include "../base/clock.hpp"
 
 // The headers of a cluster's compiler may be older than its kernel.
 #if !defined(SYS_pidfd_open)

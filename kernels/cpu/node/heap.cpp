@@ -6,8 +6,8 @@
 #include <algorithm>
 #include <cstring>
 
-#include "../copy.hpp"
-#include "../parallel.hpp"
+#include "../fold/copy.hpp"
+#include "../base/parallel.hpp"
 
 namespace hpcai::cpu {
 namespace {

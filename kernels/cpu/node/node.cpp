@@ -33,8 +33,8 @@
 
 #include <cstring>
 
-#include "../float_mode.hpp"
-#include "../simd.hpp"
+#include "../base/float_mode.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 namespace {

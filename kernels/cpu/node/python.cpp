@@ -10,7 +10,7 @@
 #include <algorithm>
 #include <cstring>
 
-#include "../signature.hpp"
+#include "../python/signature.hpp"
 
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
 #include <numpy/arrayobject.h>

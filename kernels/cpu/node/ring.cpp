@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <cstring>
 
-#include "../parallel.hpp"
+#include "../base/parallel.hpp"
 
 namespace hpcai::cpu {
 namespace {

@@ -3,7 +3,7 @@
 #pragma once
 #include <vector>
 
-#include "../copy.hpp"
+#include "../fold/copy.hpp"
 #include "barrier.hpp"
 
 namespace hpcai::cpu {

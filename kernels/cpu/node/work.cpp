@@ -2,7 +2,7 @@
 
 #include <cstring>
 
-#include "../parallel.hpp"
+#include "../base/parallel.hpp"
 
 namespace hpcai::cpu {
 

@@ -6,7 +6,7 @@
 #include <cstdint>
 #include <utility>
 
-#include "../fold.hpp"
+#include "../fold/fold.hpp"
 
 namespace hpcai::cpu {
 

@@ -106,7 +106,8 @@ class Trace(NamedTuple):
 def tracer(tmp_path_factory):
     folder = tmp_path_factory.mktemp("traffic")
     sources = [path for path in (KERNELS / "cpu/node").glob("*.cpp") if path.stem != "python"]
-    sources += [KERNELS / f"cpu/{name}.cpp" for name in ("copy", "fold", "parallel", "simd")]
+    sources += [KERNELS / "cpu/fold/copy.cpp", KERNELS / "cpu/fold/fold.cpp"]
+    sources += (KERNELS / "cpu/base").glob("*.cpp")
     compiler = ["g++", "-std=c++17", "-w", "-fno-builtin-memcpy", f"-I{KERNELS / 'include'}"]
     subprocess.run([*compiler, "-O1", "-fsanitize=thread", "-c", *sources], cwd=folder, check=True)
     objects = sorted(folder.glob("*.o"))

@@ -283,7 +283,7 @@ def stream(group, drawn, x, parts):
 
 
 def way(group, drawn, nbytes):
-    """How the bytes go, in words (kernels/cpu/node.cpp decides)."""
+    """How the bytes go, in words (kernels/cpu/node/node.cpp decides)."""
     streams = drawn.kind.endswith("_each")
     if drawn.kind == "refused":
         return "refused"

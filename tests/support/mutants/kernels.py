@@ -26,13 +26,13 @@ FOLD = "include/hpcai/fold.hpp"
 FOLD_RANKS = "include/hpcai/fold_ranks.hpp"
 HALF = "include/hpcai/half.hpp"
 FP8 = "include/hpcai/fp8.hpp"
-SIMD = "cpu/fold_simd.hpp"
-COMPRESS = "cpu/compress.cpp"
-ROWS = "cpu/rows.hpp"
-ATTENTION = "cpu/attention.hpp"
-PRODUCTS = "cpu/products.hpp"
+SIMD = "cpu/fold/fold_simd.hpp"
+COMPRESS = "cpu/codecs/compress.cpp"
+ROWS = "cpu/layers/rows.hpp"
+ATTENTION = "cpu/layers/attention.hpp"
+PRODUCTS = "cpu/layers/products.hpp"
 NODE = "cpu/node/node.cpp"
-SIGNATURE = "cpu/signature.cpp"
+SIGNATURE = "cpu/python/signature.cpp"
 WORK = "cpu/node/work.hpp"
 BARRIER = "cpu/node/barrier.cpp"
 ATTACH = "cpu/node/attach.cpp"
@@ -92,9 +92,9 @@ FAULTS = (
     Fault(ROWS, "- shift - normalized * projection) * inv_std", "- normalized * projection) * inv_std", "a norm's gradient without its mean"),
     Fault(ROWS, "put(dbias + j, get(dbias + j) + biases)", "put(dbias + j, biases)", "bias's gradient of the last rows alone"),
     Fault(ATTENTION, "select_through(int(i) - int(first), seen", "select_through(int(i) - int(first) - 1, seen", "a query does not see itself"),
-    Fault("cpu/tile.hpp", "load<R>(c + r * ldc + j * kRegister) + sum[r][j]", "sum[r][j]", "a product's last slice alone"),
+    Fault("cpu/layers/tile.hpp", "load<R>(c + r * ldc + j * kRegister) + sum[r][j]", "sum[r][j]", "a product's last slice alone"),
     Fault(PRODUCTS, "j < n ? x.at[", "true ? x.at[", "a product's missing columns are those after it"),
-    Fault("cpu/winograd.hpp", "n + first > 0", "n > 0", "a large image's last block of tiles alone"),
+    Fault("cpu/layers/winograd.hpp", "n + first > 0", "n > 0", "a large image's last block of tiles alone"),
     Fault(ATTENTION, "probability * (load(ds_row + j) - delta) * scale", "probability * load(ds_row + j) * scale", "softmax's gradient without its mean"),
     Fault(WORK, "std::uint64_t(n) * unsigned(i) / unsigned(parts)", "n / unsigned(parts) * unsigned(i)", "chunks that leave a rest"),
     Fault(HEAP, "work.x + (r - rank_) * stride", "work.x", "each rank reads its own part for all"),

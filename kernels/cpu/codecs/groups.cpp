@@ -1,7 +1,7 @@
 #include "groups.hpp"
 
 #include "hpcai/blocks.hpp"
-#include "simd.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 namespace {

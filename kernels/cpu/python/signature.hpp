@@ -6,7 +6,7 @@
 
 #include <cstddef>
 
-#include "tables.hpp"
+#include "../base/tables.hpp"
 
 namespace hpcai::cpu {
 

@@ -3,12 +3,12 @@
 #include <limits>
 #include <type_traits>
 
-#include "float_mode.hpp"
+#include "../base/float_mode.hpp"
 #include "fold_table.hpp"
 #include "fold_types.hpp"
 #include "hpcai/fold_ranks.hpp"
-#include "parallel.hpp"
-#include "simd.hpp"
+#include "../base/parallel.hpp"
+#include "../base/simd.hpp"
 
 // Every such processor has NEON, so its folds need no file with compiler options of its own.
 #if defined(__aarch64__)

@@ -13,31 +13,31 @@
 #include <stdexcept>
 #include <type_traits>
 
-#include "compress.hpp"
-#include "copy.hpp"
+#include "../codecs/compress.hpp"
+#include "../fold/copy.hpp"
 #include "deadline.hpp"
 #include "signature.hpp"
-#include "float_mode.hpp"
-#include "fold.hpp"
-#include "fused.hpp"
-#include "groups.hpp"
+#include "../base/float_mode.hpp"
+#include "../fold/fold.hpp"
+#include "../layers/fused.hpp"
+#include "../codecs/groups.hpp"
 #include "hpcai/blocks.hpp"
 #include "hpcai/wire.hpp"
-#include "integers.hpp"
-#include "layers_table.hpp"
-#include "levels_table.hpp"
-#include "lossless_table.hpp"
-#include "lowbit_table.hpp"
+#include "../codecs/integers.hpp"
+#include "../layers/layers_table.hpp"
+#include "../inference/levels_table.hpp"
+#include "../codecs/lossless_table.hpp"
+#include "../inference/lowbit_table.hpp"
 #include "nests.hpp"
-#include "network/executor.hpp"
-#include "network/python.hpp"
-#include "node/node.hpp"
-#include "node/python.hpp"
-#include "parallel.hpp"
+#include "../network/executor.hpp"
+#include "../network/python.hpp"
+#include "../node/node.hpp"
+#include "../node/python.hpp"
+#include "../base/parallel.hpp"
 #include "signal_filter.hpp"
-#include "simd.hpp"
-#include "sparse.hpp"
-#include "wire.hpp"
+#include "../base/simd.hpp"
+#include "../layers/sparse.hpp"
+#include "../codecs/wire.hpp"
 
 namespace nb = nanobind;
 using Address = std::uintptr_t;
@@ -200,6 +200,11 @@ static nb::dict tables() {
     return all;
 }
 
+// For a spawned child, which calls this through ctypes before it imports anything of the program.
+extern "C" NB_EXPORT void hpcai_filter_signal(int number, int parent, const char* table) {
+    hpcai::cpu::signal_filter::install({number}, parent, table);
+}
+
 NB_MODULE(_native, m) {
     using namespace hpcai::cpu;
 // Python turns the GIL on for this module, unless the user forbids that
@@ -213,7 +218,7 @@ NB_MODULE(_native, m) {
     nb::set_leak_warnings(false);
     if (!hpcai::cpu::add_checked_operation(m.ptr())) throw nb::python_error();
     m.def("make_signal_table", &signal_filter::make_table);
-    m.def("filter_signals", &signal_filter::install);
+    m.def("install_filter", &signal_filter::install);
     m.def("address", [](nb::handle x) {
         void* found = address_of(x.ptr());
         if (PyErr_Occurred()) throw nb::python_error();

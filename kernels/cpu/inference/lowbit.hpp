@@ -20,7 +20,7 @@
 #endif
 
 #include "lowbit_table.hpp"
-#include "vector.hpp"
+#include "../layers/vector.hpp"
 
 namespace hpcai::cpu::LAYERS {
 namespace {

@@ -8,8 +8,8 @@
 #include <type_traits>
 
 #include "fused_loops.hpp"
-#include "parallel.hpp"
-#include "simd.hpp"
+#include "../base/parallel.hpp"
+#include "../base/simd.hpp"
 
 namespace nb = nanobind;
 

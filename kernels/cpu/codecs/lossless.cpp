@@ -1,6 +1,6 @@
 #include "lossless.hpp"
 
-#include "simd.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 

@@ -2,8 +2,8 @@
 // each window of 8 inputs in which it has weights. A permutation in a register gives each column
 // one of the 8 inputs, since a gather from memory loads them one by one.
 #pragma once
-#include "layers_table.hpp"
-#include "vector.hpp"
+#include "../layers/layers_table.hpp"
+#include "../layers/vector.hpp"
 
 namespace hpcai::cpu::LAYERS {
 namespace {

@@ -3,7 +3,7 @@
 // speed. Each sum has the order of products.hpp, which depends only on k: a row has the same bits
 // in any batch.
 #pragma once
-#include "products.hpp"
+#include "../layers/products.hpp"
 
 namespace hpcai::cpu::LAYERS {
 namespace {

@@ -3,7 +3,7 @@
 #define LAYERS_REGISTER 4
 #include "lowbit.hpp"
 
-#include "simd.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 

@@ -3,9 +3,9 @@
 #include <numeric>
 #include <vector>
 
-#include "fold.hpp"
+#include "../fold/fold.hpp"
 #include "layers_table.hpp"
-#include "parallel.hpp"
+#include "../base/parallel.hpp"
 
 namespace hpcai::cpu {
 namespace {

@@ -10,8 +10,8 @@
 #include <immintrin.h>
 #endif
 
-#include "attention.hpp"
-#include "rows.hpp"
+#include "../layers/attention.hpp"
+#include "../layers/rows.hpp"
 
 namespace hpcai::cpu::LAYERS {
 namespace {

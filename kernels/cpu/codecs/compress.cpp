@@ -1,9 +1,9 @@
 #include "compress.hpp"
 
 #include "hpcai/blocks.hpp"
-#include "fold_table.hpp"
-#include "parallel.hpp"
-#include "simd.hpp"
+#include "../fold/fold_table.hpp"
+#include "../base/parallel.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 namespace {

@@ -8,7 +8,7 @@
 #include <immintrin.h>
 #endif
 
-#include "parallel.hpp"
+#include "../base/parallel.hpp"
 
 namespace hpcai::cpu {
 namespace {

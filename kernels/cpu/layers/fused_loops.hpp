@@ -11,7 +11,7 @@
 
 #include "hpcai/counter.hpp"
 #include "hpcai/exponential.hpp"
-#include "parallel.hpp"
+#include "../base/parallel.hpp"
 
 // An output may be an input, but no iteration reads what another writes.
 #if defined(__clang__)

@@ -6,9 +6,9 @@
 #include "convolution.hpp"
 #include "images.hpp"
 #include "layers_table.hpp"
-#include "packed.hpp"
-#include "paged.hpp"
-#include "pruned.hpp"
+#include "../inference/packed.hpp"
+#include "../inference/paged.hpp"
+#include "../inference/pruned.hpp"
 #include "rows.hpp"
 
 namespace hpcai::cpu::LAYERS {

@@ -1,8 +1,8 @@
 #include "integers.hpp"
 
 #include "hpcai/integers.hpp"
-#include "parallel.hpp"
-#include "simd.hpp"
+#include "../base/parallel.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 namespace {

@@ -9,8 +9,8 @@
 #include <type_traits>
 
 #include "hpcai/wire.hpp"
-#include "parallel.hpp"
-#include "simd.hpp"
+#include "../base/parallel.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 namespace {

@@ -3,7 +3,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "tables.hpp"
+#include "../base/tables.hpp"
 
 namespace hpcai::cpu {
 

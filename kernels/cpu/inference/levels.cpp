@@ -54,7 +54,7 @@ inline void add(Sums& sums, const std::int16_t* left, const Pairs& right) {
 
 #include "quantized.hpp"
 
-#include "simd.hpp"
+#include "../base/simd.hpp"
 
 namespace hpcai::cpu {
 

@@ -3,7 +3,7 @@
 #pragma once
 #include <cstddef>
 
-#include "tables.hpp"
+#include "../base/tables.hpp"
 
 namespace hpcai::cpu {
 

@@ -9,7 +9,7 @@
 
 #include <algorithm>
 
-#include "copy.hpp"
+#include "../fold/copy.hpp"
 
 namespace hpcai::cpu {
 
@@ -52,7 +52,11 @@ inline bool copy_plain_array(PyArrayObject* target, PyArrayObject* source) {
     if ((type != NPY_FLOAT && type != NPY_DOUBLE) || PyArray_TYPE(source) != type ||
         PyArray_NDIM(source) != dims)
         return false;
-    if (!PyArray_ISCARRAY(target) || !PyArray_ISCARRAY(source)) return false;
+    // PyArray_ISCARRAY does this too, but since numpy 2.5 it needs more than the header of types.
+    for (PyArrayObject* array : {target, source}) {
+        if (!PyArray_CHKFLAGS(array, NPY_ARRAY_CARRAY)) return false;
+        if (!PyArray_ISNBO(PyArray_DESCR(array)->byteorder)) return false;
+    }
     if (!std::equal(PyArray_DIMS(target), PyArray_DIMS(target) + dims, PyArray_DIMS(source)))
         return false;
     std::size_t bytes = type == NPY_FLOAT ? sizeof(float) : sizeof(double);
