@@ -3,7 +3,7 @@
 import numpy as np
 
 import hpcai
-from hpcai.compress.codec import Codec
+from hpcai.compress import Codec
 
 
 def encode(x, state):

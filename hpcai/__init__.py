@@ -24,8 +24,4 @@ from hpcai.core import importing as _importing  # noqa: E402
 _importing.install()
 _handlers.watch_children()  # now, since a program may start its workers before MPI
 
-__getattr__, __all__ = _front.attach(__name__, __file__)
-
-
-def __dir__() -> list[str]:
-    return sorted(__all__)
+__getattr__, __dir__, __all__ = _front.attach(__name__, __file__)

@@ -3,11 +3,15 @@
 The table is released.txt. An old module path or module attribute gives today's object and a
 DeprecationWarning. Old names of class members and of keyword arguments are added when their module
 is imported, and do not warn.
+
+Programs also reach modules that they never imported, as in `hpcai.nn.sparse.fm`. So every package
+imports its modules on demand, whichever of them a release happened to load.
 """
 
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import os
 import sys
 import warnings
@@ -20,6 +24,15 @@ from typing import Any
 REMOVED = "-"
 """Stands in the table for an internal name that has no successor."""
 
+FUNCTIONS = {
+    *(f"hpcai.compress.{name}" for name in ("dynamiq", "random_k", "sign", "top_k")),
+    *(f"hpcai.reduce.{name}" for name in ("integer_sum", "policy", "power_sgd", "reproducible")),
+    *(f"hpcai.nn.{name}" for name in ("external", "gpt", "llama")),
+    *("hpcai.data.files", "hpcai.shrink.smaller"),
+}
+"""Paths of released modules at which their package now offers a function. It has the module's
+names as attributes, so that `top_k.top_k(0.01)` works beside `top_k(0.01)`.
+"""
 
 _INNER_FRAMES = ("hpcai", "importlib", "_frozen_importlib")
 
@@ -77,7 +90,7 @@ def old_attribute(module: str, name: str) -> Any:
 
     Raises: AttributeError if it had none, or if the name was internal and has no successor.
     """
-    if f"{module}.{name}" in MOVED:
+    if f"{module}.{name}" in MOVED or _is_submodule(module, name):
         return importlib.import_module(f"{module}.{name}")
     new_module, new = locate(module, name)
     if new == REMOVED:
@@ -90,6 +103,13 @@ def old_attribute(module: str, name: str) -> Any:
     elif new_module == module or not hasattr(importlib.import_module(new_module), new):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     return getattr(importlib.import_module(new_module), new)
+
+
+def _is_submodule(package: str, name: str) -> bool:
+    if name.startswith("_") or not name.isidentifier() or name in renamed(package):
+        return False
+    is_package = "__path__" in vars(sys.modules.get(package, sys))
+    return is_package and importlib.util.find_spec(f"{package}.{name}") is not None
 
 
 def _warn(message: str) -> None:
@@ -188,7 +208,14 @@ def _add_old_members(module: ModuleType) -> None:
             owner._asdict = _asdict  # type: ignore[attr-defined]
 
 
-class _MovedModule(ModuleType):
+class _PickledByName(ModuleType):
+    """cloudpickle, which Dask and submitit use for functions, knows only plain modules."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return importlib.import_module, (self.__name__,)
+
+
+class _MovedModule(_PickledByName):
     """A module at its old path. It reads and sets attributes in today's module."""
 
     def __getattr__(self, name: str) -> Any:
@@ -243,31 +270,47 @@ class _MovedLoader:
         return compile(source, name, "exec")
 
 
+class _PackageOfFunctions(_PickledByName):
+    """A package with some of FUNCTIONS. Python would replace them when it imports their modules."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not isinstance(value, ModuleType) or f"{self.__name__}.{name}" not in FUNCTIONS:
+            super().__setattr__(name, value)
+
+
+def share_module_names(path: str, function: Any) -> None:
+    """Let one of FUNCTIONS read and set the names of the module that was at its path."""
+    names = vars(importlib.import_module(MOVED.get(path, path)))
+    names |= {old: names[new] for old, new in renamed(path).items()} | vars(function)
+    function.__dict__ = names
+
+
 def _with_old_names(execute: Callable[[ModuleType], None], module: ModuleType) -> None:
     """Execute a module that is still at its path, and let it answer to its old names too."""
     module.__dict__["__getattr__"] = partial(old_attribute, module.__name__)
+    if any(path.rpartition(".")[0] == module.__name__ for path in FUNCTIONS):
+        module.__class__ = _PackageOfFunctions
     execute(module)
     _add_old_members(module)
 
 
 class Finder:
-    """Finds the modules that the table names. It stands first in sys.meta_path."""
+    """Finds hpcai's modules, also at their old paths. It stands first in sys.meta_path."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return how to import a module that has moved or has old names; None for others."""
+        """Return how to import one of hpcai's modules; None for others."""
         if name in MOVED:
             loader: Any = _MovedLoader()
             return ModuleSpec(name, loader, is_package=name in _PARENTS)
-        if name not in _RENAMED and name not in _PARENTS:
+        spec = PathFinder.find_spec(name, path) if name.startswith("hpcai.") else None
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
             return None
-        spec = PathFinder.find_spec(name, path)
-        if spec and isinstance(spec.loader, SourceFileLoader):
+        if name in _RENAMED or name in _PARENTS or spec.submodule_search_locations:
             loader = spec.loader
             loader.exec_module = partial(_with_old_names, loader.exec_module)
-            return spec
-        return None
+        return spec
 
 
 sys.meta_path.insert(0, Finder())

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai import errors
 from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core import environment
@@ -23,12 +22,10 @@ from hpcai.reduce.reducers.codec_table import CHOICES, by_name
 from hpcai.shrink.methods import METHODS
 from hpcai.shrink.methods import OPTIONS as METHOD_OPTIONS
 from hpcai.train.options.options import GROUPS, RENAMED, Options
-from tests.support import pages
+from tests.support import pages, reference
 
 pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")
 sys.path.append(str(pages.DOCS))
-PACKAGES = ("data", "monitor", "nn", "optim", "registry", "rl")
-"""Packages whose __all__ lists their public names."""
 
 MAKES = {
     "Codec",
@@ -103,37 +100,7 @@ COMMAND = re.compile(r"--([a-z][a-z0-9-]*)")
 
 @pytest.fixture(scope="module")
 def listed():
-    """Names in the reference, in full, as Sphinx finds them."""
-    names = set()
-    for path in (pages.DOCS / "reference").glob("*.md"):
-        module = ""
-        for line in path.read_text().splitlines():
-            if begins := re.match(r"\.\. currentmodule:: (\S+)", line):
-                module = begins[1]
-            elif begins := re.match(r"\.\. auto\w+:: ([\w.]+)", line):
-                names.add(f"{module}.{begins[1]}")
-    return names
-
-
-def public():
-    """Public names: module and name."""
-    yield from (
-        ("hpcai", name)
-        for name in hpcai.__all__
-        if name != "__version__" and not inspect.ismodule(getattr(hpcai, name))
-    )
-    for package in PACKAGES:
-        module = importlib.import_module(f"hpcai.{package}")
-        yield from (
-            (module.__name__, name)
-            for name in module.__all__
-            if not inspect.ismodule(getattr(module, name))
-        )
-    yield from (
-        ("hpcai.errors", name)
-        for name, member in vars(errors).items()
-        if isinstance(member, type) and issubclass(member, Exception)
-    )
+    return reference.names()
 
 
 def makers():
@@ -153,24 +120,9 @@ def makers():
                 yield module, name
 
 
-def resolved(listed):
-    """Return the objects behind names: one may be reachable in two places."""
-    return [reached(name) for name in listed]
-
-
-def reached(name):
-    module, _, attribute = name.rpartition(".")
-    return getattr(importlib.import_module(module), attribute)
-
-
-def test_every_public_name_is_in_the_reference(listed):
-    documented = {id(member) for member in resolved(listed)}
+def test_every_maker_of_a_part_is_in_the_reference(listed):
+    documented = {id(reference.reached(name)) for name in listed}
     lacking = [
-        f"{module}.{name}"
-        for module, name in public()
-        if id(getattr(importlib.import_module(module), name)) not in documented
-    ]
-    lacking += [
         f"{module}.{name}"
         for module, name in makers()
         if f"{module}.{name}".removeprefix("hpcai.") not in INNER
@@ -204,7 +156,7 @@ def test_makers_are_found():
 
 def test_every_public_name_is_documented(listed):
     for name in listed:
-        target = reached(name)
+        target = reference.reached(name)
         assert (target.__doc__ or "").strip(), name
         assert not target.__doc__.startswith(f"{target.__name__}("), (
             f"{name} has only what NamedTuple writes"
@@ -440,11 +392,8 @@ def test_every_table_that_an_option_names_is_on_the_page():
     )
 
 
-def test_the_version_is_one():
-    project = re.search(
-        r'^version = "(.*)"$', (pages.ROOT / "pyproject.toml").read_text(), re.MULTILINE
-    )[1]
-    cited = re.search(r"^version: (.*)$", (pages.ROOT / "CITATION.cff").read_text(), re.MULTILINE)[
-        1
-    ]
-    assert project == cited == hpcai.__version__
+def test_citations_and_the_changelog_have_the_version_of_the_code():
+    version = hpcai.__version__
+    assert f"\nversion: {version}\n" in (pages.ROOT / "CITATION.cff").read_text()
+    assert f"version = {{{version}}}" in (pages.DOCS / "versions.md").read_text()
+    assert re.search(r"^## (.*)", (pages.ROOT / "CHANGELOG.md").read_text(), re.M)[1] == version

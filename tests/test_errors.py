@@ -64,7 +64,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "finding.py: {len(names)} checkpoints",
         "job.py: {launched.size} ranks",
         "finding.py: {len(failures)} checkpoints",
-        "files.py: {len(members)} files",
+        "safe_files.py: {len(members)} files",
         "featurize.py: {width} features",
         "cost_model.py: {shape.ranks} ranks",  # a key of files
         "cost_model.py: {shape.nodes} nodes",

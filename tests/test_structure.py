@@ -3,6 +3,7 @@ importing hpcai.
 """
 
 import ast
+import functools
 import re
 import subprocess
 import sys
@@ -87,15 +88,25 @@ LIBRARIES = {
 }
 
 
+@functools.cache
 def imports(path):
     """Modules that a file imports, relative `from package import module` spelled out."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    found = []
+    for node in statements(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
+            found += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}: relative import"
-            yield node.module
-            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            assert node.level == 0 or PACKAGE not in path.parents, f"{path}: relative import"
+            found += [node.module or "", *(f"{node.module}.{alias.name}" for alias in node.names)]
+    return found
+
+
+def statements(node):
+    """Yield the statements of a tree, without a look into its many expressions."""
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for inner in getattr(node, field, ()):
+            yield inner
+            yield from statements(inner)
 
 
 FILES = [
@@ -138,7 +149,7 @@ def test_folders_import_only_those_below_them_in_the_packages_map(modules, packa
     rooms = ["__init__"] + [Path(line.split()[0]).stem for line in lines]
     depth = {name: rooms.index(name.split(".")[2]) for name in modules if name.startswith(package)}
     for name in depth:
-        for target in structure.imports(modules, list(ast.walk(modules[name]))):
+        for target in structure.imports(modules, structure.nodes(modules[name])):
             assert depth.get(target, len(rooms)) >= depth[name], f"{name} imports {target}"
 
 
@@ -200,19 +211,18 @@ print(*(name[6:] or "." for name in sys.modules if name.partition(".")[0] == "hp
     loaded = printed.splitlines()[-1].split()
     optional = (
         "train.optional.",
-        "strategies.wrappers.",
+        "strategies.wrappers.compressed",
+        "comm.gpu.device",
         "data.table",
         "data.loading",
-        "data.language.c",
+        "checkpoint.pretrained.reader",
     )
     assert [name for name in loaded if name.startswith(optional)] == ["train.optional.callbacks"]
 
 
 def test_no_file_imports_a_test_file():
     for path in Path(__file__).parent.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Import | ast.ImportFrom):
-                assert not re.search(r"\btest_", ast.unparse(node)), f"{path}:{node.lineno}"
+        assert not [name for name in imports(path) if re.search(r"\btest_", name)], path
 
 
 def test_no_import_cycle_not_even_for_types(modules):
@@ -232,13 +242,6 @@ for name in ("mpi4py", "numba", "cupy", "yaml", "xxhash", "fsspec", "torch", "py
     assert name not in sys.modules, name
 """
     subprocess.run([sys.executable, "-c", check], check=True)
-
-
-def test_public_names_are_there():
-    for name in hpcai.__all__:
-        assert getattr(hpcai, name) is not None
-    with pytest.raises(AttributeError, match="no attribute 'nothing'"):
-        _ = hpcai.nothing
 
 
 def test_every_module_has_its_mirror_or_is_tested_through_one():

@@ -10,7 +10,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
-from hpcai.compress import random_k, top_k
+from hpcai.compress import random_k
+from hpcai.compress.top_k import largest
 from hpcai.core.xp import bfloat16
 from hpcai.ops.gpu.collective_launches import fold_pair, fold_ranks
 from hpcai.ops.gpu.copy_launches import copy_arrays
@@ -164,11 +165,11 @@ def _packing(xp: Any, n: int) -> Call:
 def _largest(xp: Any, n: int) -> Call:
     x = normal(xp, n)
     residual = xp.zeros(n, np.float32)
-    return lambda: top_k.largest(x, n // 100, residual)
+    return lambda: largest(x, n // 100, residual)
 
 
 def _random(xp: Any, n: int) -> Call:
-    codec = random_k.random_k(0.01)
+    codec = random_k(0.01)
     x = normal(xp, n)
     residual = xp.zeros(n, np.float32)
     assert codec.keep is not None

@@ -12,20 +12,21 @@ import numpy as np
 
 from hpcai.comm import threads
 from hpcai.inference.model import Restored
-from hpcai.nn import gpt, models
+from hpcai.nn import models
+from hpcai.nn.gpt import Shape, gpt
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.stages import divide
 
-SHAPE = gpt.Shape(layers=2, width=32, heads=4, context=48)
+SHAPE = Shape(layers=2, width=32, heads=4, context=48)
 
 
 def restored(
-    mesh: Mesh | None = None, shape: gpt.Shape = SHAPE, scale: float = 5.0, seed: int = 0
+    mesh: Mesh | None = None, shape: Shape = SHAPE, scale: float = 5.0, seed: int = 0
 ) -> Restored:
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
-    full_model = gpt.gpt(shape, split=tensor.split(mesh.tp))
+    full_model = gpt(shape, split=tensor.split(mesh.tp))
     cut = [
         [i * (2 * shape.layers + 2) // mesh.pp.size for i in (at, at + 1)]
         for at in range(mesh.pp.size)

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 import hpcai
+from hpcai import DataError, UsageError
 from hpcai.data import transforms
-from hpcai.errors import DataError, UsageError
 
 RATE = 8000
 TEST_TAKES = 5

@@ -20,4 +20,4 @@ doctor and bench look inside: reduce is part of the core, and the others examine
 
 from hpcai.core import front
 
-__getattr__, _ = front.attach(__name__, __file__)
+__getattr__, __dir__, __all__ = front.attach(__name__, __file__)

@@ -36,6 +36,8 @@ from hpcai.comm.jobs.rank_failure import Membership as Membership
 from hpcai.comm.jobs.rank_failure import all_or_none as all_or_none
 from hpcai.comm.jobs.rank_failure import run_and_agree as run_and_agree
 from hpcai.comm.jobs.rank_failure import training_ranks as training_ranks
+from hpcai.comm.launch.programs import Program as Program
+from hpcai.comm.threads import alone as alone
 from hpcai.comm.transport.mpi import deadlines as deadlines
 from hpcai.comm.transport.mpi import handles as handles
 from hpcai.comm.transport.mpi import library as library
@@ -52,6 +54,7 @@ from hpcai.comm.watchdog import timeouts as timeouts
 from hpcai.comm.watchdog import watch as watch
 from hpcai.comm.watchdog.background import Background as Background
 from hpcai.comm.watchdog.background import Deferred as Deferred
+from hpcai.comm.watchdog.background import Request as Request
 from hpcai.comm.watchdog.background import outstanding as outstanding
 from hpcai.comm.watchdog.timeouts import ENDLESS_S as ENDLESS_S
 from hpcai.comm.work_group import ALIGNMENT as ALIGNMENT
@@ -63,3 +66,11 @@ from hpcai.comm.work_group import broadcast_to_nodes as broadcast_to_nodes
 gpu_memory = _gpu_memory
 
 gpu_streams = _gpu_streams
+
+__all__ = [
+    "Background",
+    "Communicator",
+    "Program",
+    "Request",
+    "alone",
+]

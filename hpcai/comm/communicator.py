@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
-from hpcai.comm import calls, executors, gpu
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.base import descriptors, pickles, same_values, votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, split_levels
 from hpcai.comm.base.protocols import Pending, Transport
-from hpcai.comm.calls import arrays, message, objects, operands
+from hpcai.comm.calls import arrays, message, objects, operands, rooted_calls, scalars, uneven_calls
 from hpcai.comm.calls.borrowed import BorrowedRequest
 from hpcai.comm.checking import checks, hints
 from hpcai.comm.checking.checks import CallRecord
+from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.dispatch import BARRIER, Dispatch
 from hpcai.comm.gpu.messages import GpuMessages
 from hpcai.comm.launch import identity
@@ -137,7 +137,7 @@ class Communicator:
         self.program_mpi: Any = None  # see `mpi`
         self._node: Communicator | None = None
         self._levels: Levels | None = None
-        self._selection: executors.cost_model.Selection | None = None
+        self._selection: cost_model.Selection | None = None
         self._preferred = self.dispatch.algorithm
         self._fast_path = self.dispatch.fast_path
 
@@ -279,7 +279,9 @@ class Communicator:
         if problem is None:
             template = checks.template(shape, dtype)
             if xp is not np:
-                on_gpu = gpu.device.symmetric_empty(self, xp, template.shape, dtype)
+                from hpcai.comm.gpu import device
+
+                on_gpu = device.symmetric_empty(self, xp, template.shape, dtype)
                 if on_gpu is not None:
                     return on_gpu
         self.dispatch.agree(CallRecord("symmetric_empty", template, problem=problem))
@@ -289,7 +291,7 @@ class Communicator:
             return xp.empty(shape, dtype)
         return shared
 
-    def adopt(self, x: Array) -> Array:
+    def adopt(self, x: Any) -> Any:
         """Return a *symmetric* copy of `x`, to use in its place if it is reduced repeatedly.
 
         Collective: every rank passes an array of the same shape and dtype. `x` itself is unchanged
@@ -351,7 +353,7 @@ class Communicator:
         """True if a waiting rank detects that the process of another rank has ended."""
         return self._memory is None or self._memory.notices_ends
 
-    def addresses(self, x: Array) -> list[int] | None:
+    def addresses(self, x: Any) -> list[int] | None:
         """Return the address in this process of each rank's part of the symmetric array `x`.
 
         Returns: None if `x` is not symmetric.
@@ -362,7 +364,7 @@ class Communicator:
             return None
         return self._memory.addresses(x)
 
-    def parts(self, x: Array) -> list[Array] | None:
+    def parts(self, x: Any) -> list[Any] | None:
         """Return each rank's part of the symmetric array `x`, as arrays of this process.
 
         Another rank's writes are visible after a later message from that rank, or a later
@@ -483,7 +485,7 @@ class Communicator:
             raise
         if status:
             if type(x) in (float, int):
-                return calls.scalars.collective(self, "allreduce", x, op, 0)
+                return scalars.collective(self, "allreduce", x, op, 0)
             is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
             if is_vector and checks.needs_c_order("allreduce", x):
                 # Programs catch this error.
@@ -519,7 +521,7 @@ class Communicator:
             arrays.to_out(self, kind, x, op, root, algorithm, out)
         return result
 
-    def iallreduce(self, x: Array, op: Any = "sum", *, algorithm: str = "auto") -> Request:
+    def iallreduce(self, x: Any, op: Any = "sum", *, algorithm: str = "auto") -> Request:
         """Start an `allreduce` on a background thread, so that this thread can compute meanwhile.
 
         Several may be in flight, also on other communicators; they run in the order in which they
@@ -562,7 +564,9 @@ class Communicator:
         """
         self.dispatch.check(checks.COMPRESSED, checks.bucket_problem(call, runs, residual))
         if namespace(runs[0]) is not np:
-            gpu.device.compressed_mean(self, call, runs, residual, key, by_nccl)
+            from hpcai.comm.gpu.device import compressed_mean
+
+            compressed_mean(self, call, runs, residual, key, by_nccl)
             return 0.0
         executor = self.dispatch.runner.executor
         coded_before_s = executor.coding_s
@@ -571,8 +575,8 @@ class Communicator:
         return executor.coding_s - coded_before_s
 
     def reduce_scatter(
-        self, x: Array, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"
-    ) -> Array:
+        self, x: Any, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"
+    ) -> Any:
         """Reduce `x` over all ranks and keep only this rank's chunk.
 
         The rest of `x` is undefined afterwards.
@@ -595,7 +599,7 @@ class Communicator:
         self.collective("reduce_scatter", x, op, 0, algorithm)
         return x[arrays.chunk_slice(x.size, self.size, self.rank)]
 
-    def allgather(self, x: Array, out: Any = None, *, algorithm: str = "auto") -> Array:
+    def allgather(self, x: Any, out: Any = None, *, algorithm: str = "auto") -> Any:
         """Gather all ranks' chunks of `x`, in place.
 
         Each rank has written its own chunk, `x.reshape(-1)[comm.chunk(x.size)]`. After
@@ -614,7 +618,7 @@ class Communicator:
         Raises: as `allreduce`.
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
-        if out is None and getattr(x, "ndim", 1) == 0 and not calls.scalars.is_number(x):
+        if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
             return cast(Array, arrays.allgather_value(self, x, algorithm))
         return self.collective("allgather", x, "", 0, algorithm, out)
 
@@ -665,7 +669,7 @@ class Communicator:
         """
         return self.collective("broadcast", x, "", root, algorithm, out)
 
-    def alltoall(self, x: Array, out: Any = None) -> Array:
+    def alltoall(self, x: Any, out: Any = None) -> Any:
         """Send row r of `x` to rank r and replace it by the row that rank r sends here, in place.
 
         Args:
@@ -697,13 +701,13 @@ class Communicator:
         """
         if self.dispatch.repeat("reduce", x, op, root, out):
             return out if self.rank == root else None
-        if type(x) is not np.ndarray and out is None and calls.scalars.is_number(x):
+        if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             if problem := checks.root_problem("reduce", root, self.size):
                 self.dispatch.refuse("reduce", problem)
-            total = calls.scalars.collective(self, "reduce", x, op, int(root))
+            total = scalars.collective(self, "reduce", x, op, int(root))
             return cast(T, total) if self.rank == root else None
         result: T | None = self.dispatch.guarded(
-            "reduce", calls.rooted_calls.to_root, self, "reduce", x, op, root, out
+            "reduce", rooted_calls.to_root, self, "reduce", x, op, root, out
         )
         return result
 
@@ -723,10 +727,10 @@ class Communicator:
         """
         if self.dispatch.repeat("gather", x, "", root, out):
             return out if self.rank == root else None
-        if type(x) is not np.ndarray and out is None and calls.scalars.is_number(x):
+        if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             return self.gather_object(x, root)
         return self.dispatch.guarded(
-            "gather", calls.rooted_calls.to_root, self, "gather", x, "", root, out
+            "gather", rooted_calls.to_root, self, "gather", x, "", root, out
         )
 
     def scatter(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
@@ -747,9 +751,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.scatter(x if comm.rank == 0 else None))
         [array([0, 1]), array([2, 3])]
         """
-        return self.dispatch.guarded(
-            "scatter", calls.rooted_calls.scatter, self.dispatch, x, root, out
-        )
+        return self.dispatch.guarded("scatter", rooted_calls.scatter, self.dispatch, x, root, out)
 
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
         """Concatenate all ranks' `x` along the first axis. `x` is only read.
@@ -775,7 +777,7 @@ class Communicator:
         """
         return self.dispatch.guarded(
             "allgatherv",
-            calls.uneven_calls.exchange,
+            uneven_calls.exchange,
             self.dispatch,
             "allgatherv",
             x,
@@ -804,7 +806,7 @@ class Communicator:
         """
         return self.dispatch.guarded(
             "alltoallv",
-            calls.uneven_calls.exchange,
+            uneven_calls.exchange,
             self.dispatch,
             "alltoallv",
             x,
@@ -813,7 +815,7 @@ class Communicator:
             return_counts,
         )
 
-    def isend(self, x: Array, to: int, lane: int = 0) -> Pending:
+    def isend(self, x: Any, to: int, lane: int = 0) -> Pending:
         """Start to send `x` to rank `to`. Messages are not compared with other ranks' calls.
 
         Args:
@@ -835,7 +837,7 @@ class Communicator:
             return message.NativeRequest(self, transfer, to, "a send")
         return message.begin(self, message.isend, x, to, lane)
 
-    def irecv(self, x: Array, source: int, lane: int = 0) -> Pending:
+    def irecv(self, x: Any, source: int, lane: int = 0) -> Pending:
         """Start to receive into `x` from rank `source`.
 
         Args:
@@ -849,7 +851,7 @@ class Communicator:
         """
         return message.begin(self, message.irecv, x, source, lane)
 
-    def send(self, x: Array, to: int, lane: int = 0) -> Pending:
+    def send(self, x: Any, to: int, lane: int = 0) -> Pending:
         """Send a copy of `x` to rank `to`, and return at once.
 
         `x` may be changed afterwards, and all ranks may send before they receive.
@@ -861,7 +863,7 @@ class Communicator:
         """
         return message.begin(self, message.send, x, to, lane)
 
-    def recv(self, x: Array, source: int, lane: int = 0) -> Array:
+    def recv(self, x: Any, source: int, lane: int = 0) -> Any:
         """Receive into `x` from rank `source`, and return `x`; for JAX, a new array.
 
         Arguments and errors as `irecv` and its `wait`.
@@ -881,7 +883,7 @@ class Communicator:
         new = request.wait()
         return x if new is None else new
 
-    def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
+    def receive(self, x: Any, source: int, lane: int = 0) -> Pending:
         """As `irecv`, but into any dtype and shape with as many bytes as were sent.
 
         `source` may be this rank.
@@ -1041,14 +1043,14 @@ class Communicator:
         """
         self.dispatch.agree(CallRecord("leave"))
 
-    def selection(self) -> executors.cost_model.Selection:
+    def selection(self) -> cost_model.Selection:
         """Return the shape and constants by which "auto" chooses an algorithm over messages.
 
         The first call is collective.
         """
         if self._selection is None:
             known = None if self._memory or self.size == 1 else self.runner.selection
-            self._selection = known or executors.cost_model.agree(self.transport, self.layout)
+            self._selection = known or cost_model.agree(self.transport, self.layout)
         return self._selection
 
     # Deprecated members that released.txt cannot express, since they differ in more than the name.
@@ -1059,7 +1061,7 @@ class Communicator:
         return self.split_by_node()
 
     @property
-    def choice(self) -> executors.cost_model.Selection:
+    def choice(self) -> cost_model.Selection:
         """Deprecated: use `selection()`."""
         return self.selection()
 

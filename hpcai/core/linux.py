@@ -1,7 +1,9 @@
-"""Readers of /proc and /sys, whose files may be missing or forbidden."""
+"""Readers of /proc and /sys, whose files may be missing or forbidden, and files in memory."""
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import os
 import re
 from collections.abc import Iterator
@@ -53,3 +55,20 @@ def cgroups(root: Path, controller: str) -> Iterator[Path]:
         if not controllers or controller in controllers.split(","):
             top = root / "sys/fs/cgroup" / (controller if controllers else "")
             yield from (top / group for group in (Path(path), *Path(path).parents))
+
+
+def memfd_create(name: str) -> int:
+    """Return the descriptor of a new file in memory. conda's Python lacks `os.memfd_create`.
+
+    Raises: OSError, also if the C library is too old.
+    """
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    libc = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(libc, "memfd_create"):
+        raise OSError(errno.ENOSYS, "expected memfd_create in Python or the C library, got none")
+    close_on_exec = 1
+    descriptor = libc.memfd_create(name.encode(), close_on_exec)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor

@@ -11,7 +11,7 @@ import struct
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, SupportsFloat
 
 import numpy as np
 
@@ -147,7 +147,7 @@ class Solver:
             self._watched.add(name)
         self._arrays[name] = block.view()
 
-    def exchange(self, reward: float = 0.0, status: int = protocol.RUNNING) -> int:
+    def exchange(self, reward: SupportsFloat = 0.0, status: int = protocol.RUNNING) -> int:
         """Send the observations, and wait for the learner's next command.
 
         The first call sends only the declarations.

@@ -15,24 +15,6 @@ The path of a sample:
    encoded as the spec says.
 """
 
-from __future__ import annotations
+from hpcai.core import front
 
-from typing import TYPE_CHECKING, Any
-
-from hpcai import released
-from hpcai.data import transforms
-from hpcai.data.dataset import Dataset, Samples
-from hpcai.data.in_memory.arrays import from_arrays, from_samples
-
-__all__ = ["Dataset", "Loader", "Samples", "from_arrays", "from_samples", "loader", "transforms"]
-
-if TYPE_CHECKING:
-    from hpcai.data.loading.loader import Loader, loader
-else:
-
-    def __getattr__(name: str) -> Any:
-        if name not in ("Loader", "loader"):
-            return released.old_attribute(__name__, name)
-        from hpcai.data.loading import loader  # here, since most programs need none of its modules
-
-        return getattr(loader, name)
+__getattr__, __dir__, __all__ = front.attach(__name__, __file__)

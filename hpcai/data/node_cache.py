@@ -28,7 +28,7 @@ import numpy as np
 import xxhash
 
 from hpcai.comm import mapping
-from hpcai.core import log
+from hpcai.core import linux, log
 from hpcai.core.text import format_bytes
 from hpcai.core.version import __version__
 from hpcai.core.xp import Array
@@ -194,9 +194,8 @@ def _file_with(array: Array) -> IO[bytes]:
 
 
 def _new_file() -> IO[bytes]:
-    if hasattr(os, "memfd_create"):
-        # unlike /dev/shm it has no limit of its own, but some builds of Python lack it
-        return open(os.memfd_create("hpcai-node-cache"), "w+b")
+    with contextlib.suppress(OSError):  # unlike /dev/shm it has no limit of its own
+        return open(linux.memfd_create("hpcai-node-cache"), "w+b")
     return tempfile.TemporaryFile(dir=mapping.FOLDER)
 
 

@@ -15,14 +15,13 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from hpcai.core.text import did_you_mean
-from hpcai.data import in_memory, language
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import Task
-from hpcai.data.files import expand_user, first_existing
-from hpcai.data.in_memory import arrays
-from hpcai.data.language import text
+from hpcai.data.in_memory import arrays, idx, npz, svmlight
+from hpcai.data.language import conversations, text
 from hpcai.data.language.text import BYTES, Tokens
 from hpcai.data.options import DataOptions
+from hpcai.data.safe_files import expand_user, first_existing
 from hpcai.data.validation import Validation, split
 from hpcai.errors import DataError, UsageError
 
@@ -117,7 +116,6 @@ def _tables_at(path: Path, like: dict[str, Any] | None) -> tuple[dict[str, list[
 
 
 def _read_npz(path: Path) -> Any:
-    npz = in_memory.npz
     return npz.read(path, (npz.UNSPLIT, ("x",), npz.SPLIT, npz.SPLIT_SHORT))
 
 
@@ -159,13 +157,13 @@ SOURCES = {
     ),
     "fashion-mnist": Source(
         "28x28 clothes",
-        lambda spec, folder: in_memory.idx.files(spec, folder),
-        lambda spec, paths, options: in_memory.idx.load(spec, paths),
+        idx.files,
+        lambda spec, paths, options: idx.load(spec, paths),
     ),
     "mnist": Source(
         "28x28 digits",
-        lambda spec, folder: in_memory.idx.files(spec, folder),
-        lambda spec, paths, options: in_memory.idx.load(spec, paths),
+        idx.files,
+        lambda spec, paths, options: idx.load(spec, paths),
     ),
     "csv:PATH": Source(
         "a table: CSV, Excel, Parquet, Feather, JSON, ARFF, Stata or SAS",
@@ -183,7 +181,7 @@ SOURCES = {
     "npz:PATH": Source(
         "numpy arrays",
         _one_file,
-        lambda spec, paths, options: in_memory.npz.load_raw(paths[0], options),
+        lambda spec, paths, options: npz.load_raw(paths[0], options),
         "arrays",
         suffixes=(".npz",),
         options=("task", "impute"),
@@ -192,13 +190,11 @@ SOURCES = {
     "svmlight:PATH": Source(
         "sparse samples, label feature:value ...",
         _one_file,
-        lambda spec, paths, options: in_memory.svmlight.load(
-            paths[0], options.task, options.validation
-        ),
+        lambda spec, paths, options: svmlight.load(paths[0], options.task, options.validation),
         "sparse",
         suffixes=(".svm", ".svmlight", ".libsvm"),
         options=("task",),
-        read_raw=lambda path: in_memory.svmlight.matrix(path),
+        read_raw=svmlight.matrix,
     ),
     "text:PATH": Source(
         "text, byte by byte or as tokens",
@@ -211,7 +207,7 @@ SOURCES = {
     "chat:PATH": Source(
         "conversations as JSON lines; the loss counts only the answers",
         _one_file,
-        lambda spec, paths, options: language.conversations.load(
+        lambda spec, paths, options: conversations.load(
             paths[0],
             options.context,
             options.tokens,

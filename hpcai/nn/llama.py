@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from hpcai.nn import gpt, grouped, layers, losses
+from hpcai.nn import grouped, layers, losses
+from hpcai.nn.gpt import TransformerLayers
 from hpcai.nn.layers import Layer
 from hpcai.nn.models import Model, sequential
 from hpcai.nn.rotary import rotary
@@ -59,7 +60,7 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
     Raises: UsageError for an invalid shape, or one that `split` does not divide.
     """
     shape = describe(shape)
-    build = gpt.TransformerLayers(shape, seed, split)
+    build = TransformerLayers(shape, seed, split)
     config = shape.architecture
     d = shape.head_width
     group = shape.group_size

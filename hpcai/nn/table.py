@@ -16,7 +16,9 @@ from math import prod
 from typing import Any, NamedTuple, cast
 
 from hpcai.core.choices import Allowed, Choice, because
-from hpcai.nn import gpt, llama, models, residual_net
+from hpcai.nn import models, residual_net
+from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.llama import LlamaShape, llama
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split
@@ -67,13 +69,13 @@ def _fcn(
 
 
 def _gpt(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
-    return gpt.gpt(Transformer.from_settings("gpt", values, outputs), seed, split)
+    return gpt(Transformer.from_settings("gpt", values, outputs), seed, split)
 
 
 def _llama(
     inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any
 ) -> Model:
-    return llama.llama(Transformer.from_settings("llama", values, outputs), seed, split)
+    return llama(Transformer.from_settings("llama", values, outputs), seed, split)
 
 
 def _logistic(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int) -> Model:
@@ -123,14 +125,14 @@ MODELS = {
     "gpt": Choice(
         "a byte-level language model, for text",
         _gpt,
-        _defaults(gpt.Shape, "tokens", "positions") | {"architecture": None},
+        _defaults(Shape, "tokens", "positions") | {"architecture": None},
         source="Radford et al. 2019",
         sizes=("layers", "heads", "head_width", "hidden_width"),
     ),
     "llama": Choice(
         "a language model of the Llama type, for text",
         _llama,
-        _defaults(llama.LlamaShape, "tokens"),
+        _defaults(LlamaShape, "tokens"),
         source="Touvron et al., arXiv:2302.13971",
     ),
     "logistic": Choice(

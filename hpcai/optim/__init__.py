@@ -1,5 +1,5 @@
 """Optimizers, schedules and clipping on flat arrays. This package knows no ranks."""
 
-from hpcai.optim.optimizers import Optimizer, adam, adamw, lamb, momentum, muon, nesterov, sgd
+from hpcai.core import front
 
-__all__ = ["Optimizer", "adam", "adamw", "lamb", "momentum", "muon", "nesterov", "sgd"]
+__getattr__, __dir__, __all__ = front.attach(__name__, __file__)

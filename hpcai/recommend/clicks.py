@@ -21,7 +21,7 @@ import numpy as np
 from hpcai.core.memory import available
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
-from hpcai.data import files, sharding
+from hpcai.data import safe_files, sharding
 from hpcai.errors import DataError
 from hpcai.ops.random import generator
 
@@ -137,14 +137,14 @@ def _uniform(keys: Array, numbers: Array, dtype: type) -> Array:
 def read_ratings(path: Path) -> Array:
     """Return the (user, item, rating) records of a MovieLens file or folder. Raises: DataError."""
     if path.is_dir():
-        found = files.first_existing([path / name for name in RATINGS_FILES])
+        found = safe_files.first_existing([path / name for name in RATINGS_FILES])
         if not found:
             raise DataError(
                 f"expected one of {', '.join(RATINGS_FILES)} in {path}, got none of them; give the "
                 "file of ratings"
             )
         path = found
-    raw = files.read_bytes(path, available() // READING_COST)
+    raw = safe_files.read_bytes(path, available() // READING_COST)
     raw = raw.removeprefix(codecs.BOM_UTF8).replace(b"::", b",").replace(b"\t", b",")
     first_line = io.BytesIO(raw).readline()
     has_header = first_line.lstrip(b'"#, ')[:1].isalpha()

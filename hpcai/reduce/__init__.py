@@ -13,4 +13,4 @@ Other packages import what __init__.pyi lists.
 
 from hpcai.core import front
 
-__getattr__, _ = front.attach(__name__, __file__)
+__getattr__, __dir__, __all__ = front.attach(__name__, __file__)

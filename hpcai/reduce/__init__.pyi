@@ -31,8 +31,6 @@ from hpcai.reduce.overlap import HANDOVER_S as HANDOVER_S
 from hpcai.reduce.overlap import ThreadWork as ThreadWork
 from hpcai.reduce.overlap import exposed_s as exposed_s
 from hpcai.reduce.reducers import codec_table as codec_table
-from hpcai.reduce.reducers import integer_sum as integer_sum
-from hpcai.reduce.reducers import reproducible as reproducible
 from hpcai.reduce.reducers import robust as robust
 from hpcai.reduce.reducers.by_node import move_outside as move_outside
 from hpcai.reduce.reducers.codec_table import CHOICES as CHOICES
@@ -43,18 +41,50 @@ from hpcai.reduce.reducers.codec_table import by_name as by_name
 from hpcai.reduce.reducers.codec_table import codec_by_name as codec_by_name
 from hpcai.reduce.reducers.combine import ErrorFeedbackState as ErrorFeedbackState
 from hpcai.reduce.reducers.combine import ScatterState as ScatterState
+from hpcai.reduce.reducers.combine import by_gather as by_gather
+from hpcai.reduce.reducers.combine import by_scatter as by_scatter
+from hpcai.reduce.reducers.combine import by_sum as by_sum
 from hpcai.reduce.reducers.combine import decode_into as decode_into
+from hpcai.reduce.reducers.combine import error_feedback as error_feedback
 from hpcai.reduce.reducers.combine import exact as exact
 from hpcai.reduce.reducers.combine import owner_chunk as owner_chunk
 from hpcai.reduce.reducers.combine import reduce_with_residual as reduce_with_residual
 from hpcai.reduce.reducers.combine import total_residual as total_residual
+from hpcai.reduce.reducers.integer_sum import integer_sum as integer_sum
+from hpcai.reduce.reducers.policy import by_parts as by_parts
+from hpcai.reduce.reducers.policy import policy as policy
 from hpcai.reduce.reducers.power_sgd import ArraySpec as ArraySpec
 from hpcai.reduce.reducers.power_sgd import Factors as Factors
+from hpcai.reduce.reducers.power_sgd import power_sgd as power_sgd
 from hpcai.reduce.reducers.reducer import Reduced as Reduced
 from hpcai.reduce.reducers.reducer import Reducer as Reducer
 from hpcai.reduce.reducers.reducer import chunks_of as chunks_of
 from hpcai.reduce.reducers.reproducible import MAX_CONTRIBUTIONS as MAX_CONTRIBUTIONS
+from hpcai.reduce.reducers.reproducible import exponent_of as exponent_of
 from hpcai.reduce.reducers.reproducible import largest_magnitude as largest_magnitude
+from hpcai.reduce.reducers.reproducible import reproducible as reproducible
+from hpcai.reduce.reducers.reproducible import unit_for as unit_for
 from hpcai.reduce.reducers.robust import RULES as RULES
 from hpcai.reduce.verify import Fault as Fault
 from hpcai.reduce.verify import digest as digest
+
+__all__ = [
+    "GradientReducer",
+    "Reduced",
+    "Reducer",
+    "by_gather",
+    "by_name",
+    "by_parts",
+    "by_scatter",
+    "by_sum",
+    "bytes_between_nodes",
+    "error_feedback",
+    "exact",
+    "integer_sum",
+    "policy",
+    "power_sgd",
+    "reproducible",
+    "robust",
+    "total_residual",
+    "verify",
+]

@@ -29,9 +29,9 @@ from hpcai.errors import UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS
-from hpcai.strategies import wrappers
 from hpcai.strategies.decentralized.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.strategy import Strategy
+from hpcai.strategies.wrappers import redundant
 
 if TYPE_CHECKING:
     from hpcai.reduce import BucketReducer
@@ -147,9 +147,7 @@ def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) ->
     mode, _, bound = argument.partition(":")
     if mode in ("", "sync"):
         return (
-            wrappers.redundant.redundant(strategy, has_full_gradients=True)
-            if inputs.mirrored
-            else strategy
+            redundant.redundant(strategy, has_full_gradients=True) if inputs.mirrored else strategy
         )
     max_staleness = int(bound) if bound else math.inf
     return asynchronous_servers(strategy, max_staleness, inputs.mirrored, inputs.elastic)

@@ -8,31 +8,15 @@ the import accelerate, Trainer and Lightning choose the backend too. `python -m 
 program that does not import it.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
-
-from hpcai import released
-
 # Importing `availability` checks for PyTorch, so it comes first.
 from hpcai.torch import availability, encryption  # noqa: F401
 from hpcai.torch.backends import install
-from hpcai.torch.hooks import Hook as Hook
-from hpcai.torch.hooks import hook as hook
-from hpcai.torch.modules import load as load
-from hpcai.torch.modules import model as model
+from hpcai.torch.hooks import Hook, hook
+from hpcai.torch.modules import load, model
 from hpcai.torch.start import keep_freed_memory, register
-from hpcai.torch.symmetric import symmetric_empty as symmetric_empty
+from hpcai.torch.symmetric import symmetric_empty
 
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> Any:
-        if name != "data":
-            return released.old_attribute(__name__, name)
-        import hpcai.torch.data  # here, since it imports the loader
-
-        return hpcai.torch.data
-
+__all__ = ["Hook", "hook", "load", "model", "symmetric_empty"]
 
 encryption.install()
 register()

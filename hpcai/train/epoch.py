@@ -30,10 +30,9 @@ from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
-from hpcai.train import reporting
 from hpcai.train.history import Evaluation
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import trace
+from hpcai.train.reporting import field_plot, trace
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.training import Training
 
@@ -208,12 +207,10 @@ def _plot_field(training: Training) -> None:
     """Draw the first test sample if it is a field. Collective, since ZeRO gathers the weights."""
     spec = DataSpec.of(training.dataset)
     replica = training.replica
-    if reporting.field_plot.is_field(spec):
+    if field_plot.is_field(spec):
         x, target = training.dataset.source(train=False).gather(np.arange(1), replica.params.dtype)
-        path = (
-            None if replica.mesh.dp.rank else training.settings.folder / reporting.field_plot.FILE
-        )
-        reporting.field_plot.plot(replica.predictor, spec, x, target, path)
+        path = None if replica.mesh.dp.rank else training.settings.folder / field_plot.FILE
+        field_plot.plot(replica.predictor, spec, x, target, path)
 
 
 def _detailed_metrics(training: Training) -> dict[str, Any]:

@@ -30,13 +30,13 @@ from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
 from hpcai.parallel.zero import FullGradients, ShardedGradients
 from hpcai.run.signals import no_votes
-from hpcai.strategies import wrappers
 from hpcai.strategies.sharded import sharded
 from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, State, Strategy, Totals
+from hpcai.strategies.wrappers import mixed, redundant, tied
 from hpcai.train import buckets as bucket_sizes
-from hpcai.train import builders, step_sums
+from hpcai.train import step_sums
 from hpcai.train.buckets import BUCKET_BYTES
-from hpcai.train.builders import device, parts
+from hpcai.train.builders import device, parts, user_objects
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.state.snapshot import Snapshot, Undo
 from hpcai.train.state.untrained import UntrainedState
@@ -206,12 +206,14 @@ def new_replica(
     split = tensor.split(mesh.tp)
     full_model = parts.build_model(settings, dataset, split)
     if settings.own_model:
-        builders.user_objects.require_supported(
+        user_objects.require_supported(
             full_model, settings.recompute, settings.dtype, settings.device
         )
     teacher_record = None
     if settings.teacher:
-        full_model, teacher_record = builders.teacher.with_teacher(full_model, settings, comm, xp)
+        from hpcai.train.builders import teacher
+
+        full_model, teacher_record = teacher.with_teacher(full_model, settings, comm, xp)
     if storage != dtype and xp is np:
         from hpcai.nn import rounding
 
@@ -223,8 +225,10 @@ def new_replica(
         full_model, ranges = fake_quantization.with_fake_quantization(full_model, settings.quantize)
     model, stages, cut = parts.build_stages(settings, dataset, full_model, mesh, cut, xp)
     if settings.lora_rank:
-        base = builders.base_model.load(settings, dataset, model, full_model, mesh, base, xp)
-        model, full_model = builders.base_model.adapted(
+        from hpcai.train.builders import base_model
+
+        base = base_model.load(settings, dataset, model, full_model, mesh, base, xp)
+        model, full_model = base_model.adapted(
             settings.adapters, model, full_model, base, split, mesh
         )
         stages = stages._replace(model=model)
@@ -247,8 +251,8 @@ def new_replica(
     # The initial parameters and buffers.
     initial = models.initialize(model, settings.seed, dtype)
     if settings.own_model:
-        builders.user_objects.synchronize_model(model, initial, mesh.dp)
-        builders.user_objects.synchronize_given(model, initial, mesh.tp)
+        user_objects.synchronize_model(model, initial, mesh.dp)
+        user_objects.synchronize_given(model, initial, mesh.tp)
     untrained_state = UntrainedState(
         untrained.access_of(model), _constants(model, full_model, base), settings, mesh.dp
     )
@@ -288,16 +292,19 @@ def new_replica(
     tied_parameter = parallel_stages.tied_parameter(model, full_model, mesh)
     strategy = _strategy(settings, setup, full_model, tied_parameter)
     if settings.prune is not None:
+        from hpcai.strategies.wrappers import pruned
         from hpcai.train.optional import pruning
 
-        strategy = wrappers.pruned.pruned(
+        strategy = pruned.pruned(
             strategy,
             pruning.schedule(settings),
             full_model,
             _duplicated_slices(model, mesh, tied_parameter),
         )
     if ranges is not None:
-        strategy = wrappers.calibrated.calibrated(strategy, ranges)
+        from hpcai.strategies.wrappers import calibrated
+
+        strategy = calibrated.calibrated(strategy, ranges)
     threads.follow_torch(is_external(model))
     if fixed_micro_batch:
         blas.limit_threads(1)  # so that every rank multiplies matrices alike
@@ -365,9 +372,9 @@ def _check_user_model(
 
     tolerant: whether a minority of ranks may compute other losses.
     """
-    builders.user_objects.require_sum(model, initial, dataset, mesh.dp)
+    user_objects.require_sum(model, initial, dataset, mesh.dp)
     if mesh.only_dp and mesh.dp.size > 1 and on_device == "cpu":
-        builders.user_objects.require_same_function(model, initial, dataset, mesh.dp, tolerant)
+        user_objects.require_same_function(model, initial, dataset, mesh.dp, tolerant)
 
 
 def _can_have_prefix(setup: Setup) -> bool:
@@ -437,23 +444,29 @@ def _strategy(
     is_sync = settings.is_sync
     strategy = sharded(stage, _duplicated_slices(model, mesh, tied_parameter))
     if settings.robust is not None:
-        strategy = wrappers.robust.robust(
+        from hpcai.strategies.wrappers import robust
+
+        strategy = robust.robust(
             strategy, reduce.robust.by_name(settings.robust), settings.robust_momentum
         )
     if settings.optimizer == "muon":
         strategy = parts.with_muon(settings, model, full_model, strategy)
     if is_sync and settings.compress == "reproducible":
-        strategy = wrappers.compressed.reproducible(strategy)
+        from hpcai.strategies.wrappers import compressed
+
+        strategy = compressed.reproducible(strategy)
     if setup.storage != setup.dtype:
-        strategy = wrappers.mixed.mixed(strategy)
+        strategy = mixed.mixed(strategy)
     if is_sync:
         reducers = parts.build_reducers(settings, model, setup.units)
         if reducers:
-            strategy = wrappers.compressed.compressed(strategy, reducers)
+            from hpcai.strategies.wrappers import compressed
+
+            strategy = compressed.compressed(strategy, reducers)
     if is_sync and settings.redundancy and stage and mesh.dp.size > 1:
-        strategy = wrappers.redundant.redundant(strategy, has_full_gradients=stage < 2)
+        strategy = redundant.redundant(strategy, has_full_gradients=stage < 2)
     if tied_parameter is not None:
-        strategy = wrappers.tied.tied(strategy, tied_parameter, shards=stage > 0)
+        strategy = tied.tied(strategy, tied_parameter, shards=stage > 0)
     if is_sync:
         return strategy
     return parts.build_strategy(settings, setup, strategy)

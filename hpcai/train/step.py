@@ -19,7 +19,6 @@ from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
 from hpcai.run import signals
-from hpcai.strategies import wrappers
 from hpcai.strategies.strategy import Batch, StepReport, Totals
 from hpcai.train import step_sums
 from hpcai.train.replica import Replica
@@ -101,7 +100,9 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     sums, comm_s = exact_sums or _sum_into(replica, x, target, batch, scale, step)
     loss_sum, *extra_sums = sums
     if not math.isfinite(loss_sum) and replica.settings.robust:
-        loss_sum = wrappers.robust.finite_sum(replica.local_loss, replica.mesh.dp)
+        from hpcai.strategies.wrappers.robust import finite_sum
+
+        loss_sum = finite_sum(replica.local_loss, replica.mesh.dp)
     factor = 1.0
     if replica.model.loss.is_weighted:
         # A replica's targets stand for those of all.
@@ -181,7 +182,9 @@ def _sum_into(
         replica.executor.abandon(error)
         raise
     if weights and replica.settings.robust:
-        weights = [wrappers.robust.bounded_weight(weights[0], mesh.dp)]
+        from hpcai.strategies.wrappers.robust import bounded_weight
+
+        weights = [bounded_weight(weights[0], mesh.dp)]
     if not buckets:  # ZeRO 2 and 3 communicate during forward and backward
         comm_started -= mesh.dp.waited_s - waited_before_s
     sums = _reduce_rest(replica, unreduced, extra_sums, weights)

@@ -5,7 +5,7 @@ import numpy as np
 from bench.harness import cores
 from bench.training import step_limit
 from hpcai import nn
-from hpcai.nn import gpt
+from hpcai.nn.gpt import Shape, gpt
 
 
 def test_operations_equal_a_count_by_hand():
@@ -18,7 +18,7 @@ def test_operations_equal_a_count_by_hand():
     assert step_limit.operations(cnn, np.zeros((1, 4, 4), np.float32)) == 2 * (
         2 * 16 * 9 * 2 + 3 * (8 * 5 + 5 * 3)
     )
-    model = gpt.gpt(gpt.Shape(layers=1, width=8, heads=2, context=4, tokens=10))
+    model = gpt(Shape(layers=1, width=8, heads=2, context=4, tokens=10))
     pairs = 4 + 3 + 2 + 1
     assert step_limit.operations(model, np.zeros((1, 4), np.int64)) == 3 * 2 * (
         4 * (12 * 8 * 8 + 8 * 10) + 2 * pairs * 8

@@ -11,7 +11,8 @@ from hpcai.export import pretrained
 from hpcai.inference import splitting
 from hpcai.inference.engine import Engine
 from hpcai.inference.model import restore
-from hpcai.nn import gpt, models
+from hpcai.nn import models
+from hpcai.nn.gpt import Shape, describe, gpt
 
 FIRST_GPT = {
     "model": "gpt",
@@ -27,7 +28,7 @@ FIRST_GPT = {
 
 def test_fields_that_earlier_versions_lack_get_their_defaults():
     stored = StoredModel.parse(FIRST_GPT, None)
-    assert stored.transformer == gpt.describe(gpt.Shape(layers=1, width=8, heads=2, context=4))
+    assert stored.transformer == describe(Shape(layers=1, width=8, heads=2, context=4))
     assert (stored.quantized, stored.group, stored.trained_quantized, stored.adapters) == (
         "",
         0,
@@ -91,7 +92,7 @@ def test_a_run_describes_itself(tmp_path):
 
 
 def test_an_own_model_is_not_taken_for_the_builtin_one_of_its_name(tmp_path):
-    model = gpt.gpt(gpt.Shape(layers=1, width=8, heads=2, context=4))
+    model = gpt(Shape(layers=1, width=8, heads=2, context=4))
     arrays = {
         name: np.zeros(x.full_shape or x.shape, np.float32)
         for name, x in models.parameters(model).items()

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.compress import quantize, random_k, top_k
+from hpcai.compress import quantize, random_k
 from hpcai.compress.codec import Codec, add_decoded, encode_with_feedback, payload_bytes
+from hpcai.compress.top_k import largest, top_k
 from hpcai.ops import native
 from tests.support import device
 from tests.support.compress.codecs import CODECS
@@ -65,8 +66,8 @@ def test_shape_and_dtype_come_back_and_x_is_left_alone(name):
 @pytest.mark.parametrize("name", cases(EVERYWHERE))
 def test_constant_tensors_stay_finite_and_zeros_stay_zero(name):
     codec = EVERYWHERE[name]
-    largest = 65504 if "fp16" in name else 1e37
-    for n, fill in itertools.product((1, 4099), (0.0, -0.0, 1.5, 1e-42, largest)):
+    highest = 65504 if "fp16" in name else 1e37
+    for n, fill in itertools.product((1, 4099), (0.0, -0.0, 1.5, 1e-42, highest)):
         x = np.full(n, fill, np.float32)
         payload, _ = codec.encode(x, codec.init(x))
         y = codec.decode(payload, n)
@@ -142,19 +143,19 @@ def test_top_k_equals_the_sorted_choice_and_ties_go_to_the_lowest_index():
             np.sort(data(n)),
         ):
             expected = np.sort(np.lexsort((np.arange(n), -np.abs(x)))[:k])
-            index, value = top_k.largest(x, k)
+            index, value = largest(x, k)
             np.testing.assert_array_equal(index, expected)
             np.testing.assert_array_equal(value, x[expected])
 
 
 def test_random_k_takes_other_blocks_each_time_and_the_same_on_all_ranks():
-    codec = random_k.random_k(0.1, seed=7)
+    codec = random_k(0.1, seed=7)
     x = data(60_000)
     state = codec.init(x)
     seen = set()
     for _ in range(60):
         payload, state = codec.encode(x, state)
-        again, _ = random_k.random_k(0.1, seed=7).encode(x, state - 1)
+        again, _ = random_k(0.1, seed=7).encode(x, state - 1)
         assert payload[1].tobytes() == again[1].tobytes()
         seen |= set(payload[1].tolist())
     assert len(seen) > 900
@@ -263,7 +264,7 @@ COUNTS = [
 def test_top_k_keeps_the_nearest_whole_number_and_one_at_least(n, ratio, kept):
     x = np.arange(1.0, n + 1, dtype=np.float32)
     memory = np.zeros(n, np.float32)
-    codec = top_k.top_k(ratio)
+    codec = top_k(ratio)
     for payload in (codec.encode(x, None)[0], encode_with_feedback(codec, x, memory, None)[0]):
         assert {part.size for part in payload} == {kept}
         assert payload[0].tolist() == list(range(n - kept, n))
@@ -277,7 +278,7 @@ def test_top_k_keeps_the_nearest_whole_number_and_one_at_least(n, ratio, kept):
 def test_random_k_keeps_the_nearest_whole_number_of_blocks_and_one_at_least(n, ratio, kept):
     """The last of n blocks has one element."""
     x = np.ones(64 * (n - 1) + 1, np.float32)
-    codec = random_k.random_k(ratio)
+    codec = random_k(ratio)
     (values, drawn), _ = codec.encode(x, codec.init(x))
     assert (values.shape, drawn.shape) == ((kept, 64), (kept,))
     assert len(set(drawn.tolist())) == kept
@@ -287,7 +288,7 @@ def test_random_k_keeps_the_nearest_whole_number_of_blocks_and_one_at_least(n, r
 
 
 def test_of_nothing_nothing_is_kept():
-    for codec in (top_k.top_k(1.0), random_k.random_k(1.0)):
+    for codec in (top_k(1.0), random_k(1.0)):
         payload, _ = codec.encode(np.empty(0, np.float32), codec.init(np.empty(0, np.float32)))
         assert {part.size for part in payload} == {0}
 

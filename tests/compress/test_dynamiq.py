@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.compress import dynamiq, quantize
+from hpcai.compress import quantize
+from hpcai.compress.dynamiq import BITS, _widths, dynamiq
 from hpcai.errors import UsageError
 from hpcai.reduce.reducers.codec_table import by_name, codec_by_name
 
@@ -33,7 +34,7 @@ def error(y, x):
 
 def test_each_bit_lowers_the_error_and_five_bits_are_far_better_than_int4():
     x = uneven(0)
-    errors = [error(decoded(dynamiq.dynamiq(bits), x), x) for bits in dynamiq.BITS]
+    errors = [error(decoded(dynamiq(bits), x), x) for bits in BITS]
     assert all(fewer > 2 * more for fewer, more in itertools.pairwise(errors))
     assert errors[2] < error(decoded(quantize.int4(), x), x) / 8
 
@@ -47,7 +48,7 @@ def test_no_other_widths_have_a_smaller_predicted_error(planes):
     candidates = np.array(
         [widths for widths in itertools.product(range(2, 9), repeat=4) if sum(widths) <= planes]
     )
-    widths = dynamiq._widths(tops, shares, planes)
+    widths = _widths(tops, shares, planes)
     assert widths[1] == widths[5] == 0
     assert widths.sum() == min(planes, 32)
     predicted = [
@@ -62,7 +63,7 @@ def test_zeros_stay_zeros_and_a_small_block_beside_large_ones_keeps_its_largest_
     x[::3] = 0
     x[:256] = 0
     x[256:512] *= np.float32(1e-12)
-    y = decoded(dynamiq.dynamiq(3), x)
+    y = decoded(dynamiq(3), x)
     assert not y[x == 0].any()
     assert error(y[256:512], x[256:512]) < 0.5
 
@@ -71,9 +72,7 @@ def test_zeros_stay_zeros_and_a_small_block_beside_large_ones_keeps_its_largest_
 def test_a_value_that_is_not_finite_spoils_only_its_block(value):
     x = uneven(0, 3)
     x[300] = value
-    assert np.flatnonzero(~np.isfinite(decoded(dynamiq.dynamiq(), x))).tolist() == list(
-        range(256, 512)
-    )
+    assert np.flatnonzero(~np.isfinite(decoded(dynamiq(), x))).tolist() == list(range(256, 512))
 
 
 @pytest.mark.slow
@@ -99,7 +98,7 @@ def test_the_name_takes_the_bits():
             by_name(f"dynamiq:{bits}", 2)
     for bits in (2, 9, 5.0, "5", True, None):
         with pytest.raises(ValueError, match="expected bits to be an integer from 3 to 8, got"):
-            dynamiq.dynamiq(bits)
+            dynamiq(bits)
 
 
 def test_each_further_bit_goes_to_the_largest_gain_and_then_to_the_first_block():
@@ -109,6 +108,6 @@ def test_each_further_bit_goes_to_the_largest_gain_and_then_to_the_first_block()
     squares = np.square(tops[:, None] * scales.astype(float)).sum(1)
     widths = np.full(12, 2)
     for planes in range(2 * 12, 8 * 12 + 1):
-        assert dynamiq._widths(tops, scales, planes).tolist() == widths.tolist()
+        assert _widths(tops, scales, planes).tolist() == widths.tolist()
         gains = squares / (2 ** (widths - 1) - 1) ** 2 - squares / (2**widths - 1) ** 2
         widths[np.argmax(gains * (widths < 8))] += 1

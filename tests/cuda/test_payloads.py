@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpcai.compress import dynamiq
+from hpcai.compress.dynamiq import SPAN, dynamiq
 from hpcai.reduce.reducers import by_node
 from tests.support import device
 from tests.support.ops.blocks import values
@@ -40,19 +40,19 @@ def assert_coded_as_on_the_cpu(xp, codec, x):
     [("normal", 4_608), ("magnitudes", 1_301), ("constant", 2_048), ("not finite", 513)],
 )
 def test_groups_have_the_payload_of_the_cpu(xp, bits, kind, n):
-    assert_coded_as_on_the_cpu(xp, dynamiq.dynamiq(bits), values(kind, n))
+    assert_coded_as_on_the_cpu(xp, dynamiq(bits), values(kind, n))
 
 
 @pytest.mark.parametrize(
     ("kind", "zeros"), [("normal", 512), ("constant", 512), ("normal", 200_000)]
 )
 def test_groups_share_their_bits_within_a_span(kind, zeros):
-    n = dynamiq.SPAN + 700
+    n = SPAN + 700
     x = values(kind, n) * np.repeat(np.exp2(np.arange(n // 256 + 1) % 7), 256)[:n].astype(
         np.float32
     )
     x[512 : 512 + zeros] = 0  # with many zeros, the first span leaves planes to the next
-    assert_coded_as_on_the_cpu(device.library("cupy"), dynamiq.dynamiq(5), x)
+    assert_coded_as_on_the_cpu(device.library("cupy"), dynamiq(5), x)
 
 
 @pytest.mark.parametrize("kept", [slice(0, 0), slice(3, 18), slice(8, 31)])

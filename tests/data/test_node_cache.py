@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -127,7 +128,7 @@ def test_an_array_of_another_user_is_not_taken(monkeypatch):
 
 
 def test_without_memfd_the_file_is_in_dev_shm(monkeypatch):
-    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.setattr(os, "memfd_create", mock.Mock(side_effect=OSError), raising=False)
     counted = Counted()
     kept = [counted.ask() for _ in range(2)]
     assert (len(kept), counted.calls) == (2, 1)

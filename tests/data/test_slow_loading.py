@@ -14,7 +14,7 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import heartbeat, timeouts
 from hpcai.comm.work_group import WorkGroup
 from hpcai.core import log, progress
-from hpcai.data import files, sources
+from hpcai.data import safe_files, sources
 from hpcai.data.loading.storage import Storage
 from hpcai.data.loading.survey import find_broken
 from hpcai.errors import DataError, StallError, UsageError
@@ -79,7 +79,7 @@ def test_a_data_set_loads_on_the_callers_thread_while_the_ranks_meet(
     (tmp_path / "a").write_bytes(bytes(100))
 
     def load():
-        files.read_bytes(tmp_path / "a")
+        safe_files.read_bytes(tmp_path / "a")
         lines.await_more()
         return sources.digits()._replace(name=threading.current_thread().name)
 

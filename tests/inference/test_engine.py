@@ -12,7 +12,7 @@ import pytest
 from bench.tools import random_gpt
 from hpcai.errors import UsageError
 from hpcai.inference.engine import Engine, GenerationRequest
-from hpcai.nn import gpt
+from hpcai.nn.gpt import Shape
 from tests.support.inference.engine import CONTEXT, answers, requests, scores
 from tests.support.serve import trained
 
@@ -253,4 +253,4 @@ def test_other_models_are_refused():
     restored = random_gpt.restored()
     with pytest.raises(UsageError, match="random has the model mlp; text comes from a gpt"):
         Engine(restored._replace(identity={"model": "mlp", "dtype": "f32"}))
-    assert gpt.Shape().tokens == 256
+    assert Shape().tokens == 256

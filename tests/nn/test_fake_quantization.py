@@ -8,7 +8,8 @@ import pytest
 from hpcai.core import arena
 from hpcai.core.xp import int4
 from hpcai.errors import UsageError
-from hpcai.nn import fake_quantization, gpt, models, quantized
+from hpcai.nn import fake_quantization, models, quantized
+from hpcai.nn.gpt import Shape, gpt
 from hpcai.nn.quantized import Form
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import tensor
@@ -117,10 +118,10 @@ def test_inputs_are_rounded_only_once_their_range_is_known():
 
 
 def test_scales_that_ranks_would_share_are_refused():
-    shape = gpt.Shape(layers=1, width=64, heads=2, context=4)
+    shape = Shape(layers=1, width=64, heads=2, context=4)
 
     def program(mesh):
-        model = gpt.gpt(shape, split=tensor.split(mesh.tp))
+        model = gpt(shape, split=tensor.split(mesh.tp))
         fake_quantization.with_fake_quantization(model, "int4:32")
         with pytest.raises(
             UsageError,

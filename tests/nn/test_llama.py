@@ -12,7 +12,8 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
-from hpcai.nn import llama, models
+from hpcai.nn import models
+from hpcai.nn.llama import LlamaShape, describe, llama
 from hpcai.nn.rotary import rotary
 from hpcai.ops.reference import gated as reference
 from tests.support.nn.llama import EVERYTHING
@@ -41,7 +42,7 @@ RUN = SIZES | {
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, EVERYTHING | {"gelu": True, "score_cap": 0.5}])
 def test_gradients_are_differences_of_the_loss(settings):
-    model = llama.llama(llama.LlamaShape(**SIZES, tokens=11, architecture=json.dumps(settings)))
+    model = llama(LlamaShape(**SIZES, tokens=11, architecture=json.dumps(settings)))
     rng = np.random.default_rng(0)
     flat = 0.4 * rng.standard_normal(model.layout.size)
     (x, target) = rng.integers(0, 11, (2, 2, 8))
@@ -187,7 +188,7 @@ def test_operations_agree_with_their_references(flag):
 )
 def test_an_invalid_shape_is_refused_by_name(change, parts, words):
     with pytest.raises(UsageError, match=words):
-        llama.describe(llama.LlamaShape(**SIZES | change)).check(parts)
+        describe(LlamaShape(**SIZES | change)).check(parts)
 
 
 def test_rotary_settings_whose_angles_are_not_finite_are_refused():

@@ -10,8 +10,10 @@ import pytest
 from hpcai import nn
 from hpcai.core import arena
 from hpcai.errors import UsageError
-from hpcai.nn import clipping, gpt, llama, models, per_sample, rounding, sparse
+from hpcai.nn import clipping, models, per_sample, rounding, sparse
 from hpcai.nn.clipping import OuterProducts
+from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.llama import LlamaShape, llama
 from hpcai.nn.split import UNSPLIT
 from tests.support.nn.per_sample import ALL_SETTINGS, backward, clipped, one_by_one
 
@@ -39,13 +41,13 @@ MODELS = {
     "cnn": (lambda: nn.cnn((8, 8), 3, CLASSES, (4, 6), 10), (8, 8)),
     "images": (images_net, (2, 12, 12)),
     "resnet": (lambda: nn.resnet((8, 8, 3), 3, CLASSES, (8, 16), dropout=0.2), (8, 8, 3)),
-    "short gpt": (lambda: gpt.gpt(gpt.Shape(2, 16, 2, 4, 11, dropout=0.2)), 4),
-    "long gpt": (lambda: gpt.gpt(gpt.Shape(1, 8, 2, 24, 11, "rms", gelu="tanh")), 24),
-    "tied gpt": (lambda: gpt.gpt(gpt.Shape(1, 8, 2, 12, 11, tied=True)), 12),
-    "gpt with more positions": (lambda: gpt.gpt(gpt.Shape(1, 8, 2, 6, 11, positions=9)), 6),
-    "llama": (lambda: llama.llama(llama.LlamaShape(2, 16, 4, 2, 6, 11, dropout=0.2)), 6),
+    "short gpt": (lambda: gpt(Shape(2, 16, 2, 4, 11, dropout=0.2)), 4),
+    "long gpt": (lambda: gpt(Shape(1, 8, 2, 24, 11, "rms", gelu="tanh")), 24),
+    "tied gpt": (lambda: gpt(Shape(1, 8, 2, 12, 11, tied=True)), 12),
+    "gpt with more positions": (lambda: gpt(Shape(1, 8, 2, 6, 11, positions=9)), 6),
+    "llama": (lambda: llama(LlamaShape(2, 16, 4, 2, 6, 11, dropout=0.2)), 6),
     "llama with all settings": (
-        lambda: llama.llama(llama.LlamaShape(2, 16, 4, 2, 6, 11, True, architecture=ALL_SETTINGS)),
+        lambda: llama(LlamaShape(2, 16, 4, 2, 6, 11, True, architecture=ALL_SETTINGS)),
         6,
     ),
 }

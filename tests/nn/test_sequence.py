@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 
 from hpcai.errors import UsageError
-from hpcai.nn import gpt, losses, memory, models, sequence
+from hpcai.nn import losses, memory, models, sequence
+from hpcai.nn.gpt import Shape, check, gpt
 from hpcai.nn.layers import Parameter, matmul
 from tests.support import device
 
-TINY = gpt.Shape(layers=2, width=8, heads=2, context=6, tokens=11)
+TINY = Shape(layers=2, width=8, heads=2, context=6, tokens=11)
 X = np.random.default_rng(0).integers(0, 11, (3, 6))
 TARGET = np.random.default_rng(1).integers(0, 11, (3, 6))
 
@@ -31,7 +32,7 @@ def evaluate(model, flat, moment=None, x=X, target=TARGET):
 @pytest.mark.parametrize("kind", ["layer", "rms"])
 @pytest.mark.parametrize("moment", [None, sequence.BatchPosition(3, 5)])
 def test_the_whole_gradient_equals_finite_differences(kind, moment):
-    model = gpt.gpt(TINY._replace(norm=kind, dropout=0.3))
+    model = gpt(TINY._replace(norm=kind, dropout=0.3))
     flat = models.initialize(model, 0, np.float64) * 5
     loss, grads = evaluate(model, flat, moment)
     assert (loss != evaluate(model, flat, None)[0]) == (moment is not None)
@@ -50,7 +51,7 @@ def test_the_whole_gradient_equals_finite_differences(kind, moment):
 @pytest.mark.parametrize("kind", ["layer", "rms"])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_on_a_device_loss_and_gradient_are_the_same(kind, dtype):
-    model = gpt.gpt(TINY._replace(norm=kind, dropout=0.3))
+    model = gpt(TINY._replace(norm=kind, dropout=0.3))
     moment = sequence.BatchPosition(3, 5)
     flat = models.initialize(model, 0, dtype) * 5
     loss, grads = evaluate(model, flat, moment)
@@ -91,7 +92,7 @@ def test_residual_adds_its_input_and_its_gradient():
 
 @pytest.mark.slow
 def test_gradients_put_off_are_the_same():
-    model = gpt.gpt(TINY)
+    model = gpt(TINY)
     flat = models.initialize(model, 0, np.float64)
     _, expected = evaluate(model, flat)
     grads = np.full_like(flat, np.nan)
@@ -109,8 +110,8 @@ def test_gradients_put_off_are_the_same():
 
 
 def test_a_tied_model_has_one_matrix_and_parts_of_it_agree():
-    tied = gpt.gpt(TINY._replace(tied=True))
-    untied = gpt.gpt(TINY)
+    tied = gpt(TINY._replace(tied=True))
+    untied = gpt(TINY)
     names = [slot.name for slot in tied.layout.slots]
     assert "head.token" not in names
     assert [slot.name for slot in untied.layout.slots] == [*names, "head.token"]
@@ -124,7 +125,7 @@ def test_a_tied_model_has_one_matrix_and_parts_of_it_agree():
 
 
 def test_a_later_byte_changes_no_earlier_score():
-    model = gpt.gpt(TINY)
+    model = gpt(TINY)
     params = models.per_layer(model, models.initialize(model, 0, np.float64) * 5)
     other = X.copy()
     other[:, 4] = (other[:, 4] + 1) % 11
@@ -149,7 +150,7 @@ def test_a_later_byte_changes_no_earlier_score():
 )
 def test_invalid_input_is_refused_in_one_line(change, parts, words):
     with pytest.raises(UsageError) as caught:
-        gpt.check(TINY._replace(**change), parts)
+        check(TINY._replace(**change), parts)
     assert words in str(caught.value)
     assert "\n" not in str(caught.value)
 

@@ -3,6 +3,7 @@ transformers.
 """
 
 import dataclasses
+import inspect
 import json
 import pickle
 import random
@@ -15,7 +16,9 @@ from hpcai.checkpoint.pretrained import llama as llama_config
 from hpcai.checkpoint.pretrained import reader
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.errors import UsageError
-from hpcai.nn import gpt, llama, models
+from hpcai.nn import models
+from hpcai.nn.gpt import Shape, gpt
+from hpcai.nn.llama import LlamaShape, llama
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.nn.transformer import Architecture, Transformer, merged_architecture
 from hpcai.train.options.options import Options
@@ -77,11 +80,12 @@ def test_options_manifest_and_config_give_the_same_description(family):
 
 
 @pytest.mark.parametrize(
-    ("module", "build", "shape"),
-    [(gpt, gpt.gpt, gpt.Shape), (llama, llama.llama, llama.LlamaShape)],
+    ("build", "shape"),
+    [(gpt, Shape), (llama, LlamaShape)],
     ids=LANGUAGE,
 )
-def test_a_public_shape_is_the_model_of_the_same_options(module, build, shape):
+def test_a_public_shape_is_the_model_of_the_same_options(build, shape):
+    module = inspect.getmodule(build)
     family = build.__name__
     settings = random_settings(family, 0)
     model = ModelSpec.from_settings(family, settings).transformer(TOKENS)

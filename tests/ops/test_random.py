@@ -43,7 +43,7 @@ def rounded(seed):
 
 
 def blocks(seed):
-    return random_k.random_k(0.1, seed=seed).encode(np.ones(64 * 400, np.float32), 0)[0][1]
+    return random_k(0.1, seed=seed).encode(np.ones(64 * 400, np.float32), 0)[0][1]
 
 
 USES = {

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from hpcai.errors import UsageError
-from hpcai.nn import gpt, models
+from hpcai.nn import models
+from hpcai.nn.gpt import Shape, gpt
 from hpcai.parallel import stages
 
 
@@ -28,7 +29,7 @@ def test_the_cut_minimises_the_slowest_stage(seed):
 
 
 def test_groups_keep_residual_branches_and_the_head_together():
-    model = gpt.gpt(gpt.Shape(layers=2, width=8, heads=2, context=4, tokens=8))
+    model = gpt(Shape(layers=2, width=8, heads=2, context=4, tokens=8))
     names = [[layer.name for layer in model.layers[span]] for span in stages.groups(model)]
     assert [names[0] for names in names] == [
         "embedding",
@@ -48,7 +49,7 @@ def test_groups_keep_residual_branches_and_the_head_together():
 
 
 def test_measuring_gives_the_shapes_between_groups():
-    model = gpt.gpt(gpt.Shape(layers=1, width=8, heads=2, context=4, tokens=16))
+    model = gpt(Shape(layers=1, width=8, heads=2, context=4, tokens=16))
     measured = stages.measure(model, np.zeros((3, 4), np.int64), np.dtype(np.float32))
     assert [group.leaving for group in measured] == [(4, 8), (4, 8), (4, 8), (4, 16)]
     assert all(group.seconds > 0 for group in measured)

@@ -377,6 +377,6 @@ def test_a_residual_is_scaled_only_within_the_context(scale, inside):
 def test_rank_0_warns_of_more_than_4096_surplus_bytes(capsys, combined, rank, n, warns):
     """Sending all elements with their indices moves 16 bytes for each, and an all-reduce 8."""
     combine._warn_of_surplus.cache_clear()
-    reducer = combined(top_k.top_k(1.0))
+    reducer = combined(top_k(1.0))
     reducer.reduce(data(0, n), SilentRank(rank, 2, NodeLayout("ab")), reducer.init(data(0, n)))
     assert ("between 2 nodes" in capsys.readouterr().err) == warns

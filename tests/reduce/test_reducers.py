@@ -169,7 +169,7 @@ def test_feedback_without_keep_adds_the_residual_and_copies_the_new_one():
 
 def test_feedback_delivers_small_values_later():
     """A value that alone would never be among the largest arrives in the end."""
-    reducer = error_feedback(by_gather(top_k.top_k(0.01)))
+    reducer = error_feedback(by_gather(top_k(0.01)))
 
     def program(comm):
         state = reducer.init(np.zeros(100, np.float32))
@@ -190,7 +190,7 @@ def test_feedback_delivers_small_values_later():
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize(
     "codec",
-    [quantize.int8(), cast.bf16(), pytest.param(dynamiq.dynamiq(), marks=pytest.mark.slow)],
+    [quantize.int8(), cast.bf16(), pytest.param(dynamiq(), marks=pytest.mark.slow)],
     ids=lambda codec: codec.name,
 )
 def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
@@ -316,7 +316,7 @@ def test_reproducible_sums_do_not_depend_on_who_adds_what_in_which_order():
 
 
 def test_names_describe_the_composition():
-    assert error_feedback(by_gather(top_k.top_k(0.01))).name == "topk:0.01, error feedback"
+    assert error_feedback(by_gather(top_k(0.01))).name == "topk:0.01, error feedback"
 
 
 PLACES = [(0, (20, 30)), (600, (7,)), (620, (40, 8)), (940, (3, 3))]

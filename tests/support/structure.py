@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import graphlib
 import itertools
 import re
@@ -34,6 +35,12 @@ LAYERS = {
 """A package imports only packages of lower layers."""
 
 
+@functools.cache
+def nodes(tree: ast.AST) -> list[ast.AST]:
+    """Return all nodes of a tree. Most tests walk the same trees."""
+    return list(ast.walk(tree))
+
+
 def parse(package: Path) -> Modules:
     """Return the syntax trees of all modules in the package's folder."""
     modules = {}
@@ -45,9 +52,9 @@ def parse(package: Path) -> Modules:
     return modules
 
 
-def imports(modules: Modules, nodes: list[ast.stmt] | list[ast.AST]) -> Iterator[str]:
-    """Yield the modules of hpcai that the import statements among the nodes load."""
-    for node in nodes:
+def imports(modules: Modules, statements: list[ast.stmt] | list[ast.AST]) -> Iterator[str]:
+    """Yield the modules of hpcai that the import statements among these nodes load."""
+    for node in statements:
         if isinstance(node, (ast.Import, ast.ImportFrom)):
             for alias in node.names:
                 name = alias.name
@@ -62,7 +69,7 @@ def imports(modules: Modules, nodes: list[ast.stmt] | list[ast.AST]) -> Iterator
 def package_imports(modules: Modules) -> Iterator[tuple[str, str]]:
     """Yield each module with each module of another package that it imports anywhere."""
     for name, tree in modules.items():
-        for target in sorted(set(imports(modules, list(ast.walk(tree))))):
+        for target in sorted(set(imports(modules, nodes(tree)))):
             if name != "hpcai.__init__" and name.split(".")[1] != target.split(".")[1]:
                 yield name, target
 
@@ -110,7 +117,7 @@ def repeated_classes(modules: Modules) -> list[str]:
     names = Counter(
         node.name
         for tree in modules.values()
-        for node in ast.walk(tree)
+        for node in nodes(tree)
         if isinstance(node, ast.ClassDef)
     )
     return sorted(name for name, count in names.items() if count > 1)
@@ -118,7 +125,7 @@ def repeated_classes(modules: Modules) -> list[str]:
 
 def foreign_private_members(tree: ast.Module) -> Iterator[str]:
     """Yield the private names that a module imports, or uses on another object than `self`."""
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         match node:
             case ast.Attribute(value=ast.Name("self" | "cls") | ast.Call(ast.Name("super"))):
                 continue
@@ -138,10 +145,10 @@ def words_of(tree: ast.Module) -> Iterator[str]:
     """Yield the identifiers and strings of a module, without its docstrings."""
     docstrings = {
         node.value
-        for node in ast.walk(tree)
+        for node in nodes(tree)
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
     }
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         for field in ("value", "id", "attr", "name"):
             if isinstance(text := getattr(node, field, None), str) and node not in docstrings:
                 yield text

@@ -19,8 +19,8 @@ ALIGNMENT = 4096
 class Pending(Protocol):
     """A send or receive in flight; the buffer belongs to the transport until `wait` returns."""
 
-    def wait(self) -> None:
-        """Return when the buffer may be used again."""
+    def wait(self) -> Any:
+        """Return when the buffer may be used again. For JAX, `irecv`'s result is a new array."""
 
     def done(self) -> bool:
         """Return whether `wait` would return at once."""

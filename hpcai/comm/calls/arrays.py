@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcai.comm import calls, gpu
 from hpcai.comm.algorithms import schedule
-from hpcai.comm.calls import operands
+from hpcai.comm.calls import operands, scalars
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.transport.mpi import handles
@@ -27,8 +26,8 @@ def in_place(comm: DeviceComm, kind: str, x: Any, op: Any, root: int, algorithm:
     """Run the collective on a number or on an array of any library, and return the result."""
     if type(x) is np.ndarray:
         _on_array(comm, CallRecord(kind, x, op, root, algorithm))
-    elif kind in ("allreduce", "broadcast", "allgather") and calls.scalars.is_number(x):
-        return calls.scalars.collective(comm, kind, x, op, root, algorithm)
+    elif kind in ("allreduce", "broadcast", "allgather") and scalars.is_number(x):
+        return scalars.collective(comm, kind, x, op, root, algorithm)
     elif foreign.is_jax(x):
         try:
             copy = operands.readable(kind, x).copy()
@@ -73,7 +72,9 @@ def _check_and_run(comm: DeviceComm, call: CallRecord) -> None:
             x[...] = x != 0
         return
     if on_gpu:
-        gpu.device.collective(comm, call)
+        from hpcai.comm.gpu.device import collective as gpu_collective
+
+        gpu_collective(comm, call)
         return
     # Narrower integers are widened by `reducible_copy`.
     may_overflow = op == "mean" and x.dtype.kind in "iu" and x.itemsize >= 4

@@ -23,11 +23,11 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpcai.comm import executors
 from hpcai.comm.base.protocols import Pending, Transport, start_channel, start_expected
 from hpcai.comm.calls import operands
 from hpcai.comm.calls.borrowed import BorrowedRequest, BufferedReceive
 from hpcai.comm.checking import checks
+from hpcai.comm.executors import native as native_executor
 from hpcai.comm.gpu import messages as gpu
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
@@ -432,9 +432,9 @@ def begin(
 
 def mailbox(transport: Any) -> Any:
     """Return the kernels' fast path for a transport's messages; False if they have none."""
-    if executors.native.why_not(transport):
+    if native_executor.why_not(transport):
         return False
-    binding = executors.native.binding(transport, ARRAYS)
+    binding = native_executor.binding(transport, ARRAYS)
     counter = transport.in_flight.buffer_info()[0], transport.in_flight
     return native.kernels().Mailbox(
         *binding, *counter, transport.MPI.Exception, transport.rank, INLINE_BYTES, header

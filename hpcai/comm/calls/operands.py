@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import calls
+from hpcai.comm.calls import scalars
 from hpcai.comm.checking import checks
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array, copy_into, gpu_of, namespace, to_host
@@ -38,7 +38,7 @@ def readable(kind: str, x: Any) -> Array:
             x = np.asarray(x)
         elif foreign.is_foreign(x):
             x = foreign.Borrowed(detached(kind, x), writable=False).view
-        elif type(x) is not np.ndarray and calls.scalars.is_number(x):
+        elif type(x) is not np.ndarray and scalars.is_number(x):
             x = np.asarray(x)
     except (TypeError, RuntimeError) as error:
         name = f"{type(x).__module__}.{type(x).__qualname__}"

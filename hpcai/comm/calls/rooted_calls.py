@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import math
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -18,10 +18,12 @@ from hpcai.comm.checking.checks import CallRecord, template
 from hpcai.comm.executors.dispatch import DATA, HEADER, Dispatch
 from hpcai.comm.executors.plan_cache import Plan
 from hpcai.comm.executors.runner import NOTHING, built_by, call_of, ordinary
-from hpcai.comm.gpu.device import DeviceComm
 from hpcai.comm.transport.mpi import handles
 from hpcai.core.xp import Array
 from hpcai.ops import foreign
+
+if TYPE_CHECKING:
+    from hpcai.comm.gpu.device import DeviceComm
 
 DIGEST_BYTES = 8
 """The length of the hash by which the root of a scatter names the description of its parts."""

@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import numpy as np
 
-from hpcai.comm import executors
 from hpcai.comm.algorithms.schedule import Schedule
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.checking import checks, hints
 from hpcai.comm.checking.checks import CallRecord
+from hpcai.comm.executors import native, python, runner
 from hpcai.comm.executors.plan_cache import Plan, PlanCache
+from hpcai.comm.executors.runner import Runner
 from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import node
@@ -85,7 +86,7 @@ class Dispatch:
         self.algorithm = host_algorithm()
         self.memory: node.Node | None = None
         self.native: Any = None
-        self._runner: executors.runner.Runner | None = None
+        self._runner: Runner | None = None
         self._owner = owner
         self._rooted_path = _no_fast_path
 
@@ -103,12 +104,10 @@ class Dispatch:
         self.fast_path = _no_fast_path if self.native is None else self.native.try_fast_path
 
     @property
-    def runner(self) -> executors.runner.Runner:
+    def runner(self) -> Runner:
         """Runs schedules. Ranks that share memory create it only when a call needs one."""
         if self._runner is None:
-            self._runner = executors.runner.Runner(
-                self.transport, self.layout, self.memory, self.plans
-            )
+            self._runner = Runner(self.transport, self.layout, self.memory, self.plans)
         return self._runner
 
     @property
@@ -217,7 +216,7 @@ class Dispatch:
 
     def run_mpi(self, x: Array, op: str) -> None:
         """Finish an all-reduce of a contiguous array, which the node has left to MPI."""
-        executors.runner.run_library(self.transport, x.ravel(order="K"), op)
+        runner.run_library(self.transport, x.ravel(order="K"), op)
 
     def run_compressed(
         self, call: CallRecord, bucket: CompressedCall, arrays: Buffers, random_key: int
@@ -232,7 +231,7 @@ class Dispatch:
         self,
         call: CallRecord,
         phase: int,
-        build: Callable[[executors.runner.Runner], Schedule],
+        build: Callable[[Runner], Schedule],
         details: Any = None,
         folds: tuple[Any, str] = (_BYTE, "sum"),
     ) -> Plan:
@@ -246,9 +245,7 @@ class Dispatch:
         """
         if self.size == 1:
             return Plan(None, call=call, details=details)
-        return Plan.of(
-            self.runner.executor, executors.python.Routine(build(self.runner), *folds)
-        )._replace(
+        return Plan.of(self.runner.executor, python.Routine(build(self.runner), *folds))._replace(
             call=call,
             digest=checks.digest((*call.key(self.rank, self.guard.thread), phase)),
             details=details,
@@ -264,7 +261,7 @@ class Dispatch:
             shown: the array that an error message describes.
         """
         if self._runner is None or plan.routine is None:
-            if source is not executors.runner.NOTHING:
+            if source is not runner.NOTHING:
                 array[...] = source.reshape(array.shape)
             return
         executor = self._runner.executor
@@ -273,10 +270,10 @@ class Dispatch:
 
     def allow_repeats(self, plan: Plan, x: Any, out: Any) -> None:
         """Give `repeat` the plan that has just run for a reduce or a gather on these arrays."""
-        if self.size > 1 and not self.guard.thread and (native := self.runner.executor.native):
+        if self.size > 1 and not self.guard.thread and (kernels := self.runner.executor.native):
             arguments = (plan.call.kind, x, plan.call.op, plan.call.choice, out)
-            native.add_rooted(arguments, plan.routine, plan.digest)
-            self._rooted_path = native.try_rooted
+            kernels.add_rooted(arguments, plan.routine, plan.digest)
+            self._rooted_path = kernels.try_rooted
 
     def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
         """Run a reduce or a gather if the kernels have its plan, and return whether they had."""
@@ -305,7 +302,7 @@ class Dispatch:
             raise nested_error(call.kind, "a collective")
         if status != node.MISMATCH:
             failed_executor = self.memory or self.runner.executor
-            assert isinstance(failed_executor, node.Node | executors.native.NativeExecutor)
+            assert isinstance(failed_executor, node.Node | native.NativeExecutor)
             try:
                 failed_executor.raise_failure(status, call.kind)
             except BaseException as error:

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcai.comm.launch import keyed
-from hpcai.core import environment
+from hpcai.core import environment, linux
 from hpcai.errors import UsageError
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ def issue(key: bytes) -> Identity:
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.num_tickets = 0  # every connection makes a full handshake
     # OpenSSL reads a path; no disk gets the key
-    with open(os.memfd_create("hpcai-certificate"), "wb", buffering=0) as file:
+    with open(linux.memfd_create("hpcai-certificate"), "wb", buffering=0) as file:
         file.write(credentials)
         for context in (client, server):
             context.check_hostname = False  # callers compare `peer_name`

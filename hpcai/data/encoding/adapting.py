@@ -11,7 +11,6 @@ import numpy as np
 
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
-from hpcai.data import in_memory
 from hpcai.data.dataset import Dataset, map_splits, split_arrays
 from hpcai.data.encoding.array_scales import INSPECTED_ROWS, far_target_warning
 from hpcai.data.encoding.preprocessing import (
@@ -31,7 +30,7 @@ from hpcai.data.encoding.spec import (
     label_like,
     with_scale,
 )
-from hpcai.data.in_memory import arrays
+from hpcai.data.in_memory import arrays, sparse
 from hpcai.data.options import DataOptions
 
 MAX_GROWTH = 10
@@ -69,7 +68,7 @@ def read_like(dataset: Dataset, model: DataSpec, task: Task | None = None) -> Da
         return dataset
     if dataset.samples is None:
         dataset = _inputs_like(dataset, model)
-    elif not all(isinstance(part, in_memory.sparse.SparseRows) for part in dataset.samples):
+    elif not all(isinstance(part, sparse.SparseRows) for part in dataset.samples):
         return dataset
     elif not DataSpec.of(dataset).inputs:  # a file may lack the last features
         dataset = dataset._replace(features=max(dataset.features, model.features))
@@ -283,9 +282,7 @@ def _with_label(
     if dataset.samples is not None:
         matrix = dataset.samples[0].matrix._replace(**fields)
         fields = {
-            "samples": tuple(
-                in_memory.sparse.SparseRows(matrix, part.index) for part in dataset.samples
-            )
+            "samples": tuple(sparse.SparseRows(matrix, part.index) for part in dataset.samples)
         }
     if label["kind"] == "classes":
         fields |= {"classes": max(2, len(label["values"])), "target_unit": 1.0}

@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpcai.core import log
-from hpcai.data import in_memory, sources
+from hpcai.data import sources
 from hpcai.data.dataset import Dataset, empty_dataset
+from hpcai.data.in_memory import idx
 from hpcai.data.language.text import BYTES
 from hpcai.errors import CheckpointError, DataError, UsageError
 
@@ -88,11 +89,7 @@ def _known_form(identity: Mapping[str, Any]) -> Dataset | None:
         return empty_dataset("", (context,), BYTES.size)._replace(context=context)
     if spec == "digits":
         return sources.digits()
-    return (
-        empty_dataset(spec, (), 0)._replace(**in_memory.idx.FORM)
-        if spec in in_memory.idx.SHA256
-        else None
-    )
+    return empty_dataset(spec, (), 0)._replace(**idx.FORM) if spec in idx.SHA256 else None
 
 
 @functools.cache

@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
-from hpcai.data.files import first_existing, read_bytes
+from hpcai.data.safe_files import first_existing, read_bytes
 from hpcai.errors import DataError
 
 DEBIAN = Path("/usr/share/datasets")

@@ -14,7 +14,7 @@ import numpy as np
 from hpcai.core.memory import available
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
-from hpcai.data import files
+from hpcai.data import safe_files
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import Task
 from hpcai.data.in_memory import arrays
@@ -90,8 +90,8 @@ def _read(
     path: Path, sets: Sequence[Sequence[str]], optional: Sequence[str] = ()
 ) -> tuple[dict[str, Array], list[str]]:
     """Like `read`, plus the optional arrays if all are present. Also return the unread names."""
-    with files.open_regular(path) as file:
-        kind = files.kind_of(file.read(16))
+    with safe_files.open_regular(path) as file:
+        kind = safe_files.kind_of(file.read(16))
         if kind == "npy":
             raise DataError(
                 f"{path} is a single array (npy), not an npz archive; write both: np.savez(file, "
@@ -100,7 +100,7 @@ def _read(
         if kind != "zip":
             actual = f"{kind}, not an npz archive" if kind else "not an npz archive"
             raise DataError(f"{path} is {actual}; np.savez(file, x=x, y=y) writes one")
-        with files.reporting_damage(path):
+        with safe_files.reporting_damage(path):
             archive = zipfile.ZipFile(file)
             members = _select_members(path, archive.infolist(), sets, optional)
         array_bytes = sum(info.file_size for info in members.values())
@@ -168,13 +168,14 @@ def _read_array(
 ) -> Array:
     """Read one array of the archive. `where` names it in errors."""
     compressed_bytes = min(info.compress_size, archive_bytes)
-    if info.file_size > max(files.FREE_BYTES, files.MAX_EXPANSION * compressed_bytes):
+    if info.file_size > max(safe_files.FREE_BYTES, safe_files.MAX_EXPANSION * compressed_bytes):
         raise DataError(
-            f"{where} expands to {info.file_size:,} bytes, more than {files.MAX_EXPANSION} times "
-            "its size; if that is right, write it with np.savez, uncompressed"
+            f"{where} expands to {info.file_size:,} bytes, more than "
+            f"{safe_files.MAX_EXPANSION} times its size; if that is right, write it with np.savez, "
+            "uncompressed"
         )
-    with files.reporting_damage(where):
-        with files.open_member(where, archive, info, "write it with np.savez") as member:
+    with safe_files.reporting_damage(where):
+        with safe_files.open_member(where, archive, info, "write it with np.savez") as member:
             shape, is_fortran, dtype = _read_header(where, member, info.file_size)
             values = np.empty(prod(shape), dtype)
             content = values.view(np.uint8)

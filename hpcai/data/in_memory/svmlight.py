@@ -16,7 +16,7 @@ import numpy as np
 
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
-from hpcai.data import files
+from hpcai.data import safe_files
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.data.encoding.preprocessing import Task, make_targets
 from hpcai.data.in_memory import sparse
@@ -30,7 +30,8 @@ BLOCK_BYTES = 16 << 20
 """Lines are read in blocks of about this many bytes; a longer line is refused."""
 
 _NUMBER = rb"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?"
-_LINE = re.compile(rb"\s*(?:%b(?:\s+[0-9]+:%b)*+)?\s*" % (_NUMBER, _NUMBER))
+# Before Python 3.11.5, `*+` repeats a group wrongly unless that is atomic.
+_LINE = re.compile(rb"\s*(?:%b(?>\s+[0-9]+:%b)*+)?\s*" % (_NUMBER, _NUMBER))
 _IGNORED = re.compile(rb"#[^\n]*|(?<=\s)qid:[0-9]+(?=\s|$)")
 
 
@@ -88,7 +89,7 @@ def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
     """Yield (number of the first line, complete lines) for blocks of about BLOCK_BYTES."""
     rest = b""
     number = 1
-    with files.opened(path) as content:
+    with safe_files.opened(path) as content:
         while part := content.read(BLOCK_BYTES):
             lines, newline, rest = (rest + part).rpartition(b"\n")
             lines += newline

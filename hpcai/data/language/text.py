@@ -20,7 +20,7 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.data import files
+from hpcai.data import safe_files
 from hpcai.data.dataset import Dataset
 from hpcai.data.language.detokenizer import IncrementalDetokenizer, Utf8Detokenizer
 from hpcai.errors import CheckpointError, DataError, UsageError
@@ -370,8 +370,8 @@ def _first_piece(raw: bytes) -> bytes:
 
 def content(path: Path) -> Array:
     """Return the bytes of a file, decompressed. Raises: DataError for a file that is not text."""
-    raw = files.read_bytes(path)
-    kind = files.kind_of(raw[:16])
+    raw = safe_files.read_bytes(path)
+    kind = safe_files.kind_of(raw[:16])
     if kind:
         problem = f"is {kind}, not plain text"
     elif b"\0" in raw:

@@ -25,7 +25,7 @@ import pyarrow.csv
 
 from hpcai.core.text import counted, printable
 from hpcai.data.encoding.spec import LABELS
-from hpcai.data.files import kind_of, opened
+from hpcai.data.safe_files import kind_of, opened
 from hpcai.data.table import layout
 from hpcai.data.table.cells import MISSING_TEXT, is_blank, is_missing, is_text, matches, quote_cell
 from hpcai.data.table.layout import COMMENT, TOP_ROWS, Header, PendingBlock, RowBlock
@@ -538,10 +538,11 @@ def _complete_rows_length(text: bytes, delimiter: str) -> int:
     """
     cell_byte = b"[^%b\r\n]" % re.escape(delimiter.encode())
     unquoted = b'[^"\r\n]++'
-    quoted_cell = b'(?<!%b)"(?:[^"]++|"")*+"' % cell_byte
+    # Before Python 3.11.5, `*+` repeats a group wrongly unless that is atomic.
+    quoted_cell = b'(?<!%b)"(?>[^"]++|"")*+"' % cell_byte
     literal_quote = b'(?<=%b)"' % cell_byte
-    row = b"(?:%b|%b|%b)*+[\r\n]++" % (unquoted, quoted_cell, literal_quote)
-    match = re.match(b"(?:%b)*+" % row, text)
+    row = b"(?>%b|%b|%b)*+[\r\n]++" % (unquoted, quoted_cell, literal_quote)
+    match = re.match(b"(?>%b)*+" % row, text)
     return match.end() if match else 0
 
 

@@ -22,7 +22,7 @@ import pyarrow as pa
 from hpcai.core.memory import available
 from hpcai.core.text import counted, name_list, printable
 from hpcai.core.xp import Array
-from hpcai.data import files
+from hpcai.data import safe_files
 from hpcai.data.table import cells, csv_text, layout
 from hpcai.data.table.cells import Cells
 from hpcai.data.table.csv_text import Dialect
@@ -169,7 +169,7 @@ def open_file(path: Path, reading: TableReading, trained_encoding: str = "") -> 
     Raises: DataError.
     """
     if trained_encoding and not reading.encoding and not _is_workbook(path):
-        with files.opened(path) as content:
+        with safe_files.opened(path) as content:
             first_bytes = content.read(csv_text.BLOCK_BYTES)
         if not _contradicts_encoding(first_bytes, trained_encoding):
             reading = reading._replace(encoding=trained_encoding)
@@ -179,7 +179,7 @@ def open_file(path: Path, reading: TableReading, trained_encoding: str = "") -> 
 
 def _contradicts_encoding(first_bytes: bytes, encoding: str) -> bool:
     """Return whether a file's first bytes show that it should not be read with this encoding."""
-    if files.kind_of(first_bytes):  # a byte order mark, or a binary format
+    if safe_files.kind_of(first_bytes):  # a byte order mark, or a binary format
         return True
     if b"\0" in first_bytes:
         return False
@@ -193,9 +193,9 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
     """Open a table, whose format is told by its first bytes or its suffix."""
     if _is_workbook(path):
         return _open_workbook(path, reading)
-    with files.opened(path) as content:
+    with safe_files.opened(path) as content:
         first_bytes = content.read(4096)
-    kind = files.kind_of(first_bytes)
+    kind = safe_files.kind_of(first_bytes)
     if first_bytes.startswith((b"PAR1\x15", b"ARROW1\0", _STREAM_START)):
         return _open_arrow_file(path, is_parquet=first_bytes.startswith(b"PAR1"))
     for suffix in path.suffixes[-2:]:
@@ -413,7 +413,7 @@ def column_cells(column: Any) -> Cells:
 @contextmanager
 def _seekable(path: Path) -> Iterator[Any]:
     """Yield the content of a file for random access; a compressed file is expanded in memory."""
-    with files.opened(path) as content, files.reporting_damage(path):
+    with safe_files.opened(path) as content, safe_files.reporting_damage(path):
         yield content if content.seekable() else io.BytesIO(content.read())
 
 
@@ -472,8 +472,10 @@ def _open_with_pandas(path: Path, suffix: str) -> OpenTable:
     options = {}
     if suffix != ".dta":
         options = {"format": "xport" if suffix == ".xpt" else "sas7bdat", "encoding": "latin-1"}
-    with files.reporting_damage(path):
-        frame = getattr(pandas, _BY_PANDAS[suffix])(io.BytesIO(files.read_bytes(path)), **options)
+    with safe_files.reporting_damage(path):
+        frame = getattr(pandas, _BY_PANDAS[suffix])(
+            io.BytesIO(safe_files.read_bytes(path)), **options
+        )
     return open_frame(str(path), frame, TableReading())
 
 
@@ -482,7 +484,7 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
 
     A nested object gives columns such as address.city.
     """
-    content = files.read_bytes(path, available() // _OBJECT_BYTES)
+    content = safe_files.read_bytes(path, available() // _OBJECT_BYTES)
     try:
         records = _json_values(content.decode(encoding).encode() if encoding else content)
         if len(records) == 1:
@@ -564,17 +566,17 @@ def _is_workbook(path: Path) -> bool:
 
     Raises: DataError if it would expand beyond the limits.
     """
-    with files.open_regular(path) as file:
-        kind = files.kind_of(file.read(16))
+    with safe_files.open_regular(path) as file:
+        kind = safe_files.kind_of(file.read(16))
         if kind != "zip":
             return kind == "Excel or Word"
-        with files.reporting_damage(path):
+        with safe_files.reporting_damage(path):
             members = zipfile.ZipFile(file).infolist()
     names = [member.filename for member in members]
     if not any(name.startswith("xl/workbook.") or name == "content.xml" for name in names):
         return False
     size = sum(member.file_size for member in members)
-    plausible_size = max(files.FREE_BYTES, files.MAX_EXPANSION * path.stat().st_size)
+    plausible_size = max(safe_files.FREE_BYTES, safe_files.MAX_EXPANSION * path.stat().st_size)
     if size > min(available() // 4, plausible_size):
         raise DataError(
             f"{path} expands to {size:,} bytes, too many for a workbook; save the table as CSV or "
@@ -610,7 +612,7 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
     # python-calamine 0.12 warns without this argument, and earlier versions refuse it.
     is_recent = hasattr(python_calamine, "MergedCellsNotLoaded")
     options = {"load_merged_cells": False} if is_recent else {}
-    with files.open_regular(path) as file, files.reporting_damage(path):
+    with safe_files.open_regular(path) as file, safe_files.reporting_damage(path):
         book = python_calamine.CalamineWorkbook.from_filelike(file)
         sheets = (book.get_sheet_by_name(name, **options) for name in book.sheet_names)
         tables = (_read_sheet(sheet, reading) for sheet in sheets)

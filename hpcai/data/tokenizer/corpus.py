@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from hpcai.comm import WorkGroup
 from hpcai.core import log
 from hpcai.core.text import name_list
-from hpcai.data import files
+from hpcai.data import safe_files
 from hpcai.data.language import text
 from hpcai.data.tokenizer import words
 from hpcai.errors import UsageError
@@ -116,7 +116,7 @@ def _first_json(sizes: Sequence[tuple[Path, int]]) -> Path | None:
 
 
 def _head(path: Path) -> bytes:
-    with files.opened(path) as content:
+    with safe_files.opened(path) as content:
         return content.read(text.HEAD_BYTES)
 
 

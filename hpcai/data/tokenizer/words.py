@@ -15,7 +15,7 @@ from typing import BinaryIO
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data import files
+from hpcai.data import safe_files
 from hpcai.errors import DataError
 
 PIECE_BYTES = 1 << 18
@@ -44,7 +44,7 @@ def listing(paths: Sequence[str | Path]) -> list[tuple[Path, int]]:
     sizes = []
     for path in map(Path, paths):
         for file in _files_below(path) if path.is_dir() else [path]:
-            with files.open_regular(file) as opened:
+            with safe_files.open_regular(file) as opened:
                 sizes.append((file, os.fstat(opened.fileno()).st_size))
     return sizes
 
@@ -79,8 +79,8 @@ def texts(sizes: Sequence[tuple[Path, int]], part: slice) -> Iterator[str]:
         stop = min(part.stop, end) - begin
         if start >= stop:
             continue
-        with files.open_regular(path) as file:
-            kind = files.kind_of(file.read(16))
+        with safe_files.open_regular(path) as file:
+            kind = safe_files.kind_of(file.read(16))
             if not kind:
                 start = _next_cut(path, file, start)
                 stop = _next_cut(path, file, stop)
@@ -92,7 +92,7 @@ def texts(sizes: Sequence[tuple[Path, int]], part: slice) -> Iterator[str]:
                 f"{path}: expected text in UTF-8, got {kind}; convert the file or leave it out"
             )
         if start <= size // 2 < stop:
-            with files.opened(path) as content:
+            with safe_files.opened(path) as content:
                 yield from _pieces(path, content, start=0, stop=1 << 62)  # to the end
 
 

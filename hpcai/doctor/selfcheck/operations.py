@@ -7,12 +7,13 @@ import itertools
 import math
 from collections.abc import Iterator
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress import top_k
+from hpcai.compress.top_k import largest
 from hpcai.core.packing import END
 from hpcai.core.xp import Array, accumulation_dtype, to_host
 from hpcai.data import source
@@ -21,7 +22,7 @@ from hpcai.doctor.selfcheck.comparison import ROUNDING, Case, differences
 from hpcai.ops import groups, integers, shapes
 from hpcai.ops.reference import codecs, gated, generation, images, layers, packed, rows
 
-OPERATIONS = adapters, integers, groups, top_k, source, ops
+OPERATIONS = adapters, integers, groups, SimpleNamespace(largest=largest), source, ops
 REFERENCES = layers, codecs, rows, images, gated, packed, generation
 
 MARGIN = 64

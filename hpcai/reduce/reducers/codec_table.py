@@ -11,8 +11,10 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
+from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
+from hpcai.compress.dynamiq import BITS as DYNAMIQ_BITS
+from hpcai.compress.dynamiq import DEFAULT_BITS, dynamiq
 from hpcai.core.choices import NO_MODEL_PARALLELISM, OFF, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
@@ -59,7 +61,7 @@ PLAIN: dict[str, Callable[..., Codec]] = {
     "fp8": quantize.fp8,
     "int8": quantize.int8,
     "int4": quantize.int4,
-    "sign": sign.sign,
+    "sign": sign,
 }
 """Name -> codec(), for the codecs without an argument."""
 
@@ -103,16 +105,16 @@ def _fixed(reducer: Callable[[], Reducer]) -> MakeReducer:
 
 
 def _top_k(ratio: float, seed: int) -> Codec:
-    return top_k.top_k(ratio)
+    return top_k(ratio)
 
 
 def _dynamiq(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
-    if argument not in ("", *map(str, dynamiq.BITS)):
+    if argument not in ("", *map(str, DYNAMIQ_BITS)):
         raise UsageError(
             "--compress dynamiq: expected 3 to 8 bits, as in dynamiq:5; got "
             f"{'dynamiq:' + argument[:52]!r}"
         )
-    return _cheapest(dynamiq.dynamiq(int(argument or dynamiq.DEFAULT_BITS)), ranks)
+    return _cheapest(dynamiq(int(argument or DEFAULT_BITS)), ranks)
 
 
 def _power_sgd(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
@@ -168,7 +170,7 @@ CODECS = {
     ),
     "randomk:RATIO": Choice(
         "random elements, the same on all ranks",
-        _RatioCodec("randomk", random_k.random_k, by_sum),
+        _RatioCodec("randomk", random_k, by_sum),
         source="arXiv:1809.07599",
     ),
     "powersgd:RANK": Choice("low-rank factors of matrices", _power_sgd, source="arXiv:1905.13727"),
@@ -255,7 +257,7 @@ def codec_by_name(name: str, *, seed: int = 0) -> Codec | None:
     """
     base, _, argument = name.partition(":")
     if base == "dynamiq":
-        return dynamiq.dynamiq(int(argument or dynamiq.DEFAULT_BITS))
+        return dynamiq(int(argument or DEFAULT_BITS))
     if base in WITH_RATIO:
         return WITH_RATIO[base](float(argument), seed)
     return PLAIN[base]() if base in PLAIN else None

@@ -51,8 +51,8 @@ class Reducer(NamedTuple):
     """
 
     name: str
-    init: Callable[[Array], State]
-    reduce: Callable[[Array, Collectives, State], Reduced]
+    init: Callable[[Any], State]
+    reduce: Callable[[Any, Collectives, State], Reduced]
     keep: Callable[[Array, Array, Collectives, State], Reduced] | None = None
 
 

@@ -13,7 +13,7 @@ from hpcai.core.text import counted, did_you_mean, name_list
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
-from hpcai.data.files import printable
+from hpcai.data.safe_files import printable
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
 from hpcai.nn.external import is_external

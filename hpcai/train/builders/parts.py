@@ -31,9 +31,8 @@ from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, divide
 from hpcai.strategies import named as strategies
-from hpcai.strategies import wrappers
 from hpcai.strategies.strategy import Setup, Strategy
-from hpcai.train import builders
+from hpcai.train.builders import class_weights, own_codec, user_objects
 from hpcai.train.options import own_name
 from hpcai.train.settings import TrainingSettings
 
@@ -126,7 +125,7 @@ def build_model(settings: TrainingSettings, dataset: Dataset, split: Split = UNS
         model = with_split_linears(model, split)
         split = UNSPLIT  # all other layers have whole rows
     if settings.class_weights or dataset.sample_weights is not None:
-        model = builders.class_weights.with_weighted_loss(model, dataset)
+        model = class_weights.with_weighted_loss(model, dataset)
     if dataset.is_packed:
         from hpcai.nn import packed
 
@@ -144,7 +143,7 @@ def _build_model(settings: TrainingSettings, dataset: Dataset, split: Split) -> 
         )
     if settings.private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
-    return models.with_seed(builders.user_objects.model(settings.model, dataset), settings.seed)
+    return models.with_seed(user_objects.model(settings.model, dataset), settings.seed)
 
 
 def full_shapes(model: Model) -> dict[str, tuple[int, ...]]:
@@ -163,7 +162,7 @@ def count_parameters(model: Model) -> int:
 def build_optimizer(settings: TrainingSettings, model: Model, xp: Any = np) -> Optimizer:
     """Return the optimizer. `xp` is the library of the run's arrays."""
     if settings.own_optimizer:
-        optimizer = builders.user_objects.optimizer(settings.optimizer, model, xp)
+        optimizer = user_objects.optimizer(settings.optimizer, model, xp)
     else:
         optimizer = OPTIMIZERS[settings.optimizer].make(model.layout, **_optimizer_values(settings))
     if settings.prune not in (None, "keep") and settings.prune_importance == "movement":
@@ -195,9 +194,10 @@ def with_muon(
 ) -> Strategy:
     """Return `inner` with Muon for the hidden matrices of `model`, a part of `full_model`."""
     from hpcai.parallel import matrices
+    from hpcai.strategies.wrappers import orthogonalized
 
     values = _optimizer_values(settings)
-    return wrappers.orthogonalized.with_orthogonalized_updates(
+    return orthogonalized.with_orthogonalized_updates(
         inner,
         matrices.hidden(model, full_model),
         values["momentum"],
@@ -224,7 +224,7 @@ def build_reducers(
         if settings.axes.tp > 1 and parameter.full_shape is None
     }
     # One object for each name, so that neighboring arrays with the same codec form one part.
-    own_codec_of = cache(builders.own_codec.build)
+    own_codec_of = cache(own_codec.build)
 
     def codec_of(name: str) -> str | Codec:
         choice = "none" if name in replicated else _codec_name(settings, name)

@@ -16,7 +16,6 @@ from hpcai.data.fingerprint import Contents
 from hpcai.data.fingerprint import describe_change as changed_data
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
-from hpcai.train import checkpoints, state
 from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
 from hpcai.train.settings import TrainingSettings
@@ -119,9 +118,9 @@ def check(checkpoint: CheckpointReader, settings: TrainingSettings, replica: Rep
             )
 
     data = DataSpec.parse(replica.inputs | (replica.dataset.encoding or {}))
-    checkpoints.source_model.require_data(
-        f"checkpoint {checkpoint.path}", checkpoint.meta, data, transfer=True
-    )
+    from hpcai.train.checkpoints import source_model
+
+    source_model.require_data(f"checkpoint {checkpoint.path}", checkpoint.meta, data, transfer=True)
     _check_arrays(checkpoint, replica)
 
 
@@ -141,10 +140,12 @@ def _check_privacy(checkpoint: CheckpointReader, is_private: bool) -> None:
 
 def _check_arrays(checkpoint: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError unless the checkpoint has parameters and optimizer state that fit."""
+    from hpcai.train.state import restoring
+
     for entry in replica.persistent():
         if entry.placement not in ("replicated", "shard") or entry.array is None:
             continue
-        stored_dtype = checkpoint.dtypes.get(state.restoring.stored_name(checkpoint, entry))
+        stored_dtype = checkpoint.dtypes.get(restoring.stored_name(checkpoint, entry))
         is_required = entry.name.startswith(("params", "optimizer."))
         if is_required and (stored_dtype is None or stored_dtype != entry.array.dtype):
             raise CheckpointError(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator
-from hpcai.train import checkpoints, state
 from hpcai.train.replica import Replica
 
 
@@ -20,13 +19,12 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
         replica.strategy.restored(replica.state)
         return []
     if replica.base is None:
-        checkpoint = comm.on_root(
-            lambda: checkpoints.source_model.open_for(path, replica.full_model)
-        )
-        loaded = comm.on_all(
-            lambda: state.restoring.read(replica, checkpoint, only_parameters=True)
-        )
-        state.restoring.restore(replica, loaded, reducer_counters=[], named={})
+        from hpcai.train.checkpoints import source_model
+        from hpcai.train.state import restoring
+
+        checkpoint = comm.on_root(lambda: source_model.open_for(path, replica.full_model))
+        loaded = comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True))
+        restoring.restore(replica, loaded, reducer_counters=[], named={})
     else:  # the replica has these parameters as frozen ones
         checkpoint = comm.on_root(lambda: finding.newest(path))
         replica.strategy.restored(replica.state)

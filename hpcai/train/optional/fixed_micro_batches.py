@@ -24,7 +24,7 @@ from hpcai.nn.losses import weights_of
 from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
 from hpcai.ops.gpu import payload_launches
-from hpcai.reduce import reproducible
+from hpcai.reduce import exponent_of, largest_magnitude, unit_for
 from hpcai.strategies.strategy import get_state
 from hpcai.strategies.wrappers.compressed import ReproducibleState
 from hpcai.train.replica import Replica
@@ -62,7 +62,7 @@ def sum_into(
     # Repeat until the fixed-point range, taken from the last attempt or step, fits the gradients.
     while True:
         exponent = 0 if state.exponent is None else state.exponent
-        unit = reproducible.unit_for(exponent)
+        unit = unit_for(exponent)
         limit = 2.0**exponent
         passes = _micro_batch_losses(replica, x, target, scale, position)
         sums = namespace(grads).zeros(grads.size, np.int64)
@@ -74,7 +74,7 @@ def sum_into(
         largest = float(comm.allreduce(np.array([largest]), "max")[0])
         if not math.isfinite(largest):
             return None
-        state.exponent = reproducible.exponent_of(largest) + MARGIN
+        state.exponent = exponent_of(largest) + MARGIN
         is_precise = largest == 0 or state.exponent > exponent - 2 * MARGIN
         if largest < limit and is_precise:
             break
@@ -120,7 +120,7 @@ def _add_on_host(
     losses = []
     largest = 0.0
     for loss in micro_batch_losses:
-        magnitude = reproducible.largest_magnitude(grads)
+        magnitude = largest_magnitude(grads)
         losses.append(float(loss))
         largest = magnitude if math.isnan(magnitude) else max(largest, magnitude)
         if math.isnan(largest):

@@ -14,8 +14,7 @@ from hpcai.errors import UsageError
 from hpcai.nn.split import UNSPLIT
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.parallel import schedules, stages
-from hpcai.train import builders, checkpoints
-from hpcai.train.builders import device, parts
+from hpcai.train.builders import device, own_codec, parts, user_objects
 from hpcai.train.options import compatibility, own_name, rank_limits
 from hpcai.train.settings import TrainingSettings
 
@@ -60,33 +59,37 @@ def require_data(settings: TrainingSettings, dataset: Dataset) -> None:
     if settings.device != "auto":
         require_own_objects(settings, dataset, settings.device)
     if settings.weights and not dataset.context and not settings.origins.readable_resumed_meta():
+        from hpcai.train.checkpoints import source_model
+
         # a resumed run has its own parameters
-        checkpoints.source_model.require_data(
+        source_model.require_data(
             f"--weights {settings.weights}",
             settings.origins.readable_parent_meta(),
             DataSpec.of(dataset),
             transfer=True,
         )
     if settings.lora_rank:
-        builders.base_model.require(settings, parts.build_model(settings, dataset))
+        from hpcai.train.builders import base_model
+
+        base_model.require(settings, parts.build_model(settings, dataset))
     if settings.teacher:
-        builders.teacher.require(settings, dataset, parts.build_model(settings, dataset))
+        from hpcai.train.builders import teacher
+
+        teacher.require(settings, dataset, parts.build_model(settings, dataset))
 
 
 def require_own_objects(settings: TrainingSettings, dataset: Dataset, on_device: str) -> None:
     """Raise UsageError if the user's model, optimizer or codec fails on this data or device."""
     for name in filter(own_name.is_own_codec, settings.codecs):
-        builders.own_codec.check(name, device.library_of(on_device))
+        own_codec.check(name, device.library_of(on_device))
     if not settings.own_model and not settings.own_optimizer:
         return
     xp = device.library_of(on_device)
     model = parts.build_model(settings, dataset)
     if settings.own_model:
-        builders.user_objects.require_supported(
-            model, settings.recompute, settings.dtype, on_device
-        )
+        user_objects.require_supported(model, settings.recompute, settings.dtype, on_device)
         is_divided = settings.ranks * settings.micro_batches > 1
-        builders.user_objects.check_forward(settings.model, model, dataset, is_divided, xp)
+        user_objects.check_forward(settings.model, model, dataset, is_divided, xp)
     parts.build_optimizer(settings, model, xp)
 
 

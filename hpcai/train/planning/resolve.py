@@ -15,12 +15,11 @@ from hpcai.comm import Communicator, WorkGroup
 from hpcai.core import log
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.train import builders, checkpoints, reporting
-from hpcai.train.builders import device
+from hpcai.train.builders import class_weights, device
 from hpcai.train.optional import callbacks
 from hpcai.train.options import compatibility
 from hpcai.train.planning import checks, field_defaults, small_table
-from hpcai.train.reporting import outputs, provenance
+from hpcai.train.reporting import curve, outputs, provenance
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data, data_files, memory_check
 
@@ -41,7 +40,7 @@ def draft(settings: TrainingSettings, comm: Communicator) -> tuple[TrainingSetti
     for callback in callbacks.asked_for(settings):
         callback.check(settings, dataset, comm)
     if settings.class_weights:
-        dataset = builders.class_weights.resolve(settings.class_weights, dataset, comm)
+        dataset = class_weights.resolve(settings.class_weights, dataset, comm)
     compatibility.check_mesh(settings, *settings.axes)  # the data may have changed the batch
     if settings.prune is not None:
         from hpcai.train.optional import pruning
@@ -57,7 +56,9 @@ def finalize(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -
     settings = with_kept_zeros(settings, comm)
     memory_check.require(settings, dataset, comm)
     if settings.weights:
-        checkpoints.source_model.download(settings.weights, comm)
+        from hpcai.train.checkpoints import source_model
+
+        source_model.download(settings.weights, comm)
     settings = with_codec(settings, dataset, comm)
     # The first call is slow, and should not fall into a step.
     comm.on_root(lambda: provenance.for_options(settings))
@@ -150,7 +151,7 @@ def prepare(settings: TrainingSettings, opened: Dataset | None = None) -> Datase
     """
     checks.require_ranks(settings)
     if settings.plot:
-        reporting.curve.require_matplotlib()
+        curve.require_matplotlib()
     dataset = opened or load_local(settings)
     settings = settings.replace(**_defaults(settings, dataset))
     checks.require_data(settings, dataset)

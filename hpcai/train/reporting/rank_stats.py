@@ -21,7 +21,6 @@ from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.core.xp import namespace
 from hpcai.monitor import energy
-from hpcai.strategies import wrappers
 from hpcai.strategies.strategy import find_state
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
@@ -149,7 +148,9 @@ def residual_norm(replica: Replica) -> float | None:
     """Return the norm of this rank's residual over all buckets; None without error feedback."""
     if replica.settings.compress == "none":
         return None
-    compression = find_state(replica.state, wrappers.compressed.CompressionState)
+    from hpcai.strategies.wrappers import compressed
+
+    compression = find_state(replica.state, compressed.CompressionState)
     if compression is None:
         return None
     norms = [reducer.residual_norm(replica.mesh.dp) for reducer in compression.reducers]

@@ -26,15 +26,13 @@ from hpcai.nn import metrics
 from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.step_log import common_fields, read_summary, write_summary
-from hpcai.strategies import wrappers
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
-from hpcai.train import reporting
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.history import Progress
 from hpcai.train.options import remarks
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import outputs, trace
+from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
 from hpcai.train.reporting.overfitting import describe_overfitting
 from hpcai.train.reporting.rank_stats import RankStats
@@ -291,9 +289,9 @@ class Reporter:
         """Write loss.png, and return its path."""
         path = self.settings.folder / "loss.png"
         title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
-        unit = reporting.curve.loss_unit(self.replica.full_model.loss.name, self.dataset)
+        unit = curve.loss_unit(self.replica.full_model.loss.name, self.dataset)
         target = self.dataset.target_name
-        reporting.curve.plot(self.metrics_path, self.progress.history, path, title, unit, target)
+        curve.plot(self.metrics_path, self.progress.history, path, title, unit, target)
         return path
 
     @contextlib.contextmanager
@@ -348,7 +346,9 @@ class Reporter:
         if self.job.recoveries:
             summary["recoveries"] = self.job.recoveries
         if self.settings.compress != "none":
-            state = find_state(self.replica.state, wrappers.compressed.CompressionState)
+            from hpcai.strategies.wrappers import compressed
+
+            state = find_state(self.replica.state, compressed.CompressionState)
             if state is not None:
                 summary["compression"] = summaries.compression(self.replica)
         overfitting = describe_overfitting(self.progress.history, self.progress.omitted_epochs + 1)

@@ -11,8 +11,8 @@ from hpcai.comm.launch import placement
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression
-from hpcai.strategies import wrappers
 from hpcai.strategies.strategy import find_state
+from hpcai.strategies.wrappers import redundant
 from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
@@ -243,11 +243,12 @@ def compression(replica: Replica) -> dict[str, Any]:
     """
     from hpcai.parallel import matrices
     from hpcai.reduce import Sent, node_bytes, sent_bytes
+    from hpcai.strategies.wrappers import compressed
 
     buckets: list[dict[str, Any]] = []
     dp = replica.mesh.dp
     by_node = has_two_levels(dp.layout)
-    state = find_state(replica.state, wrappers.compressed.CompressionState)
+    state = find_state(replica.state, compressed.CompressionState)
     assert state is not None
     buffers = replica.buffers
 
@@ -284,7 +285,7 @@ def compression(replica: Replica) -> dict[str, Any]:
         senders = len(dp.layout.nodes) if by_node else dp.size
         gathered_bytes += matrix_bytes + (matrix_bytes // senders if replica.settings.zero else 0)
     exact_bytes = sent(Sent("allgather", gathered_bytes))
-    if mirror := find_state(replica.state, wrappers.redundant.Redundant):
+    if mirror := find_state(replica.state, redundant.Redundant):
         exact_bytes += mirror.backup.grads.nbytes
     names = dict.fromkeys(reducer.name for reducer in state.reducers)
     total = {

@@ -14,8 +14,8 @@ from hpcai.core import strict_json
 from hpcai.core.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
-from hpcai.train import reporting
 from hpcai.train.replica import Replica
+from hpcai.train.reporting import curve
 
 COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
 NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward, weights"}
@@ -127,7 +127,7 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
         fontsize=8,
     )
     axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)))
-    reporting.curve.set_title(axes, title)
+    curve.set_title(axes, title)
     figure.savefig(path, dpi=130)
     pyplot.close(figure)
 

@@ -16,17 +16,18 @@ from hpcai.checkpoint.pretrained import hub
 from hpcai.comm import SHARED_BYTES, Communicator, WorkGroup, broadcast_to_nodes, liveness, votes
 from hpcai.core import progress
 from hpcai.core.options import flag
-from hpcai.data import in_memory, language, sources
+from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import old_checkpoints, scaled_samples
 from hpcai.data.encoding.adapting import load_like
 from hpcai.data.fingerprint import Contents, contents, describe_change, with_old_class_numbers
-from hpcai.data.in_memory import arrays
+from hpcai.data.in_memory import arrays, sparse
+from hpcai.data.language import chat, conversations
 from hpcai.data.language.text import BYTES, FILE, Tokens, read_tokenizer
 from hpcai.data.options import DataOptions
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.nn.table import SPARSE
-from hpcai.train import builders
+from hpcai.train.builders import user_objects
 from hpcai.train.builders.device import arrays_of
 from hpcai.train.checkpoints.identity import TEMPLATE_TIME
 from hpcai.train.options import own_name
@@ -157,7 +158,7 @@ def _load(settings: TrainingSettings, reading: DataOptions, fits_scales: bool) -
 
         return private_data.load(settings, reading)
     if own_name.is_own(settings.data):
-        dataset = builders.user_objects.data(settings.data, reading.validation, reading)
+        dataset = user_objects.data(settings.data, reading.validation, reading)
         given = [name for name in sources.TABLE_OPTIONS if getattr(settings, name)]
         flags = [flag(name) for name in given if name != "impute"]
         if settings.model in SPARSE:
@@ -194,8 +195,10 @@ def load_tokens(
         data = settings.data
         is_text_file = sources.form_of(data) == "text" and not sources.uses_loader(data)
         if is_text_file and settings.weights and hub.folder_of(settings.weights):
+            from hpcai.data.language import stored_tokenizer
+
             vocab_size = finding.newest(settings.weights).described.inputs.classes
-            return language.stored_tokenizer.load_tokenizer(settings.weights, vocab_size)
+            return stored_tokenizer.load_tokenizer(settings.weights, vocab_size)
         return BYTES
 
     # The checkpoint that the tokenizer belongs to, if any, knows the model's vocabulary.
@@ -275,7 +278,7 @@ def _resumed_file(settings: TrainingSettings, name: str) -> Path | None:
     return None
 
 
-def chat_template(settings: TrainingSettings) -> language.chat.ChatTemplate | None:
+def chat_template(settings: TrainingSettings) -> chat.ChatTemplate | None:
     """Return the chat template of a run on conversations; None for other data.
 
     It is the resumed run's, else that of --tokenizer or --weights, else a plain one.
@@ -286,31 +289,29 @@ def chat_template(settings: TrainingSettings) -> language.chat.ChatTemplate | No
         return None
     resumed = settings.origins.resumed_path
     if resumed:
-        stored = _resumed_file(settings, language.chat.TEMPLATE_FILE)
+        stored = _resumed_file(settings, chat.TEMPLATE_FILE)
         if not stored:
-            stored = _resumed_file(settings, language.chat.CONFIG_FILE)
-        template = language.chat.find(resumed)
+            stored = _resumed_file(settings, chat.CONFIG_FILE)
+        template = chat.find(resumed)
         if not template and stored:
-            template = language.chat.in_folder(stored.parent)
+            template = chat.in_folder(stored.parent)
         if template:
             return template
     if settings.tokenizer:
         path = tokenizer(settings)
         if path and path.name == FILE:
-            template = language.chat.in_folder(path.parent)
+            template = chat.in_folder(path.parent)
             if template:
                 return template
     eos_ids: list[int] = []
     if settings.weights:
         source = finding.newest(settings.weights)
-        template = language.chat.find(source.path)
+        template = chat.find(source.path)
         if template:
             return template
         eos_ids = list(source.described.inputs.eos_token_ids)
     tokens = load_tokens(settings)
-    return language.conversations.plain_template(
-        tokens.decode(tokens.begin), tokens.decode(eos_ids[:1])
-    )
+    return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(eos_ids[:1]))
 
 
 def broadcast_dataset(
@@ -347,7 +348,7 @@ def broadcast_dataset(
             name: (array.shape, array.dtype) for name, array in arrays_of(dataset).items()
         }
         is_sparse = dataset.samples is not None and all(
-            isinstance(part, in_memory.sparse.SparseRows) for part in dataset.samples
+            isinstance(part, sparse.SparseRows) for part in dataset.samples
         )
         return dataset._replace(samples=None, **specs), dataset.samples is not None, is_sparse
 

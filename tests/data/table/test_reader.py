@@ -8,7 +8,7 @@ from decimal import Decimal
 import numpy as np
 import pytest
 
-from hpcai.data import dataset, files, sources
+from hpcai.data import dataset, safe_files, sources
 from hpcai.data.encoding.preprocessing import MAX_CLASSES, fit_scale
 from hpcai.data.table import columns, csv_text, featurize, reader
 from hpcai.errors import DataError
@@ -682,7 +682,7 @@ def test_memory_is_checked_before_it_is_allocated(load, monkeypatch):
         match=r"does not fit into memory: at least 1\d,\d\d\d rows of 76 bytes .*--ignore-columns",
     ):
         load(content)  # foreseen from the first blocks
-    monkeypatch.setattr(files, "MAX_EXPANSION", 1e9)
+    monkeypatch.setattr(safe_files, "MAX_EXPANSION", 1e9)
     # nobody knows how much is to come
     with pytest.raises(DataError, match="does not fit into memory: at least 6,... rows"):
         load(gzip.compress(content.encode()))

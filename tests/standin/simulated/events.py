@@ -9,6 +9,8 @@ import time
 from collections import deque
 from typing import NamedTuple
 
+from hpcai.core import linux
+
 from . import faults, machine
 from .faults import Status, error
 from .machine import Goal, Position, Queue
@@ -56,7 +58,7 @@ class SharedEvent(Event):
     def __init__(self, file: int | None = None):
         super().__init__(is_timed=False)
         if file is None:
-            file = os.memfd_create("simulated-event", os.MFD_CLOEXEC)
+            file = linux.memfd_create("simulated-event")
             os.ftruncate(file, mmap.PAGESIZE)
         self._file = file
         self.counts = memoryview(mmap.mmap(file, mmap.PAGESIZE)).cast("q")

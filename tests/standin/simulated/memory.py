@@ -18,6 +18,7 @@ from functools import partial
 
 import numpy as np
 
+from hpcai.core import linux
 from tests.cuda.emulator import Span
 from tests.support.kernels import pages
 
@@ -48,7 +49,7 @@ class Region:
         self.is_borrowed = borrowed_file is not None
         self.file = borrowed_file
         if self.file is None:
-            self.file = os.memfd_create("simulated-memory", os.MFD_CLOEXEC)
+            self.file = linux.memfd_create("simulated-memory")
             os.ftruncate(self.file, self.size + mmap.PAGESIZE)
         self._own_address = pages.map_guarded(self.size + mmap.PAGESIZE, pages.OPEN, self.file)
         whole = host_bytes(self._own_address, self.size + mmap.PAGESIZE)

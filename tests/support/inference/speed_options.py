@@ -7,13 +7,14 @@ import numpy as np
 from bench.tools import random_gpt
 from hpcai.comm import threads
 from hpcai.inference.model import Restored
-from hpcai.nn import llama, models
+from hpcai.nn import models
+from hpcai.nn.llama import LlamaShape, llama
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.stages import divide
 from tests.support.inference.engine import CONTEXT
 
-SHAPE = llama.LlamaShape(
+SHAPE = LlamaShape(
     layers=2, width=72, heads=6, kv_heads=3, context=CONTEXT, tokens=259, hidden_width=101
 )
 
@@ -37,7 +38,7 @@ ALL_SETTINGS = {
 def random_llama(mesh=None, **architecture):
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
     shape = SHAPE._replace(architecture=json.dumps(architecture))
-    whole = llama.llama(shape, split=tensor.split(mesh.tp))
+    whole = llama(shape, split=tensor.split(mesh.tp))
     stages, _ = divide(whole, mesh, np.zeros((1, CONTEXT), np.int64), np.dtype(np.float32))
     flat = models.initialize(stages.model, 0) * np.float32(3)
     for _, lengths, box, start in models.pieces(stages.model, whole):

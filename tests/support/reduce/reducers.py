@@ -15,7 +15,7 @@ OWN = Codec("own", lambda x, state: ((np.round(x, 1),), state), lambda payload, 
 REDUCERS = {
     "exact": exact(),
     "by_sum bf16": by_sum(cast.bf16()),
-    "by_sum random_k": by_sum(random_k.random_k(0.2)),
+    "by_sum random_k": by_sum(random_k(0.2)),
     **{
         f"{way.__name__} {codec.name}": way(codec)
         for way in (by_gather, by_scatter)
@@ -25,14 +25,14 @@ REDUCERS = {
             quantize.int8(),
             quantize.int4(stochastic=True),
             quantize.fp8(),
-            sign.sign(),
+            sign(),
             OWN,
         )
     },
-    "by_gather dynamiq": by_gather(dynamiq.dynamiq(3)),
-    "by_scatter dynamiq": by_scatter(dynamiq.dynamiq()),
-    "by_gather top_k": by_gather(top_k.top_k(0.05)),
-    "by_scatter top_k": by_scatter(top_k.top_k(0.05)),
+    "by_gather dynamiq": by_gather(dynamiq(3)),
+    "by_scatter dynamiq": by_scatter(dynamiq()),
+    "by_gather top_k": by_gather(top_k(0.05)),
+    "by_scatter top_k": by_scatter(top_k(0.05)),
     "power_sgd of no matrix": power_sgd(2, []),
     "integer_sum": integer_sum(),
     "reproducible": reproducible(),

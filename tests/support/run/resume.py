@@ -82,7 +82,7 @@ def step_replicated(state, number, comm):
         x[...] = x + np.arange(x.size).reshape(x.shape) * draws[0]
     state["others"]["flags"][number % 3] ^= True
     state["others"]["names"][0] = str(number)
-    state["others"]["days"] += 3
+    state["others"]["days"] += np.timedelta64(3, "D")
     state["losses"] += [*draws, np.float16(number)]
     state["snapshots"].append(np.full(number, draws[1]))
     state["counters"][number % 2] += 1

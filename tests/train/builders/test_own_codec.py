@@ -23,11 +23,11 @@ def int8():
 
 
 def five_bits():
-    return dynamiq.dynamiq(5)
+    return dynamiq(5)
 
 
 def summable():
-    return random_k.random_k(0.5, 0)
+    return random_k(0.5, 0)
 
 
 def stochastic():

@@ -213,9 +213,9 @@ def _file_in_folder() -> int:
 def _file_in_memory() -> int:
     """Create a file without a name, by memfd_create or else in FOLDER; return its descriptor."""
     try:
-        handle = os.memfd_create("hpcai")
-    except (AttributeError, OSError):
-        # Python was built for an older system, or a sandbox forbids the call
+        handle = linux.memfd_create("hpcai")
+    except OSError:
+        # the system is older, or a sandbox forbids the call
         return _file_in_folder()
     with contextlib.suppress(OSError):
         os.fchmod(handle, 0o600)

@@ -24,6 +24,7 @@ from hpcai.comm.algorithms.schedule import ARRAY, piece_table, split
 from hpcai.comm.base import domains
 from hpcai.comm.checking import checks
 from hpcai.comm.transport.shared_memory import barriers, node
+from hpcai.core import linux
 from hpcai.core.xp import CODES
 from hpcai.ops import native
 
@@ -102,7 +103,7 @@ class History:
         self.states, self.statuses = np.frombuffer(mmap.mmap(-1, 2 * self.size), np.uint8).reshape(
             2, -1
         )
-        self.file = os.memfd_create("heap")
+        self.file = linux.memfd_create("heap")
         os.ftruncate(self.file, self.size * ELEMENTS * 4)
         self.heap = np.frombuffer(mmap.mmap(self.file, 0), np.int32).reshape(self.size, -1)
 

@@ -13,7 +13,7 @@ import zlib
 
 import pytest
 
-from hpcai.data import files
+from hpcai.data import safe_files
 from hpcai.errors import DataError
 
 TEXT = b"a,b\n" + b"".join(b"%d,%d\n" % (i, i * 7919 % 10007) for i in range(5000))
@@ -63,8 +63,8 @@ FORMS = {
 def test_the_content_decides_the_format(tmp_path, name):
     (tmp_path / name).write_bytes(FORMS[name])
     expected = TEXT if len(FORMS[name]) > 20 else FORMS[name]
-    assert files.read_bytes(tmp_path / name) == expected
-    with files.opened(tmp_path / name) as content:
+    assert safe_files.read_bytes(tmp_path / name) == expected
+    with safe_files.opened(tmp_path / name) as content:
         assert b"".join(content) == expected
 
 
@@ -103,7 +103,7 @@ def test_unreadable_files_are_refused_in_one_line(tmp_path, name):
     content, words = SPOILT[name]
     (tmp_path / "t").write_bytes(content)
     with pytest.raises(DataError, match=words) as caught:
-        files.read_bytes(tmp_path / "t")
+        safe_files.read_bytes(tmp_path / "t")
     assert str(caught.value).startswith(str(tmp_path / "t"))
     assert "\n" not in str(caught.value)
 
@@ -117,27 +117,27 @@ def test_a_bomb_is_refused_after_little_work(tmp_path):
     size = 0
     with (
         pytest.raises(DataError, match="times its size"),
-        files.opened(tmp_path / "t.gz") as content,
+        safe_files.opened(tmp_path / "t.gz") as content,
     ):
         while got := content.read(1 << 20):
             size += len(got)
-    assert size <= files.FREE_BYTES
+    assert size <= safe_files.FREE_BYTES
 
 
 def test_a_file_that_expands_beyond_memory_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "available", lambda: 20_000)
+    monkeypatch.setattr(safe_files, "available", lambda: 20_000)
     (tmp_path / "t.gz").write_bytes(gzip.compress(TEXT))
     with (
         pytest.raises(DataError, match="20,000 bytes, the available memory"),
-        files.opened(tmp_path / "t.gz") as content,
+        safe_files.opened(tmp_path / "t.gz") as content,
     ):
         content.read()
     (tmp_path / "t").write_bytes(TEXT)
     with pytest.raises(DataError, match="more than 10,000 bytes, which is the available memory"):
-        files.read_bytes(tmp_path / "t")
-    assert files.read_bytes(tmp_path / "t", len(TEXT)) == TEXT
+        safe_files.read_bytes(tmp_path / "t")
+    assert safe_files.read_bytes(tmp_path / "t", len(TEXT)) == TEXT
     with pytest.raises(DataError, match="what was expected"):
-        files.read_bytes(tmp_path / "t", len(TEXT) - 1)
+        safe_files.read_bytes(tmp_path / "t", len(TEXT) - 1)
 
 
 @pytest.mark.timeout(20)
@@ -160,7 +160,7 @@ def test_only_regular_files_are_opened_and_nothing_is_waited_for(tmp_path):
     }
     for path, words in refused.items():
         with pytest.raises(DataError, match=words):
-            files.open_regular(path)
+            safe_files.open_regular(path)
 
 
 @pytest.mark.timeout(20)
@@ -172,18 +172,18 @@ def test_a_file_that_becomes_a_fifo_before_it_is_opened_is_not_waited_for(tmp_pa
         monkeypatch.context() as patch,
     ):
         patch.setattr(os, "stat", lambda *path, **how: regular)
-        files.open_regular(tmp_path / "fifo")
+        safe_files.open_regular(tmp_path / "fifo")
 
 
 def test_only_large_files_have_a_limit_of_expansion(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "FREE_BYTES", 1 << 20)
+    monkeypatch.setattr(safe_files, "FREE_BYTES", 1 << 20)
     for name, content in (("zeros", b"0" * (1 << 20)), ("text", TEXT * 40)):
         path = tmp_path / name
         path.write_bytes(gzip.compress(content))
-        assert files.read_bytes(path, 1 << 30) == content
+        assert safe_files.read_bytes(path, 1 << 30) == content
     path.write_bytes(gzip.compress(b"0" * ((1 << 20) + 70_000)))
     with pytest.raises(DataError, match="expands to more than 200 times its size"):
-        files.read_bytes(path, 1 << 30)
+        safe_files.read_bytes(path, 1 << 30)
 
 
 @pytest.mark.parametrize(
@@ -195,7 +195,7 @@ def test_only_large_files_have_a_limit_of_expansion(tmp_path, monkeypatch):
 )
 def test_a_failure_while_reading_names_the_file(tmp_path, error, words):
     (tmp_path / "a.csv").write_bytes(TEXT)
-    with pytest.raises(DataError, match=f"a.csv {words}"), files.opened(tmp_path / "a.csv"):
+    with pytest.raises(DataError, match=f"a.csv {words}"), safe_files.opened(tmp_path / "a.csv"):
         raise error
 
 
@@ -203,10 +203,10 @@ def test_a_python_without_a_decompressor_says_so(tmp_path, monkeypatch):
     (tmp_path / "a.xz").write_bytes(lzma.compress(b"a,b\n"))
     monkeypatch.setitem(sys.modules, "lzma", None)
     with pytest.raises(DataError, match="which this Python was built without; decompress it first"):
-        files.read_bytes(tmp_path / "a.xz")
+        safe_files.read_bytes(tmp_path / "a.xz")
 
 
 @pytest.mark.parametrize("category", [DeprecationWarning, FutureWarning])
 def test_a_librarys_deprecation_is_not_called_damage(category):
-    with pytest.raises(category, match="will change"), files.reporting_damage("t.xlsx"):
+    with pytest.raises(category, match="will change"), safe_files.reporting_damage("t.xlsx"):
         warnings.warn("the default will change", category, stacklevel=1)

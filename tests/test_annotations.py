@@ -1,0 +1,57 @@
+"""A type checker accepts the calls that the manual offers."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import pages
+
+pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")
+
+TENSORS = """
+from typing import Any
+import hpcai
+
+class Tensor:
+    def __dlpack__(self, **how: Any) -> Any: ...
+
+comm, x = hpcai.init(), Tensor()
+x = comm.allreduce(x)
+x = comm.broadcast(x)
+x = comm.iallreduce(x).wait()
+x = comm.reduce_scatter(x)
+x = comm.allgather(x)
+comm.allgather(0.5)
+x = comm.alltoall(x)
+x = comm.adopt(x)
+comm.send(x, 1)
+x = comm.recv(x, 1)
+comm.isend(x, 1)
+x = comm.irecv(x, 1).wait()
+reducer = hpcai.reduce.error_feedback(hpcai.reduce.by_gather(hpcai.compress.top_k(0.01)))
+reducer.reduce(x, comm, reducer.init(x))
+comm.send(x, "one")
+"""
+"""Calls on another library's arrays. The last one is wrong."""
+
+
+EXCUSED = "import-not-found,import-untyped,var-annotated,assignment,no-redef,index,union-attr"
+"""Pages import their own files, reuse their variables, and know when a result is not None."""
+
+
+@pytest.mark.slow
+def test_annotations_accept_the_programs_of_the_manual(tmp_path):
+    pytest.importorskip("mypy")
+    (tmp_path / "tensors.py").write_text(TENSORS)
+    header = f'# mypy: disable-error-code="{EXCUSED}"\n'  # options would discard mypy's cache
+    for path in pages.pages():
+        for number, (block, _) in enumerate(pages.programs(path)):
+            if block.language == "python" and block.mark != "fails":
+                name = f"{path.parent.name}_{path.stem}_{number}".replace("-", "_")
+                (tmp_path / f"{name}.py").write_text(header + block.text)
+    command = [sys.executable, "-m", "mypy", tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=pages.ROOT)
+    found = re.findall(r'(\w+\.py:\d+): error: (?!.* to "savez")', done.stdout)  # numpy's own
+    assert found == [f"tensors.py:{len(TENSORS.splitlines())}"], done.stdout + done.stderr
