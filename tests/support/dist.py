@@ -3,15 +3,17 @@
     python -m tests.support.dist [--to FOLDER] [PYTHON ...]
 
 builds the sdist of this tree and from it a wheel for each Python (3.11 to 3.14, if installed),
-checks their lists of files, installs each wheel into its own environment, and trains the digits on
-2 ranks: by mpirun, and by the batch script that hpcai.submit writes, from a staged copy. Wheels are
-built and installed from a folder of wheels alone, as at a site without internet. With the first
-Python it also installs from a git URL, without a compiler.
+checks their lists of files, and lets auditwheel give them their manylinux tag. It installs each
+wheel into its own environment, and trains the digits on 2 ranks: by mpirun with no compiler on PATH,
+and by the batch script that hpcai.submit writes, from a staged copy. Wheels are built and installed
+from a folder of wheels alone, as at a site without internet. With the first Python it also installs
+from a git URL, without a compiler.
 """
 
 import argparse
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -25,7 +27,7 @@ ROOT = Path(__file__).parents[2]
 VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 GENERATED = ("PKG-INFO", "setup.cfg", "hpcai.egg-info/")
 """What setuptools adds to an sdist."""
-LEFT_OUT = (".ci/", ".gitignore")
+LEFT_OUT = (".ci/", ".github/", ".gitignore")
 NEED_EXTRAS = ("hpcai.serve", "hpcai.torch")
 SHARED = ("slurm", "containers")
 STEPS = "12"
@@ -202,7 +204,11 @@ def make_wheel(python, tree, folder, to):
     }
     expected |= {f"{about}/licenses/{name}" for name in ("LICENSE", "hpcai/data/digits.LICENSE")}
     same(wheel.name, names, expected | set(kernels))
-    wheel.replace(to / wheel.name)
+    run(tool, "-m", "pip", "install", "-q", "auditwheel", "patchelf")
+    path = {"PATH": f"{tool.parent}:{os.environ['PATH']}"}
+    run("auditwheel", "repair", "-w", folder / "audited", wheel, env=path)
+    wheel = next((folder / "audited").glob("*manylinux*.whl"))
+    shutil.move(wheel, to / wheel.name)
     say(f"{wheel.name}: {len(names)} files")
     return to / wheel.name
 
@@ -227,7 +233,7 @@ def try_wheel(python, wheel, folder):
         "--steps",
         STEPS,
         cwd=here,
-        env=path,
+        env={"PATH": str(folder / "bin")},
         timeout=120,
     )
     trained(
