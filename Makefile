@@ -1,5 +1,6 @@
 # Short targets; README, .ci/run and people use the same ones. Variables: MPI (mpich, openmpi or intel), VENV, PYTHON, RANKS,
-# JOBS (processes of pytest for slow tests, many of which wait), LOCK (empty for the newest versions of all packages).
+# JOBS (processes of pytest for slow tests, many of which wait), LOCK (empty for the newest versions of all packages),
+# BASE (the commit after which `make check` looks for changes).
 PYTHON ?= python3
 MPI ?= mpich
 VENV ?= .venv$(if $(filter mpich,$(MPI)),,-$(MPI))
@@ -10,6 +11,9 @@ MPI_RANKS ?= 4
 LOCK ?= constraints.txt
 # The variables also reach the environment in which pip builds the kernels. Python compiles a module at its first import.
 INSTALL = $(if $(LOCK),PIP_CONSTRAINT=$(LOCK) PIP_BUILD_CONSTRAINT=$(LOCK)) pip install -q --no-compile
+# Only the packages of these extras, since installing hpcai again would set up its build tools again.
+ADD = $(INSTALL) "hpcai[$(1)]==$$(python -c 'import hpcai; print(hpcai.__version__)')"
+UV = uv pip install -q $(addprefix -c ,$(LOCK)) -r pyproject.toml
 unexport PYTHONDONTWRITEBYTECODE
 export PATH := $(abspath $(VENV))/bin:$(PATH)
 # More ranks than cores, and root in a container, are fine for a trial. Open MPI needs these variables to allow them.
@@ -26,12 +30,17 @@ export I_MPI_PIN ?= 0
 export I_MPI_THREAD_YIELD ?= 2
 endif
 
-SOURCES := setup.py pyproject.toml CMakeLists.txt $(LOCK) $(wildcard kernels/cpu/*.?pp kernels/cpu/*/*.?pp kernels/include/*/*.hpp)
+SOURCES := setup.py pyproject.toml hpcai/core/version.py CMakeLists.txt $(LOCK) $(wildcard kernels/cpu/*/*.?pp kernels/include/*/*.hpp)
+
+NATIVE = $(shell find kernels -name '*.[ch]pp' -o -name '*.cu')
 
 # The cupy that runs on the simulated GPU of tests/standin, and the files of the tests that use it.
 CUPY_VERSION := 14.2
 CUPY := build/cupy/installed-$(CUPY_VERSION)-$(shell $(PYTHON) -c 'import sys; print(sys.implementation.cache_tag)')
 GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include='test_*.py' 'tests\.support(\.device| import .*\bdevice)' tests))
+
+# Layers and import cycles, messages, public names, and the docs' references.
+STRUCTURE := $(patsubst %,tests/test_%.py,structure errors interface docs)
 
 # A quick test that hangs prints its stacks and fails. pytest-timeout cannot end one that holds the GIL.
 END_HANGS := -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
@@ -39,7 +48,8 @@ END_HANGS := -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
 OPEN_MPI = $(MAKE) MPI=openmpi VENV=.venv-openmpi EXTRAS=test,serve,encrypt
 PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
-.PHONY: train doctor test test-all ci-install ci-tests lint types slow-test mpi-test openmpi-test torch-test cupy-test cupy-wheel \
+.PHONY: train doctor test check test-all ci-install uv-install compile-torch compile-tests \
+    ci-mpi ci-open-mpi ci-slow lint format types structure slow-test mpi-test openmpi-test torch-test cupy-test cupy-wheel \
     openmpi-install docs slurm-scripts bench bench-mpis gpu-check gpu-wheels lock clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
@@ -52,10 +62,17 @@ test: $(VENV)/test-$(MPI)  ## the core and training in depth, and each tool once
 	pytest -q -n 2 --dist worksteal -m "not slow" $(END_HANGS)
 	mpirun -n 2 pytest -q -m "not slow"
 
-test-all: test lint types slow-test mpi-test  ## also lint, types, the slow tests, and MPI on 4 ranks
+check: lint $(VENV)/dev-$(MPI) $(VENV)/docs-$(MPI)  ## for daily work: lint, types, structure, docs, and the tests of what you changed
+	$(MAKE) -j 2 types structure docs
+	python -m tests.support.touched $(BASE)
+
+structure: $(VENV)/dev-$(MPI)
+	pytest -q $(STRUCTURE)
+
+test-all: test lint types structure slow-test mpi-test  ## also lint, types, the slow tests, and MPI on 4 ranks
 
 slow-test: $(VENV)/dev-$(MPI)
-	$(PYTEST) -m "slow and not long and not open_mpi"
+	$(PYTEST) -m "slow and not long and not open_mpi" $(addprefix --ignore=,$(STRUCTURE))
 
 mpi-test: $(VENV)/dev-$(MPI)
 	for n in $(MPI_RANKS); do mpirun -n $$n pytest -q || exit 1; done
@@ -72,21 +89,52 @@ cupy-test: $(VENV)/dev-$(MPI)  ## all GPU tests, with cupy on the simulated GPU
 	$(PYTEST) -m "not big" $(GPU_TESTS)
 	for n in 2 4; do mpirun -n $$n pytest -q -m "not big" $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
 
-ci-install: $(VENV)/frameworks openmpi-install
+# The stages of .ci/run.
+ci-install:
+	-$(MAKE) uv-install
+	$(MAKE) $(VENV)/frameworks $(VENV)/docs-$(MPI)
+	$(MAKE) -j 3 openmpi-install compile-torch compile-tests
 
-openmpi-install:
+# uv installs several times as fast as pip, but does not read pip's settings. pip adds what is missing, and chooses PyTorch's build.
+uv-install: $(VENV)/run-$(MPI)
+	$(INSTALL) --no-deps uv $$(grep ^torch== tests/frameworks.txt)
+	$(UV) -p $(VENV) --extra dev -r tests/frameworks.txt -r docs/requirements.txt
+	test -d .venv-openmpi || $(PYTHON) -m venv .venv-openmpi
+	$(UV) -p .venv-openmpi $(addprefix --extra=,openmpi test serve encrypt)
+
+# Python compiles a module, and pytest a test, at its first import. Later several processes would do that at once.
+compile-torch:
+	python -c 'import torch._inductor.compile_fx, torch.distributed.fsdp, torch.distributed.tensor.parallel'
+
+compile-tests:
+	pytest -qq --collect-only > /dev/null
+
+openmpi-install: $(VENV)/run-$(MPI)
 	+$(OPEN_MPI) .venv-openmpi/dev-openmpi
 
-# What .ci/run tests after `make test`.
-ci-tests: $(VENV)/frameworks slow-test mpi-test
-	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q tests/torch
-	+$(OPEN_MPI) mpi-test openmpi-test
+# On two nodes, only the files of PyTorch's backend whose calls take other paths there; `make long-test` runs the rest.
+ci-mpi: $(VENV)/frameworks
+	$(MAKE) mpi-test
+	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,like_gloo group hooks split_samples horovod)
+
+# Side by side, since ranks that recover from a failure mostly wait.
+ci-open-mpi: openmpi-install
+	+$(OPEN_MPI) -j 2 -O mpi-test openmpi-test
+
+ci-slow: $(VENV)/frameworks
+	$(MAKE) slow-test
 
 include tests/support/release.mk
 
-lint: $(VENV)/dev-$(MPI)  ## ruff
+lint: $(VENV)/linters  ## ruff, and the format of Python and C++
 	ruff check .
 	ruff format --check .
+	@clang-format --dry-run --Werror $(NATIVE)
+
+format: $(VENV)/linters  ## mend what `make lint` can mend by itself
+	ruff check --fix-only .
+	ruff format .
+	@clang-format -i $(NATIVE)
 
 types: $(VENV)/dev-$(MPI)  ## mypy
 	mypy
@@ -151,20 +199,24 @@ $(VENV)/run-$(MPI): $(VENV)/bin/python $(SOURCES)
 	$(INSTALL) -e '.[$(MPI)]'
 	touch $@
 
-# Only the extra's packages, since installing hpcai again would set up its build tools again.
+# They need no build of the kernels.
+$(VENV)/linters: $(VENV)/bin/python $(LOCK)
+	$(INSTALL) ruff clang-format
+	touch $@
+
 $(VENV)/test-$(MPI): $(VENV)/run-$(MPI)
 	@echo "Installing the packages of the tests into $(VENV)"
-	$(INSTALL) "hpcai[quicktest]==$$(python -c 'import hpcai; print(hpcai.__version__)')"
+	$(call ADD,quicktest)
 	touch $@
 
 # Not in the environments themselves, whose tests see a machine without cupy. Where there is no such wheel, GPU tests are skipped.
 $(CUPY): | $(VENV)/bin/python
 	-$(INSTALL) --upgrade --no-deps --target build/cupy 'cupy-cuda13x==$(CUPY_VERSION).*' cuda-pathfinder && touch $@
 
-$(VENV)/dev-$(MPI): $(VENV)/bin/python $(SOURCES) | $(CUPY)
-	@echo "Installing into $(VENV), which takes some minutes the first time"
-	$(INSTALL) -e '.[$(MPI),$(EXTRAS)]'
-	touch $@ $(VENV)/run-$(MPI)
+$(VENV)/dev-$(MPI): $(VENV)/run-$(MPI) | $(CUPY)
+	@echo "Installing the packages for development into $(VENV), which takes a minute"
+	$(call ADD,$(EXTRAS))
+	touch $@
 
 $(VENV)/frameworks: $(VENV)/dev-$(MPI) tests/frameworks.txt
 	$(INSTALL) -r tests/frameworks.txt

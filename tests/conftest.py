@@ -36,7 +36,11 @@ UNDER_LAUNCHER = bool(LAUNCHED.name)
 # machine's metadata service.
 os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
 
-gc.set_threshold(10_000)  # else syntax trees and schedules spend most of their time in collections
+# Tests have more ranks than cores. MPICH and OpenMP would spin on the core that another needs.
+os.environ.setdefault("MPIR_CVAR_ENABLE_HEAVY_YIELD", "1")
+os.environ.setdefault("GOMP_SPINCOUNT", "1000")
+
+gc.set_threshold(50_000)  # else syntax trees and schedules spend most of their time in collections
 
 hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
 hypothesis.settings.load_profile("seeded")
@@ -113,7 +117,8 @@ def _usual_threads():
     return blas.threads or 1, threads.team.threads
 
 
-def pytest_collection_finish():
+@pytest.fixture(autouse=True, scope="module")
+def frozen_imports():
     """Spare each later garbage collection the millions of objects of libraries and tests."""
     gc.collect()
     gc.freeze()
@@ -143,6 +148,9 @@ def pytest_runtest_makereport(item, call):
     outcome = yield
     report = outcome.get_result()
     require_whole(report)
+    if report.duration > 5 and LAUNCHED.rank == 0 and "SLOW_TESTS_FILE" in os.environ:  # .ci/run
+        with open(os.environ["SLOW_TESTS_FILE"], "a") as file:
+            print(f"{report.duration:6.0f} s  {item.nodeid}", file=file)
     if UNDER_LAUNCHER and report.failed:
         text = (
             "\n"

@@ -33,29 +33,28 @@ QUICK = {"quick", "list[2]", "product[a-1]", "product[b-2]", "product[a-3]"}
 LONG = {"long", "list[1]", "product[b-1]", "product[a-2]", "product[b-3]"}
 
 
-def collect(folder, source, *options):
-    (folder / "test_marked.py").write_text(source)
-    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "tests.conftest"]
-    command += ["--collect-only", "-q", *options, folder / "test_marked.py"]
-    how = {"cwd": levels.TESTS.parent, "env": environment()}
-    return subprocess.run(command, capture_output=True, text=True, **how)
+COLLECTS = """
+import pytest, sys
+for options in (["-m", "not slow", "marked"], ["marked"], ["-m", "long", "marked"], ["unknown"]):
+    path = f"{sys.argv[1]}/test_{options.pop()}.py"
+    code = pytest.main(["-c", "pyproject.toml", "-p", "tests.conftest", "--co", "-q", *options, path])
+    print(f"== {code:d}")
+"""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "options, expected",
-    [(["-m", "not slow"], QUICK), ([], QUICK | {"slow"}), (["-m", "long"], LONG)],
-)
-def test_a_level_has_its_cases(options, expected, tmp_path):
-    done = collect(tmp_path, MARKED, *options)
-    assert set(re.findall(r"::test_(\S+)", done.stdout)) == expected
-
-
-@pytest.mark.slow
-def test_an_unknown_case_is_refused(tmp_path):
-    done = collect(tmp_path, MARKED.replace('except("2")', 'except("3")'))
-    assert done.returncode != 0
-    assert "long_except expected some of ['1', '2'], got ['3']" in done.stdout
+def test_a_level_has_its_cases_and_an_unknown_case_is_refused(tmp_path):
+    (tmp_path / "test_marked.py").write_text(MARKED)
+    (tmp_path / "test_unknown.py").write_text(MARKED.replace('except("2")', 'except("3")'))
+    how = {"cwd": levels.TESTS.parent, "env": environment(), "text": True}
+    printed = subprocess.check_output([sys.executable, "-c", COLLECTS, tmp_path], **how)
+    *cases, refusal = printed.split("== 0\n")
+    assert [set(re.findall(r"::test_(\S+)", text)) for text in cases] == [
+        QUICK,
+        QUICK | {"slow"},
+        LONG,
+    ]
+    assert "long_except expected some of ['1', '2'], got ['3']" in refusal
 
 
 def test_each_tool_has_a_quick_test():

@@ -68,7 +68,6 @@ def test_a_page_runs(path, tmp_path):
     "diffusion",
     "own_codec",
     "own_gradients",
-    "torch_ddp",
     "language_model",
 )
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def traced(folder, arguments):
     folder.mkdir()
     (folder / "text.txt").write_text("A text to learn from. " * 40)
     ranks = [["-n", "1", *STRACE, f"rank{rank}", sys.executable, *arguments] for rank in (0, 1)]
-    variables = environment(PYTHONDONTWRITEBYTECODE="")
+    variables = environment(PYTHONDONTWRITEBYTECODE="", PYTHONPATH="")
     how = {"cwd": folder, "env": variables, "timeout": 200}
     done = subprocess.run(
         tied([MPIRUN, *ranks[0], ":", *ranks[1]]), capture_output=True, text=True, **how

@@ -89,9 +89,8 @@ def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
     assert_ends_undisturbed(library, compress)
 
 
-@pytest.mark.long_except("torch")
+@pytest.mark.long
 @needs_mpirun
-@pytest.mark.slow
 @pytest.mark.parametrize("library", ["torch", "jax"])
 def test_an_example_runs_on_two_nodes(tmp_path, monkeypatch, library):
     pytest.importorskip(library)

@@ -40,6 +40,10 @@ def ulfm(test):
 
 
 def environment(**more):
+    """Return the variables for a launched program.
+
+    With PYTHONPATH="" it collects its garbage as a user's does, also when it exits.
+    """
     not_kept = ("HPCAI_", "PMI", "OMPI_COMM", "OPENBLAS_CORETYPE")
     kept = {key: value for key, value in os.environ.items() if not key.startswith(not_kept)}
     allow = {
@@ -47,6 +51,8 @@ def environment(**more):
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
+    paths = (os.environ.get("PYTHONPATH"), str(Path(__file__).with_name("launched")))
+    kept["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     return kept | allow | FOLDER_OF_NUMBA | {"TMPDIR": str(folder_of_launchers())} | more
 
 

@@ -134,6 +134,6 @@ def with_this_python():
     """
     paths = {
         "PATH": f"{Path(sys.executable).parent}:{console_script().parent}:{os.environ['PATH']}",
-        "PYTHONPATH": f"{ROOT}:{os.environ.get('PYTHONPATH', '')}",
+        "PYTHONPATH": f"{ROOT}:{environment()['PYTHONPATH']}",
     }
     return environment(**paths, EXAMPLES=str(ROOT / "examples"))

@@ -28,6 +28,7 @@ long-test: $(VENV)/frameworks
 	$(PYTEST) -m "long and not open_mpi"
 	for n in 2 3; do mpirun -n $$n pytest -q -m "not big" || exit 1; done
 	mpirun -n 4 pytest -q -m "long and not big"
+	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q tests/torch
 
 # All tests for Open MPI, with the libraries that some need, and those that depend most on the launcher (MPI=openmpi).
 LAUNCHING := tests/comm/jobs/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py

@@ -1,7 +1,6 @@
 """PyTorch's process groups over all ranks of the launcher: ours, and Gloo's to compare with."""
 
 import collections
-import gc
 
 import pytest
 
@@ -11,13 +10,6 @@ RECENT_GLOO_GROUPS = collections.deque(maxlen=3)
 """Freeing Gloo's group right after a call can hang: its destructor holds the GIL, which its threads
 need.
 """
-
-
-@pytest.fixture(autouse=True, scope="module")
-def frozen_imports():
-    """Spare garbage collections the objects of all that PyTorch has imported on first use."""
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture

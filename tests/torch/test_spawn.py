@@ -76,7 +76,7 @@ def run_source(ranks, source, tmp_path, **more):
 
 def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
     # the job starts many processes that import PyTorch
-    code, out, err = run(2, SPAWNING, tmp_path, limit=900)
+    code, out, err = run(2, SPAWNING, tmp_path, limit=900, PYTHONPATH="")
     assert code == 3, err
     assert (tmp_path / "result").read_text() == "accuracy 0.9"
     assert [

@@ -42,7 +42,7 @@ def test_nothing_has_to_be_set():
         "dist.all_reduce(x)\n"
         "assert x.sum() == 10\n"
     )
-    code, out, err = run(2, program)
+    code, out, err = run(2, program, PYTHONPATH="")
     assert (code, err) == (0, "")
     for rank in ("0", "1"):
         assert str([("LOCAL_RANK", rank), ("RANK", rank), ("WORLD_SIZE", "2")]) in out

@@ -60,6 +60,7 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("lead", [None, 2])
 def test_any_layout_of_the_same_data_gives_the_same_losses_and_predictions(tmp_path, capsys, lead):
     options = {"label_column": "soil", "lead": lead, "dtype": "f64"}

@@ -104,7 +104,7 @@ comm.barrier()
 @pytest.mark.parametrize("name", ENDS_WELL)
 @pytest.mark.each_value
 def test_where(name, shared):
-    code, out, err = run(2, program=("-c", ENDS_WELL[name]), HPCAI_NODE=shared)
+    code, out, err = run(2, program=("-c", ENDS_WELL[name]), HPCAI_NODE=shared, PYTHONPATH="")
     assert (code, out, err) == (0, "", "")
 
 
@@ -113,6 +113,6 @@ def test_where(name, shared):
 @pytest.mark.each_value
 def test_the_error_names_its_location(name, shared):
     program, expected_code, words = ENDS_WITH_WORDS[name]
-    code, _, err = run(2, program=("-c", program), HPCAI_NODE=shared)
+    code, _, err = run(2, program=("-c", program), HPCAI_NODE=shared, PYTHONPATH="")
     assert code == expected_code, err
     assert words in err

@@ -87,6 +87,7 @@ def test_a_rank_works_on_all_its_cores(request, launcher, binding, openmp, libra
     check_launch(request, launcher, binding, openmp, library)
 
 
+@pytest.mark.long_except("free-after", "spread-before", "spread-late openmp")
 @pytest.mark.parametrize(
     "openmp, library",
     [("free", "before"), ("free", "after"), ("spread", "before"), ("spread", "late openmp")],
@@ -133,6 +134,7 @@ if comm.rank == 0:
 """
 
 
+@pytest.mark.long_except("1-0-expected0-1", "1-1-expected1-0")
 @pytest.mark.parametrize(
     "ranks, own, expected, notices", [(1, 0, (2, 2), 1), (1, 1, (1, 1), 0), (2, 2, (2, 1), 0)]
 )

@@ -60,7 +60,8 @@ def _options() -> argparse.Namespace:
     add("--seed", type=int, default=0)
     add("--only", default="", help="only faults whose text contains this")
     add("--workers", type=int, default=1)
-    add("--tests", default="make -i test ci-tests", help="the shell command that runs the tests")
+    stages = "make -i test structure ci-mpi ci-open-mpi ci-slow"
+    add("--tests", default=stages, help="the shell command that runs the tests")
     add("--records", type=Path, help="keep that run in this folder, or reuse it for the same code")
     add("--budget", type=float, default=100, help="seconds of tests for each fault")
     add("--at-least", type=float, default=90, help="per cent that the tests must catch")

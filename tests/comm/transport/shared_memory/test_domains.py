@@ -196,6 +196,7 @@ def results_on_nodes(comm, codecs=("fp8", "topk:0.1")):
     return [result if result is None else result.tobytes() for result in results]
 
 
+@pytest.mark.long_except("11-4-abbbaaabaab")
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*leave a node:UserWarning")
 @pytest.mark.parametrize(
@@ -281,7 +282,7 @@ COUNTED(process_vm_writev)
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("12-12", "128-64")
+@pytest.mark.long_except("12-12")
 @pytest.mark.parametrize("ranks, per_domain", [(12, 12), (40, 40), (128, 64)])
 def test_system_calls_are_few_long_and_begin_with_different_peers(ranks, per_domain, tmp_path):
     library = tmp_path / "counting.so"
@@ -322,9 +323,11 @@ def test_a_rank_that_misses_its_turn_is_named_and_not_those_behind_it(monkeypatc
         if comm.rank == late:
             group.barrier()  # which is the opening of the others' call, and no more
         else:
-            threading.Thread(target=revoke_once_all_wait, args=[kernels]).start()
+            revoker = threading.Thread(target=revoke_once_all_wait, args=[kernels])
+            revoker.start()
             with pytest.raises(HpcaiError):
                 group.allreduce(np.ones(500))
+            revoker.join()  # before the group's memory is unmapped
         comm.barrier()
 
     def revoke_once_all_wait(kernels):
