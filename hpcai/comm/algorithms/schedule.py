@@ -436,11 +436,19 @@ class Builder:
             self._scratch_bytes += round_up(nbytes, CACHE_LINE)
         return region.at(0, nbytes)
 
-    def send(self, peer: int, span: Span) -> None:
-        """Start to send one message."""
+    def send(self, peer: int, span: Span, may_grow: bool = False) -> None:
+        """Start to send one message. may_grow: whether the executor may stretch it.
+
+        A long one starts before a receive from the same peer that was just added. That receive
+        would let the peer's bytes flow, and over TCP this handshake would wait behind them all.
+        """
         if span.nbytes:
             self._before_reading(span)
             self._start(Send, peer, span)
+            is_long = may_grow or span.nbytes > self.pacing.segment_bytes
+            match self._steps[-2:]:
+                case [Receive() as receive, send] if is_long and receive.peer == peer:
+                    self._steps[-2:] = [send, receive]
 
     def receive(self, peer: int, span: Span) -> None:
         """Start to receive one message."""

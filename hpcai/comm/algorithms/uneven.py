@@ -264,7 +264,7 @@ def _exchange(builder: Builder, incoming: dict[int, Span], outgoing: dict[int, S
                 messages.append((segment_index, is_sent, peer, segment))
     for _, is_sent, peer, segment in sorted(messages):
         if is_sent:
-            builder.send(peer, segment)
+            builder.send(peer, segment, may_grow=True)
         else:
             builder.receive(peer, segment)
 

@@ -46,7 +46,7 @@ def test_the_layout_of_a_shape_keeps_the_smallest_node(sizes, evened):
         ("ab", 0, Call("reduce_scatter", 60), "ring", "RS RS F RS F F"),
         ("ab", 0, Call("reduce_scatter", 60), HALVING, "RS RS F RS F F"),
         ("abc", 0, Call("allreduce", 30), "ring", "RS F RS F RS RS"),
-        ("ab", 0, Call("allgather", 40), "ring", "RS"),
+        ("ab", 0, Call("allgather", 40), "ring", "SR"),
         ("abc", 0, Call("allgather", 60), "ring", "RS RS RS RS"),
         ("ab", 0, Call("broadcast", 20), "ring", "S"),
         ("abc", 1, Call("broadcast", 30), "ring", "R RS RS S"),
@@ -139,6 +139,13 @@ def test_only_short_offers_pass_through_segments(parts, limit):
 @pytest.mark.parametrize("kind, nbytes", [("alltoall", 60), ("allgather", 24), ("broadcast", 20)])
 def test_the_payload_of_an_opening(kind, nbytes):
     assert opening.payload_bytes(Call(kind, 10, 2), ranks=3) == nbytes
+
+
+@pytest.mark.parametrize("nbytes, order", [(1 << 10, "RS"), (8 << 20, "SR")])
+def test_a_long_send_starts_before_the_receive_from_its_peer(nbytes, order):
+    call = Call("allgather", nbytes, 1)
+    steps = table.build(NodeLayout("ab"), 0, call, "ring", FABRIC, opens=False).steps
+    assert "".join(type(step).__name__[0] for step in steps)[:2] == order
 
 
 def test_joined_means_compare_their_calls_once():
