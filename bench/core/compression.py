@@ -53,13 +53,16 @@ def touch_memory(x: Array, residual: Array) -> None:
 
 
 def contest(
-    comm: Communicator, mib: int, codecs: list[str]
+    comm: Communicator, mib: int, codecs: list[str], arrays: int = 0
 ) -> tuple[dict[str, Work], dict[str, Work]]:
-    """Return the calls to time, and for each the function that gives it fresh values."""
+    """Return the calls to time, and for each the function that gives it fresh values.
+
+    arrays: the number of equal arrays; 0 for those of a transformer.
+    """
     from mpi4py import MPI
 
     rng = np.random.default_rng(comm.rank)
-    shapes = transformer_shapes(*MODELS[mib])
+    shapes = [((mib << 18) // arrays,)] * arrays if arrays else transformer_shapes(*MODELS[mib])
     gradients = [np.empty(shape, np.float32) for shape in shapes]
     flat = np.empty(sum(map(prod, shapes)), np.float32)
     noise = rng.standard_normal(flat.size + CACHED_ELEMENTS, np.float32)
@@ -81,16 +84,19 @@ def contest(
 
 def main() -> None:
     parser = new_parser("core.compression", __doc__)
-    parser.add_argument("--mib", type=int, nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--mib", type=int, nargs="+", default=list(MODELS))
+    parser.add_argument("--arrays", type=int, default=0, help="so many equal arrays, of any --mib")
     parser.add_argument("--codecs", nargs="+", default=CODECS)
     parser.add_argument("--rounds", type=int, default=15)
     arguments = parser.parse_args()
+    if not arguments.arrays and not set(arguments.mib) <= set(MODELS):
+        parser.error(f"--mib: expected some of {list(MODELS)}, or --arrays")
     comm = hpcai.init()
     bind_to_core(comm)
     rows = []
     ratios = []
     for mib in arguments.mib:
-        sides, prepare = contest(comm, mib, arguments.codecs)
+        sides, prepare = contest(comm, mib, arguments.codecs, arguments.arrays)
         times = interleaved(comm, sides, arguments.rounds, 1, uncounted=2, prepare=prepare)
         mpi_s = times.pop("MPI")
         ratios.append([median_ratio(mpi_s, seconds) for seconds in times.values()])

@@ -14,6 +14,7 @@ from tests.support.nodes import on_nodes
 def small_limits(monkeypatch):
     monkeypatch.setattr(gradient_means, "MAX_PACKED_FOR_WIRE", 16)
     monkeypatch.setattr(gradient_means, "MAX_PACKED_ELEMENTS", 32)
+    monkeypatch.setattr(gradient_means, "MAX_PACKED_PER_ROUND", 24)
     monkeypatch.setattr(gradient_means, "MAX_PACKED_ON_GPU", 64)
 
 
@@ -23,6 +24,8 @@ def small_limits(monkeypatch):
         ("aa", "numpy", 32, "f4", 1),
         ("aa", "numpy", 33, "f4", 4),
         ("ab", "numpy", 70_000, "f4", 2),
+        ("ab", "numpy", 24, "f4", 1),
+        ("ab", "numpy", 25, "f4", 2),  # would fit into an opening of its own
         ("ab", "numpy", 33, "f2", 4),
         pytest.param("ab", "cupy", 64, "f4", 2, marks=pytest.mark.slow),
         pytest.param("ab", "cupy", 65, "f4", 4, marks=pytest.mark.slow),

@@ -221,7 +221,9 @@ class Runner:
         return algorithm
 
     def _choose_f32(self, length: int) -> str:
-        return self.choose(Call("allreduce", length, F32.itemsize), with_library=False)
+        """Return the algorithm for one of several arrays. None travels in their shared opening."""
+        algorithm = self.choose(Call("allreduce", length, F32.itemsize), with_library=False)
+        return "halving_doubling" if algorithm == table.SHORT else algorithm
 
     def _run_long(
         self,

@@ -40,6 +40,12 @@ MAX_PACKED_ELEMENTS = 1 << 16
 It is an estimate.
 """
 
+MAX_PACKED_PER_ROUND = 3 << 13
+"""The same for f32 between nodes of one rank, where such an array only adds its rounds to a call.
+
+It was measured on two nodes. More nodes need more rounds, so their limit is higher.
+"""
+
 MAX_PACKED_FOR_WIRE = 1 << 13
 """The same for a wire format, where an array costs no call unless a node must sum it."""
 
@@ -157,6 +163,10 @@ class GradientGroup:
         self._joined: list[int] = []
         self._long: list[int] = []
         joins = bool(indices) and self._xp is np and _takes_schedules(self._comm)
+        layout = self._comm.layout
+        longest_f32 = MAX_PACKED_ELEMENTS
+        if joins and layout.largest == 1:
+            longest_f32 = min(longest_f32, MAX_PACKED_PER_ROUND * (layout.size - 1).bit_length())
         for index in indices:
             spec = self.specs[index]
             if spec.on_gpu:  # the votes stay on the host, which would else wait to read them
@@ -165,7 +175,7 @@ class GradientGroup:
                 continue
             # The votes need the precision of a long array too, for its weight.
             with_votes = short[accumulation_dtype(spec.dtype)]
-            if self._sizes[index] <= MAX_PACKED_ELEMENTS:
+            if self._sizes[index] <= (longest_f32 if spec.dtype == F32 else MAX_PACKED_ELEMENTS):
                 with_votes.append(index)
             else:
                 (self._joined if joins and spec.dtype == F32 else self._long).append(index)

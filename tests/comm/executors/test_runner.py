@@ -49,7 +49,7 @@ def test_a_faster_library_is_never_used_in_a_schedule_or_under_ulfm(monkeypatch,
     monkeypatch.setenv(cost_model.ulfm.ENABLED, ulfm)
     runner = runner_of("ab")
     call = Call("allreduce", 2, 4)
-    assert (runner.choose(call), runner._choose_f32(2)) == (chosen, "short")
+    assert (runner.choose(call), runner._choose_f32(2)) == (chosen, "halving_doubling")
     assert runner.schedule(call, "auto", FABRIC) == runner.schedule(call, "short", FABRIC)
 
 
