@@ -30,7 +30,8 @@ else()
     execute_process(COMMAND "${Python_EXECUTABLE}" -m nanobind --cmake_dir
                     OUTPUT_STRIP_TRAILING_WHITESPACE OUTPUT_VARIABLE nanobind_ROOT COMMAND_ERROR_IS_FATAL ANY)
     find_package(nanobind CONFIG REQUIRED)
-    nanobind_add_module(_native NB_STATIC NOMINSIZE ${CPU}/python/module.cpp ${CPU}/node/python.cpp ${COLLECTIVES} ${OTHERS})
+    nanobind_add_module(_native NB_STATIC NOMINSIZE ${CPU}/python/module.cpp ${CPU}/python/tensors.cpp ${CPU}/python/process_group.cpp
+                        ${CPU}/node/python.cpp ${COLLECTIVES} ${OTHERS})
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
     # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.
     include(CheckLinkerFlag)

@@ -38,6 +38,7 @@ RUN_ELSEWHERE = (
     "own_loop_numpy",
     "own_loop_torch",
     "own_loop_jax",
+    "torch_deepspeed",
     "torch_halos",
 )
 """tests/compress/test_numba_cuda.py, tests/torch/ and tests/run/ run these."""

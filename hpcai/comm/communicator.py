@@ -33,7 +33,7 @@ from hpcai.comm.gpu.messages import GpuMessages
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import staging
-from hpcai.comm.transport.shared_memory.node import FOR_MPI, NOT_HERE, Node
+from hpcai.comm.transport.shared_memory.node import NOT_HERE, Node
 from hpcai.comm.watchdog import heartbeat, stacks, timeouts
 from hpcai.comm.watchdog.background import Background, Deferred, Request, of_this_thread
 from hpcai.comm.watchdog.guard import CallGuard, exclusive
@@ -140,6 +140,7 @@ class Communicator:
         self._selection: cost_model.Selection | None = None
         self._preferred = self.dispatch.algorithm
         self._fast_path = self.dispatch.fast_path
+        self._fast_chunk = self.dispatch.fast_chunk
 
     def __repr__(self) -> str:
         # Programs print this text, so it keeps the released word for a transport.
@@ -508,12 +509,8 @@ class Communicator:
         self, status: int, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any
     ) -> T:
         """Handle a call that the fast path did not complete: raise, or run it with all checks."""
-        if status != NOT_HERE:
-            whole = x if out is None or kind == "reduce_scatter" else out
-            if status == FOR_MPI:
-                self.dispatch.guarded(kind, self.dispatch.run_mpi, whole, op)
-                return whole
-            self.dispatch.fail(status, CallRecord(kind, whole, op, root))
+        if self.dispatch.complete(status, kind, x, op, root, out):
+            return x if out is None else out
         result: T = out
         if out is None:
             result = arrays.in_place(self, kind, x, op, root, algorithm)
@@ -594,10 +591,17 @@ class Communicator:
         """
         if out is not None:
             return self.collective("reduce_scatter", x, op, 0, algorithm, out)
-        if type(x) is not np.ndarray or x.ndim != 1:
-            return cast(Array, arrays.reduce_scatter(self, x, op, algorithm))
-        self.collective("reduce_scatter", x, op, 0, algorithm)
-        return x[arrays.chunk_slice(x.size, self.size, self.rank)]
+        try:
+            chunk = (
+                self._fast_chunk("reduce_scatter", x, op, 0) if algorithm == "auto" else NOT_HERE
+            )
+        except BaseException as error:
+            self.dispatch.note_interruption(error)
+            raise
+        if type(chunk) is not int:
+            return chunk
+        self.dispatch.complete(chunk, "reduce_scatter", x, op, 0, None)  # raises if it has failed
+        return arrays.reduce_scatter(self, x, op, algorithm)
 
     def allgather(self, x: Any, out: Any = None, *, algorithm: str = "auto") -> Any:
         """Gather all ranks' chunks of `x`, in place.

@@ -12,7 +12,7 @@ import contextlib
 import ctypes
 import importlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +21,7 @@ import numpy as np
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array, bfloat16, gpu_of, namespace, to_host
 from hpcai.errors import UsageError
+from hpcai.ops import native
 from hpcai.ops.gpu.device import import_cupy
 
 GPU_DEVICE_TYPES = (2, 13)
@@ -37,6 +38,12 @@ NOT_WRITABLE = "its library does not export it as writable"
 
 EXPORT_ERRORS = (AttributeError, BufferError, KeyError, RuntimeError, TypeError, ValueError)
 """Libraries refuse to export an array with any of these."""
+
+viewed: Callable[[Any], Any] = getattr(native.kernels(), "viewed", lambda x: x)
+"""Returns the kernels' view of a plain CPU tensor, and any other value as it is.
+
+The fast paths of the communicator use the same view (kernels/cpu/python/tensors.cpp).
+"""
 
 
 class Borrowed:
@@ -62,6 +69,9 @@ class Borrowed:
                     "it requires a gradient; use tensor.detach(), or call under torch.no_grad()"
                 )
             x = x.detach()
+        self.view: Array = viewed(x)
+        if self.view is not x:
+            return
         try:
             self.view = self._gpu_view(x, writable) if is_on_gpu(x) else _host_view(x, writable)
         except (*EXPORT_ERRORS, UsageError) as error:
@@ -234,6 +244,8 @@ def _tensor_view(tensor: Any) -> Array:
         return _tensor_view(tensor.view(torch.int16)).view(bfloat16)
     if tensor.is_neg():  # DLPack would drop the sign
         raise TypeError("its negation is pending; first assign x = x.resolve_neg()")
+    if tensor.numel() and tensor.layout is torch.strided and not tensor.untyped_storage().nbytes():
+        raise TypeError("its storage has been freed; first resize that")
     view = np.from_dlpack(tensor)
     # With a DLPack older than 1.0, every view is read-only.
     return view if view.flags.writeable else tensor.numpy()

@@ -9,7 +9,7 @@ program that does not import it.
 """
 
 # Importing `availability` checks for PyTorch, so it comes first.
-from hpcai.torch import availability, encryption  # noqa: F401
+from hpcai.torch import availability, batch_norm, encryption, shortcut  # noqa: F401
 from hpcai.torch.backends import install
 from hpcai.torch.hooks import Hook, hook
 from hpcai.torch.modules import load, model
@@ -21,4 +21,6 @@ __all__ = ["Hook", "hook", "load", "model", "symmetric_empty"]
 encryption.install()
 register()
 install()
+shortcut.install()
+batch_norm.install()
 keep_freed_memory()

@@ -7,6 +7,7 @@ code by `torch.distributed.get_backend()`.
     the program asks for    after `import hpcai.torch`    under `python -m hpcai.torch`
     no backend              hpcai                         hpcai
     "mpi"                   hpcai, unless PyTorch has it  hpcai
+    "ccl"                   hpcai, unless Intel has it    hpcai
     "gloo"                  Gloo, with a warning          hpcai
     "cpu:NAME,cuda:nccl"    as for NAME                   hpcai
 
@@ -110,7 +111,7 @@ def replace_all(substitute: str, nccl_too: bool = False) -> None:
 
     nccl_too: whether it also replaces "nccl", as with --cuda-as-cpu.
     """
-    _replacement.names = {"gloo", "mpi"}
+    _replacement.names = {"gloo", "mpi", "ccl"}
     if not has_gpu():
         _replacement.names.add(UNNAMED)
     if nccl_too:
@@ -211,7 +212,8 @@ def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:
         )
     if cpu_backend != requested and has_gpu() and "," in requested:
         return ""
-    if cpu_backend == "hpcai":
+    is_ccl_by_import = cpu_backend == "ccl" and "ccl" not in _replacement.names
+    if cpu_backend == "hpcai" or (is_ccl_by_import and start.serves_ccl()):
         return "hpcai"
     if cpu_backend not in _replacement.names or os.getpid() != _replacement.pid:
         return ""

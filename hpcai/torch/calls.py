@@ -44,7 +44,7 @@ def _as_invalid_call(error: UsageError) -> UsageError:
 
 
 def backend_call(
-    operator: str, collective: str, input_at: int | None = 0
+    operator: str, collective: str, input_at: int | None = 0, kind: str = ""
 ) -> Callable[[Method], Method]:
     """Return the decorator of a process group's method.
 
@@ -53,6 +53,7 @@ def backend_call(
         collective: Gloo's name for the call in a profile, such as "all_reduce".
         input_at: the position of the argument whose shapes the profile shows; None if there is
             none.
+        kind: the communicator's collective that the kernels try first, if any.
     """
 
     def decorate(method: Any) -> Any:
@@ -63,6 +64,8 @@ def backend_call(
             """Call the method, with profiler events only while the profiler runs."""
             try:  # not a context manager, which would cost a microsecond
                 if not profiler._is_profiler_enabled:
+                    if kind and group.run_even(kind, args):
+                        return group.completed
                     return method(group, *args, **kwargs)
                 inputs = () if input_at is None else args[input_at : input_at + 1]
                 with profiled(group, operator, collective, inputs):
@@ -96,7 +99,9 @@ def _backend_name(group: Any) -> str:
     """
     # Horovod's groups are not listed
     requested, _ = distributed_c10d._world.pg_map.get(group, ("hpcai", None))
-    return next((name for name in ("hpcai", "mpi", "gloo", "nccl") if name in requested), "gloo")
+    return next(
+        (name for name in ("hpcai", "mpi", "gloo", "nccl", "ccl") if name in requested), "gloo"
+    )
 
 
 def _tensors(nested: Any) -> Iterator[torch.Tensor]:

@@ -3,7 +3,7 @@
 The node pretends to have a GPU for each of its ranks. All memory is the CPU's, but each storage
 remembers the GPU on which the program believes it to be, so a move copies exactly when it would
 with real GPUs. `torch.cuda.is_available()` stays False, so PyTorch switches off CUDA's autocast and
-GradScaler. Streams, events, CUDA graphs, SyncBatchNorm and device meshes of "cuda" fail.
+GradScaler. Streams, events, CUDA graphs and device meshes of "cuda" fail.
 """
 
 from __future__ import annotations

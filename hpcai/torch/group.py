@@ -1,8 +1,9 @@
 """A PyTorch process group whose collectives run on hpcai's communicator.
 
-On one node, collectives run at once on the calling thread, so their handles are already complete;
-only point-to-point messages stay in flight. PyTorch 2.13 has new names for several collectives; the
-earlier names stay as aliases.
+A blocking call on plain tensors tries the kernels first (kernels/cpu/python/process_group.cpp).
+Otherwise a method checks its tensors, and collectives.py does the work. Between nodes an
+asynchronous call runs on the background thread. On one node it runs at once, so its handle is
+already complete. PyTorch 2.13 has new names for several collectives; the earlier ones are aliases.
 
 No call writes its inputs or casts a tensor. The version of an output increases in the calls in
 which it does over Gloo.
@@ -19,33 +20,31 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch._C import _increment_version as increment_version
 from torch._C._dynamo import eval_frame
-from torch.autograd.graph import increment_version
 from torch.distributed import ReduceOp, Work
 
 from hpcai.comm import ENDLESS_S, Communicator, outstanding
-from hpcai.torch import background, ddp, ended_groups, progress, reductions, versions
+from hpcai.core.text import counted, short_repr
+from hpcai.ops import native
+from hpcai.torch import background, collectives, ddp, ended_groups, progress, reductions, versions
 from hpcai.torch.barrier import monitored_barrier
 from hpcai.torch.calls import InvalidCall, backend_call, refusals_as_invalid_call
+from hpcai.torch.reductions import operation
 from hpcai.torch.tensors import (
     array,
-    assign,
     contiguous,
-    copy_of,
-    empty,
-    flatten,
+    flat_views,
     is_viewable,
-    overlap,
     overwrite,
     require_count,
     require_dtype,
     require_like,
     require_rank,
     single_tensor,
-    unflatten_into,
     unwrapped,
 )
-from hpcai.torch.work import COMPLETED, MAX_COMPARED_RANKS, CompletedWork, PointToPoint, seconds
+from hpcai.torch.work import COMPLETED, CompletedWork, PointToPoint, seconds
 
 CALLED_BY_TORCH = (
     "allreduce",
@@ -165,9 +164,46 @@ def waits_limited(comm: Communicator, limit_s: float | None) -> Iterator[None]:
         comm.limit_waits(before_s)
 
 
-def _reduce_op(op: Any) -> Any:
-    """Return a ReduceOp for a ReduceOp or for one of its constants, which have another type."""
+def _reduce_op(opts: Any) -> Any:
+    """Return the ReduceOp of a call's options, or of what a program has passed in their place."""
+    if opts is None:
+        return SUM
+    op = getattr(opts, "reduceOp", opts)
     return ReduceOp(op) if isinstance(op, ReduceOp.RedOpType) else op
+
+
+def _is_async(opts: Any) -> bool | None:
+    """Return the call's `async_op`; None for a direct call, or if this PyTorch does not tell."""
+    return getattr(opts, "asyncOp", None)
+
+
+def _run_on_copies(
+    collective: Callable[..., None],
+    comm: Communicator,
+    outputs: Tensors,
+    inputs: Tensors,
+    arguments: Sequence[Any],
+) -> None:
+    """Run a collective on tensors of any kind. Those that `array` cannot view are copied."""
+    buffers = [x if is_viewable(x) else contiguous(x) for x in outputs]
+    collective(
+        comm, [array(x) for x in buffers], [array(contiguous(x)) for x in inputs], *arguments
+    )
+    for x, buffer in zip(outputs, buffers, strict=True):
+        if buffer is not x:
+            overwrite(x, buffer)
+
+
+def _without_kernels(*arguments: Any) -> bool:
+    return False
+
+
+def _barrier(comm: Communicator, outputs: Any, inputs: Any, limit_s: float | None) -> None:
+    if limit_s is None:
+        comm.barrier()
+        return
+    with waits_limited(comm, limit_s):
+        comm.barrier()
 
 
 def _pairs(outputs: Sequence[Any], inputs: Sequence[Any]) -> list[tuple[Any, Any]]:
@@ -207,8 +243,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     Attributes:
         comm: the communicator, for direct calls.
-        uses_thread: whether a background thread runs reductions while the program computes.
+        run_even: run_even(kind, arguments) returns whether the kernels have run that call.
+        uses_thread: whether a background thread runs collectives while the program computes.
     """
+
+    completed = COMPLETED
 
     def __init__(
         self, comm: Communicator, store: Any, owns: bool, messages: GroupMessages | None = None
@@ -225,31 +264,17 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self._message_comm = messages.comm if messages else comm
         self._p2p = messages.p2p if messages else PointToPoint(comm.transport, self.enter)
         self.uses_thread = background.should_overlap(comm)
-
-    # In-place collectives.
-
-    @backend_call("allreduce_", "all_reduce")
-    def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
-        """Reduce a tensor over all ranks.
-
-        Programs that call the group directly may pass a tensor and a ReduceOp.
-        """
-        x = single_tensor(tensors)
-        op = SUM
-        if opts is not None:
-            op = getattr(opts, "reduceOp", None) or _reduce_op(opts)
-        if getattr(opts, "asyncOp", True):
-            return self.submit(lambda: self._allreduce(x, op), [x])
-        self._allreduce(x, op)
-        return COMPLETED
-
-    def _allreduce(self, x: torch.Tensor, op: Any) -> None:
-        if x.is_sparse:
-            reductions.reduce_sparse(self.enter(), x, op)
-        elif is_viewable(x):
-            reductions.reduce(ready_for_call(self.comm), x, op)
-        else:
-            self._in_place(x, lambda buffer: reductions.reduce(self.enter(), buffer, op))
+        self._is_small = comm.size <= collectives.MAX_COMPARED_RANKS
+        self.run_even: Callable[..., bool] = _without_kernels
+        self._run_uneven: Callable[..., bool] = _without_kernels
+        kernels = native.kernels()
+        if kernels and comm.dispatch.algorithm == "auto":
+            place = (comm.rank, comm.size)
+            exchange = functools.partial(collectives.uneven, comm)
+            self.run_even = functools.partial(
+                kernels.run_even, comm.dispatch, reductions.NAMES, increment_version, *place
+            )
+            self._run_uneven = functools.partial(kernels.run_uneven, exchange, comm.guard, *place)
 
     def submit(self, call: Callable[[], Any], tensors: Any) -> Work:
         """Run a call that writes `tensors`, and return its handle.
@@ -261,19 +286,69 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         call()
         return CompletedWork(tensors)
 
+    def _run(
+        self,
+        collective: Callable[..., None],
+        outputs: list[torch.Tensor],
+        inputs: list[torch.Tensor],
+        arguments: tuple[Any, ...],
+        is_async: bool | None,
+        result: Any = None,
+    ) -> Work:
+        """Run a function of collectives.py on views of the tensors, and return its handle.
+
+        Args:
+            is_async: None if the caller has not said. The call then ends at once, with a result.
+            result: the tensors of the handle's future; by default the outputs.
+        """
+        if is_async and self.uses_thread:
+            # Detached tensors keep their memory, even if the program assigns to `x.data` meanwhile.
+            kept = list(map(unwrapped, outputs)), list(map(unwrapped, inputs))
+            call = functools.partial(self._run, collective, *kept, arguments, False)
+            return background.start(call, result or outputs)
+        comm = self.comm
+        if outstanding or comm.guard.ident != threading.get_ident():
+            ready_for_call(comm)
+        written = outputs and flat_views(outputs)
+        read = inputs and flat_views(inputs)
+        if written is None or read is None:
+            _run_on_copies(collective, comm, outputs, inputs, arguments)
+        else:
+            collective(comm, written, read, *arguments)
+        return COMPLETED if is_async is False else CompletedWork(result or outputs)
+
+    # In-place collectives.
+
+    @backend_call("allreduce_", "all_reduce", kind="allreduce")
+    def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
+        """Reduce a tensor over all ranks.
+
+        Programs that call the group directly may pass a tensor and a ReduceOp.
+        """
+        x = single_tensor(tensors)
+        op = _reduce_op(opts)
+        is_async = getattr(opts, "asyncOp", True)
+        if x.is_sparse:
+            return self._allreduce_sparse(x, op, is_async)
+        return self._run(collectives.allreduce, [x], [], (operation(op, x.dtype),), is_async)
+
+    def _allreduce_sparse(self, x: torch.Tensor, op: Any, is_async: bool) -> Work:
+        if is_async:
+            return self.submit(lambda: self._allreduce_sparse(x, op, False), [x])
+        reductions.reduce_sparse(self.enter(), x, op)
+        return COMPLETED
+
     @backend_call("allreduce_coalesced_", "all_reduce")
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> Work:
         """Reduce tensors of one dtype by one call."""
         if not tensors:
             raise InvalidCall("allreduce_coalesced expected tensors, got an empty list")
         require_dtype(tensors, tensors[0].dtype)
-        flat = flatten(tensors)
-        reductions.reduce(self.enter(), flat, SUM if opts is None else opts.reduceOp)
-        unflatten_into(flat, tensors)
+        op = operation(_reduce_op(opts), tensors[0].dtype)
         increment_version(tensors)
-        return CompletedWork(list(tensors))
+        return self._run(collectives.allreduce_joined, list(tensors), [], (op,), _is_async(opts))
 
-    @backend_call("broadcast_", "broadcast")
+    @backend_call("broadcast_", "broadcast", kind="broadcast")
     def broadcast(self, tensors: Tensors, opts: Any = 0) -> Work:
         """Copy one rank's tensor to all ranks.
 
@@ -281,43 +356,42 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """
         x = single_tensor(tensors)
         root = getattr(opts, "rootRank", opts)
-        is_root = self._is_root(root)
-        buffer = x if is_viewable(x) else contiguous(x)
-        self.enter().broadcast(array(buffer), root)
-        if buffer is not x and not is_root:
-            overwrite(x, buffer)
-        return CompletedWork([x])
+        outputs, inputs = ([], [x]) if self._is_root(root) else ([x], [])
+        return self._run(collectives.broadcast, outputs, inputs, (root,), _is_async(opts), [x])
 
-    @backend_call("reduce_", "reduce")
+    @backend_call("reduce_", "reduce", kind="reduce")
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
         """Reduce a tensor to one rank. The other ranks' tensors do not change."""
         x = single_tensor(tensors)
-        self._reduce_to(opts.rootRank, x, x, opts.reduceOp)
-        return CompletedWork([x])
+        root = opts.rootRank
+        outputs = [x] if self._is_root(root) else []
+        arguments = (operation(opts.reduceOp, x.dtype), root)
+        return self._run(collectives.reduce, outputs, [x], arguments, _is_async(opts), [x])
 
     # Collectives with separate inputs and outputs.
 
-    @backend_call("_allgather_base_", "all_gather", 1)
+    @backend_call("_allgather_base_", "all_gather", 1, kind="allgather")
     def all_gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any = None) -> Work:
         """Gather tensors of equal size, concatenated into one tensor."""
-        self._gather_into(output, x)
-        return CompletedWork([output])
+        return self._allgather([output], [x], opts)
 
     @backend_call("allgather_into_tensor_coalesced_", "all_gather", 1)
     def all_gather_single_coalesced(
         self, outputs: Tensors, inputs: Tensors, opts: Any = None
     ) -> Work:
         """Do `all_gather_single` for several pairs of tensors."""
-        for output, x in _pairs(outputs, inputs):
-            self._gather_into(output, x)
-        return CompletedWork(list(outputs))
+        return self._allgather(list(outputs), list(inputs), opts)
 
-    @backend_call("allgather_", "all_gather", 1)
+    def _allgather(self, outputs: list[Any], inputs: list[Any], opts: Any) -> Work:
+        for output, x in _pairs(outputs, inputs):
+            self._require_parts("elements to gather into", output, x)
+        increment_version(outputs)
+        return self._run(collectives.allgather, outputs, inputs, (), _is_async(opts))
+
+    @backend_call("allgather_", "all_gather", 1, kind="allgather")
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> Work:
         """Gather tensors of any sizes into a list."""
-        for by_rank, x in _pairs(outputs, inputs):
-            self._gather_into_list(by_rank, x)
-        return CompletedWork([list(by_rank) for by_rank in outputs])
+        return self._allgather_into_lists(list(map(list, outputs)), list(inputs), opts)
 
     @backend_call("allgather_coalesced_", "all_gather", 1)
     def allgather_coalesced(
@@ -327,30 +401,38 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         pairs_by_rank = [_pairs(of_rank, inputs) for of_rank in outputs]
         # transposed: for each input, its outputs by rank
         by_input = [[pairs[i][0] for pairs in pairs_by_rank] for i in range(len(inputs))]
-        for by_rank, x in _pairs(by_input, inputs):
-            self._gather_into_list(by_rank, x)
-        return CompletedWork(by_input)
+        return self._allgather_into_lists(by_input, list(inputs), opts)
 
-    @backend_call("gather_", "gather", 1)
+    def _allgather_into_lists(self, lists: list[Any], inputs: list[Any], opts: Any) -> Work:
+        outputs = self._joined("tensors to gather into", lists, inputs)
+        increment_version(outputs)
+        collective = collectives.allgather_into_lists
+        return self._run(collective, outputs, inputs, (), _is_async(opts), lists)
+
+    @backend_call("gather_", "gather", 1, kind="gather")
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> Work:
         """Gather tensors of equal size on one rank."""
         x = single_tensor(inputs)
-        by_rank: Tensors = []
-        if self._is_root(opts.rootRank):
-            by_rank = outputs[0]
-            require_count("tensors to gather into", len(by_rank), self.comm.size)
-            require_like(by_rank, x)
-        self._gather_to(opts.rootRank, by_rank, x)
-        return CompletedWork([list(by_rank) for by_rank in outputs])
+        root = opts.rootRank
+        parts = []
+        if self._is_root(root):
+            parts = list(outputs[0])
+            require_count("tensors to gather into", len(parts), self.comm.size)
+            require_like(parts, x)
+            increment_version(parts)
+        result = list(map(list, outputs))
+        return self._run(collectives.gather, parts, [x], (root,), _is_async(opts), result)
 
     @backend_call("gather_", "gather", 1)
     def gather_single(self, output: torch.Tensor, x: torch.Tensor, opts: Any) -> Work:
         """Gather tensors of equal size on one rank, concatenated into one tensor."""
-        if self._is_root(opts.rootRank):
-            require_dtype([output], x.dtype)
-            require_count("elements to gather into", output.numel(), self.comm.size * x.numel())
-        self._gather_to(opts.rootRank, [output], x)
-        return CompletedWork([output])
+        root = opts.rootRank
+        outputs = []
+        if self._is_root(root):
+            outputs = [output]
+            self._require_parts("elements to gather into", output, x)
+            increment_version(outputs)
+        return self._run(collectives.gather, outputs, [x], (root,), _is_async(opts), [output])
 
     @backend_call("scatter_", "scatter", 1)
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
@@ -359,24 +441,24 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         Under the name "gloo", PyTorch's differentiable all-to-all is a scatter from each rank. So
         in a large group this is no collective, and an empty part costs no message.
         """
-        output = single_tensor(outputs)
-        parts: Tensors = []
-        if self._is_root(opts.rootRank):
-            parts = inputs[0]
-            require_count("tensors to scatter", len(parts), self.comm.size)
-            require_dtype(parts, output.dtype)
-        if self.comm.size <= MAX_COMPARED_RANKS:  # the communicator compares root and dtype
-            self.enter().broadcast(array(empty([0], output.dtype)), opts.rootRank)
-        self._p2p.exchange({opts.rootRank: output}, dict(enumerate(parts)))
-        return CompletedWork([output])
+        outputs = [single_tensor(outputs)]
+        root = opts.rootRank
+        is_root = self._is_root(root)
+        if self._is_small:
+            nothing: list[Any] = [None] * self.comm.size
+            received = nothing[:root] + outputs + nothing[root + 1 :]
+            if self._run_uneven(inputs if is_root else [nothing], None, [received], None, opts):
+                return COMPLETED
+        parts = self._joined("tensors to scatter", inputs, outputs) if is_root else []
+        return self._run(collectives.scatter, outputs, parts, (root, self._p2p), _is_async(opts))
 
-    @backend_call("_reduce_scatter_base_", "reduce_scatter", 1)
+    @backend_call("_reduce_scatter_base_", "reduce_scatter", 1, kind="reduce_scatter")
     def reduce_scatter_single(
         self, output: torch.Tensor, x: torch.Tensor, opts: Any = None
     ) -> Work:
         """Reduce a tensor over all ranks; each rank gets its part."""
-        self._reduce_scatter(output, x, SUM if opts is None else opts.reduceOp)
-        return CompletedWork([output])
+        self._require_parts("elements to reduce and scatter", x, output)
+        return self._reduce_scatter(collectives.reduce_scatter, [output], [x], opts)
 
     @backend_call("reduce_scatter_tensor_coalesced_", "reduce_scatter", 1)
     def reduce_scatter_single_coalesced(
@@ -384,25 +466,22 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     ) -> Work:
         """Do `reduce_scatter_single` for several pairs of tensors."""
         for output, x in _pairs(outputs, inputs):
-            self._reduce_scatter(output, x, SUM if opts is None else opts.reduceOp)
-        return CompletedWork(list(outputs))
+            self._require_parts("elements to reduce and scatter", x, output)
+        return self._reduce_scatter(collectives.reduce_scatter, list(outputs), list(inputs), opts)
 
-    @backend_call("reduce_scatter_", "reduce_scatter", 1)
+    @backend_call("reduce_scatter_", "reduce_scatter", 1, kind="reduce_scatter")
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> Work:
         """Reduce and scatter parts that are given as a list and may differ in length."""
-        for output, parts in _pairs(outputs, inputs):
-            require_count("tensors to reduce and scatter", len(parts), self.comm.size)
-            require_dtype(parts, output.dtype)
-            require_like([output], parts[self.comm.rank])
-            op = SUM if opts is None else opts.reduceOp
-            if all(x.numel() == output.numel() for x in parts):
-                self._reduce_scatter(output, flatten(parts), op)
-                continue
-            own = empty(output.shape, output.dtype)  # the output may be one of the parts
-            for root, x in enumerate(parts):
-                self._reduce_to(root, own, x, op)
-            assign(output, own)
-        return CompletedWork(list(outputs))
+        parts = self._joined("tensors to reduce and scatter", inputs, outputs)
+        return self._reduce_scatter(collectives.reduce_scatter_lists, list(outputs), parts, opts)
+
+    def _reduce_scatter(
+        self, collective: Callable[..., None], outputs: list[Any], inputs: list[Any], opts: Any
+    ) -> Work:
+        op = _reduce_op(opts)
+        operations = [operation(op, x.dtype) for x in outputs]
+        increment_version(outputs)
+        return self._run(collective, outputs, inputs, (operations,), _is_async(opts))
 
     @backend_call("alltoall_base_", "all_to_all", 1)
     def all_to_all_single(
@@ -414,14 +493,15 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         opts: Any = None,
     ) -> Work:
         """Send each rank some rows of `x`: equal parts, or the numbers of rows in `sizes`."""
-        require_dtype([output], x.dtype)
-        if output_sizes or sizes:
-            parts = self._split_rows(contiguous(x), sizes)
-            self._in_place(
-                output,
-                lambda buffer: self._p2p.exchange(self._split_rows(buffer, output_sizes), parts),
-            )
-            return CompletedWork([output])
+        if len(output_sizes) or len(sizes):
+            is_collective = self._is_small or self.comm.shares_memory
+            if is_collective and self._run_uneven(x, sizes, output, output_sizes, opts):
+                return COMPLETED
+            require_dtype([output], x.dtype)
+            arguments = (self._rows(output, output_sizes), self._rows(x, sizes), self._p2p)
+            return self._run(collectives.alltoall_rows, [output], [x], arguments, _is_async(opts))
+        if self.run_even("alltoall", (output, x, opts)):
+            return COMPLETED
         require_like([output], x)
         if x.numel() % self.comm.size:
             raise InvalidCall(
@@ -429,22 +509,19 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
                 f"multiple of {self.comm.size}, got {x.numel()}; for uneven parts, pass "
                 "input_split_sizes= and output_split_sizes="
             )
-        if is_viewable(output) and is_viewable(x):
-            array(output)[:] = array(x)
-        else:
-            overwrite(output, unwrapped(x))
-        self._in_place(output, self._alltoall_in_place)
-        return CompletedWork([output])
+        return self._run(collectives.alltoall, [output], [x], (), _is_async(opts))
 
     @backend_call("alltoall_", "all_to_all", 1)
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Send each rank a tensor, of any length."""
-        require_count("tensors to send", len(inputs), self.comm.size)
+        if self._is_small and self._run_uneven([inputs], None, [outputs], None, opts):
+            increment_version(outputs)
+            return COMPLETED
         require_count("tensors to receive", len(outputs), self.comm.size)
-        require_dtype([*outputs, *inputs], inputs[0].dtype)
-        self._p2p.exchange(dict(enumerate(outputs)), dict(enumerate(inputs)))
+        parts = self._joined("tensors to send", [inputs], [outputs[self.comm.rank]])
+        require_dtype(outputs, parts[0].dtype)
         increment_version(outputs)
-        return CompletedWork(list(outputs))
+        return self._run(collectives.exchange, list(outputs), parts, (self._p2p,), _is_async(opts))
 
     @backend_call("send", "send")
     def send(self, tensors: Tensors, destination: int, tag: int = 0) -> Work:
@@ -464,9 +541,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @backend_call("barrier", "barrier", None)
     def barrier(self, opts: Any = None) -> Work:
         """Wait until all ranks have arrived, at most for the call's timeout if it has one."""
-        with waits_limited(self.enter(), seconds(getattr(opts, "timeout", None))):
-            self.comm.barrier()
-        return COMPLETED
+        limit_s = seconds(getattr(opts, "timeout", None))
+        return self._run(_barrier, [], [], (limit_s,), _is_async(opts))
 
     @backend_call("monitored_barrier_", "monitored_barrier", None)
     def monitored_barrier(
@@ -492,10 +568,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     abort = shutdown
 
     def _start_coalescing(self, device: torch.device) -> None:
-        """Do nothing: each call runs at once."""
+        """Do nothing: each call starts at once."""
 
     def _end_coalescing(self, device: torch.device) -> Work:
-        """Return a finished handle."""
+        """Wait for the calls, whose own handles PyTorch drops."""
+        self.enter()
         return COMPLETED
 
     def enter(self) -> Communicator:
@@ -509,100 +586,34 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         require_rank("root", root, self.comm.size)
         return root == self.comm.rank
 
-    def _in_place(self, x: torch.Tensor, call: Callable[[torch.Tensor], Any]) -> None:
-        """Run the call on `x`, or on a contiguous copy that is then copied back."""
-        if is_viewable(x):
-            call(x)
-        else:
-            buffer = contiguous(x)
-            call(buffer)
-            overwrite(x, buffer)
+    def _require_parts(self, subject: str, whole: torch.Tensor, part: torch.Tensor) -> None:
+        """Raise InvalidCall unless `whole` has a part like this one for each rank."""
+        require_dtype([whole], part.dtype)
+        require_count(subject, whole.numel(), self.comm.size * part.numel())
 
-    def _gather(self, flat: torch.Tensor, x: torch.Tensor) -> None:
-        """Gather into a viewable tensor that has a part for each rank."""
-        source = x if is_viewable(x) else contiguous(x)
-        gathered = array(flat)
-        local = array(source)
-        rank = self.comm.rank
-        # fully_shard passes this rank's part of the output as the input.
-        is_in_place = source.data_ptr() == flat.data_ptr() + rank * local.nbytes
-        if not is_in_place:
-            gathered[rank * local.size : (rank + 1) * local.size] = local
-        self.enter().allgather(gathered)
+    def _joined(self, subject: str, lists: Sequence[Tensors], own: Tensors) -> list[torch.Tensor]:
+        """Return the tensors of lists that have a part for each rank.
 
-    def _gather_to(self, root: int, outputs: Tensors, x: torch.Tensor) -> None:
-        """Fill the root's outputs, one after the other, with the elements of all ranks' `x`."""
-        source = contiguous(x)
-        rows = self.enter().gather(array(source), root)
-        if rows is not None and rows.size:
-            unflatten_into(torch.frombuffer(rows.view("u1"), dtype=x.dtype), outputs)
-            increment_version(outputs)
+        own: for each list, a tensor like this rank's part. Raises: InvalidCall.
+        """
+        joined: list[torch.Tensor] = []
+        for parts, x in _pairs(lists, own):
+            require_count(subject, len(parts), self.comm.size)
+            require_dtype(parts, x.dtype)
+            require_like([x], parts[self.comm.rank])
+            joined += parts
+        return joined
 
-    def _reduce_to(self, root: int, output: torch.Tensor, x: torch.Tensor, op: Any) -> None:
-        """Reduce `x` over all ranks, into the root's output."""
-        is_root = self._is_root(root)
-        kernel_op = reductions.kernel_op(x, op)
-        total = contiguous(x) if kernel_op and (output is x or not is_root) else copy_of(x)
-        if kernel_op:
-            self.enter().reduce(array(total), kernel_op, root, out=array(total))
-        else:
-            reductions.reduce(self.enter(), total, op)
-        if is_root:
-            overwrite(output, total)
-
-    def _gather_into(self, output: torch.Tensor, x: torch.Tensor) -> None:
-        require_dtype([output], x.dtype)
-        require_count("elements to gather into", output.numel(), self.comm.size * x.numel())
-        self._in_place(output, lambda buffer: self._gather(buffer, x))
-        increment_version(output)
-
-    def _gather_into_list(self, by_rank: Tensors, x: torch.Tensor) -> None:
-        require_count("tensors to gather into", len(by_rank), self.comm.size)
-        require_dtype(by_rank, x.dtype)
-        require_like([by_rank[self.comm.rank]], x)
-        sizes = [part.numel() for part in by_rank]
-        flat = empty([sum(sizes)], x.dtype)
-        if len(set(sizes)) == 1:
-            self._gather(flat, x)
-        else:
-            source = contiguous(x)
-            _, counts = self.enter().allgatherv(array(source), out=array(flat), return_counts=True)
-            sent = (counts * array(flat).itemsize // x.element_size()).tolist()
-            if sent != sizes:
-                raise InvalidCall(f"invalid tensor size: expected the sizes {sent}, got {sizes}")
-        unflatten_into(flat, by_rank)
-        increment_version(by_rank)
-
-    def _alltoall_in_place(self, x: torch.Tensor) -> None:
-        elements = array(x)
-        self.enter().alltoall(elements.reshape(self.comm.size, elements.size // self.comm.size))
-
-    def _split_rows(self, x: torch.Tensor, sizes: Sequence[int]) -> dict[int, torch.Tensor]:
-        """Return each rank's rows of `x`: as many as in `sizes`, or equal parts if it is empty."""
-        sizes = list(sizes) or [len(x) // self.comm.size] * self.comm.size
-        require_count("split sizes", len(sizes), self.comm.size)
-        require_count("rows in the split sizes", sum(sizes), len(x))
-        ranks = [rank for rank, rows in enumerate(sizes) if self._p2p.sends(rows)]
-        parts = x.detach().split([sizes[rank] for rank in ranks])
-        return dict(zip(ranks, parts, strict=False))
-
-    def _reduce_scatter(self, output: torch.Tensor, x: torch.Tensor, op: Any) -> None:
-        """Reduce `x` over all ranks, and write this rank's equal part of it to `output`."""
-        require_dtype([output], x.dtype)
-        require_count("elements to reduce and scatter", x.numel(), self.comm.size * output.numel())
-        kernel_op = reductions.kernel_op(x, op)
-        if not kernel_op:  # no kernel has this operation and dtype, so reduce everything
-            total = copy_of(x)
-            reductions.reduce(self.enter(), total, op)
-            assign(output, total.view(self.comm.size, output.numel())[self.comm.rank])
-            return
-        source = x if is_viewable(x) else contiguous(x)
-        is_direct = is_viewable(output) and not overlap(output, source)
-        part = output if is_direct else empty(output.shape, output.dtype)
-        self.enter().reduce_scatter(array(source), kernel_op, out=array(part))
-        if not is_direct:
-            overwrite(output, part)
-        increment_version(output)
+    def _rows(self, x: torch.Tensor, sizes: Sequence[int]) -> list[int]:
+        """Return each rank's rows of `x`: `sizes`, or equal parts if that is empty."""
+        length = x.shape[0] if x.shape else 0
+        rows = list(map(int, sizes)) or [length // self.comm.size] * self.comm.size
+        if len(rows) != self.comm.size or sum(rows) != length or min(rows) < 0:
+            raise InvalidCall(
+                f"expected a split size from 0 for each of {counted(self.comm.size, 'rank')}, with "
+                f"the sum {length}, got {short_repr(rows)}"
+            )
+        return rows
 
     # The names before PyTorch 2.13.
     _allgather_base = all_gather_single

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import atexit
 import builtins
 import functools
 import importlib.util
@@ -19,7 +20,7 @@ import types
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
-from importlib.machinery import SourceFileLoader, SourcelessFileLoader
+from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoader
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -38,6 +39,9 @@ LAUNCHERS = re.compile(
     r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|launch)|accelerate\.commands\.\w+"
 )
 """Programs and modules that start ranks themselves."""
+
+CCL_BINDINGS = ("oneccl_bindings_for_pytorch", "torch_ccl")
+"""The names of Intel's module for the backend "ccl"."""
 
 LOCAL_RANK_OPTION = re.compile(r"""add_argument\([^)]*?["'](--local[-_]rank)["']""")
 """Finds the option by which torch.distributed.launch told a program its rank on the node."""
@@ -104,12 +108,25 @@ class UserProgram(NamedTuple):
 
     def local_rank_option(self) -> str:
         """Return the script's option for the local rank, unless it reads LOCAL_RANK; else ""."""
-        if self.is_module or os.path.isdir(self.name):
-            return ""
-        source = Path(self.name).read_text(errors="replace")
-        source = re.sub(r"(?m)^\s*#.*$", "", source)  # without comment lines
+        source = self._script_text()
         found = LOCAL_RANK_OPTION.search(source)
         return found[1] if found and "LOCAL_RANK" not in source else ""
+
+    def _script_text(self) -> str:
+        """Return a script's text without comment lines; nothing for a module or a folder."""
+        if self.is_module or os.path.isdir(self.name):
+            return ""
+        return re.sub(r"(?m)^\s*#.*$", "", Path(self.name).read_text(errors="replace"))
+
+    def _stand_in_for_ccl_bindings(self) -> None:
+        """Let the script import Intel's bindings, which it does only to register "ccl".
+
+        DeepSpeed would take the module as a sign that it can compile against oneCCL.
+        """
+        source = self._script_text()
+        for name in () if "deepspeed" in source else CCL_BINDINGS:
+            if name in source and not _finds_module(name):
+                sys.modules[name] = importlib.util.module_from_spec(ModuleSpec(name, None))
 
     def run(self) -> None:
         """Run the program as `python` would."""
@@ -119,6 +136,7 @@ class UserProgram(NamedTuple):
         # Never restored: threads and exit functions may pickle the program's classes.
         sys.modules.update(__main__=main, __mp_main__=main)
         sys.argv = [self.name, *self.arguments]
+        self._stand_in_for_ccl_bindings()
         try:
             if self.is_module:
                 sys.argv[0] = "-m"
@@ -132,6 +150,8 @@ class UserProgram(NamedTuple):
                     "The program asks for a GPU, and PyTorch finds none: put --cuda-as-cpu before "
                     "the program."
                 )
+            if isinstance(error, ModuleNotFoundError) and error.name in CCL_BINDINGS:
+                error.add_note('Delete this import: hpcai serves the backend "ccl" without it.')
             raise
 
 
@@ -170,9 +190,8 @@ def set_variables(world: Communicator) -> None:
     local_size = len(layout.nodes[node])
     address = start.reachable_address(world)
     address, port = world.on_root(lambda: (address, _free_port(address)))
-    rank_values = (world.rank, world.size, local_rank, local_size)
+    start.set_rank_variables(world.rank, world.size, local_rank, local_size)
     variables = {
-        **dict(zip(start.RANK_VARIABLES, rank_values, strict=True)),
         "GROUP_RANK": node,
         "GROUP_WORLD_SIZE": len(layout.nodes),
         "ROLE_RANK": world.rank,
@@ -186,6 +205,9 @@ def set_variables(world: Communicator) -> None:
     if launch().name != "srun":
         variables["TORCHELASTIC_RUN_ID"] = "none"
     os.environ.update({name: str(setting) for name, setting in variables.items()})
+    # DeepSpeed leaves 66 MiB for each rank and port, and each job gets another port.
+    leftover = f"/dev/shm/deepspeed_allreduce_buffer_{os.getuid()}_{address}_{port}_{world.rank}"
+    atexit.register(_remove_at_exit, os.getpid(), leftover)
     for name, setting in TORCHRUN_DEFAULTS.items():
         os.environ.setdefault(name, setting)
     if not backends.has_gpu() and layout.smallest == layout.largest:
@@ -193,6 +215,11 @@ def set_variables(world: Communicator) -> None:
         # rank trains alone.
         os.environ.setdefault("PL_TRAINER_DEVICES", str(local_size))
         os.environ.setdefault("PL_TRAINER_NUM_NODES", str(len(layout.nodes)))
+
+
+def _remove_at_exit(rank_pid: int, path: str) -> None:
+    if os.getpid() == rank_pid:  # not in a forked child
+        Path(path).unlink(missing_ok=True)
 
 
 def _free_port(address: str) -> int:

@@ -32,7 +32,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
-from hpcai.torch import background, ended_groups, ended_peers, versions
+from hpcai.torch import background, debugging, ended_groups, ended_peers, versions
 from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.group import GroupMessages, ProcessGroupHpcai, ready_for_call, waits_limited
 from hpcai.torch.work import seconds
@@ -62,12 +62,17 @@ before_rendezvous: list[Callable[[], object]] = []
 """Functions to call before all ranks meet to make the default group."""
 
 
+@functools.cache
 def register() -> None:
-    """Register the backend, and let `env://` use MPI.
+    """Register the backend, and let `env://` use MPI. This is also the entry point for PyTorch.
 
     Under a launcher, also set RANK_VARIABLES.
     """
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
+    if "CCL" not in dist.Backend._plugins:  # Intel's bindings have not been imported
+        dist.Backend.register_backend("ccl", _create, extended_api=True, devices=["cpu"])
+    # From 2.15 PyTorch attaches its flight recorder to all others, which fails for a Python group.
+    getattr(distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set[str]()).update(["hpcai", "ccl"])
     _rendezvous_handlers["env"] = _rendezvous
     barrier = _monitored_barrier(dist.monitored_barrier)
     dist.monitored_barrier = barrier
@@ -76,7 +81,7 @@ def register() -> None:
         return  # the batch script numbers the ranks in its own way
     if launch().name and "RANK" not in os.environ:
         launched = job.position()
-        _set_rank_variables(launched.rank, launched.size, launched.local_rank, launched.local_size)
+        set_rank_variables(launched.rank, launched.size, launched.local_rank, launched.local_size)
         _exported.append((launched.local_rank, launched.local_size))
         job.first_guest_listeners.append(_correct_variables_of_part)
         _correct_variables_of_part()
@@ -94,9 +99,22 @@ def is_mpi_rank() -> bool:
     return os.environ.get("WORLD_SIZE") in (None, str(launched.size), str(world_size()))
 
 
-def _set_rank_variables(rank: int, size: int, local_rank: int, local_size: int) -> None:
-    values = (rank, size, local_rank, local_size)
-    os.environ.update(zip(RANK_VARIABLES, map(str, values), strict=True))
+def serves_ccl() -> bool:
+    """Return whether the backend "ccl" is hpcai, and not Intel's."""
+    return dist.Backend._plugins["CCL"].creator_fn is _create
+
+
+def set_rank_variables(rank: int, size: int, local_rank: int, local_size: int) -> None:
+    """Set RANK_VARIABLES, and DeepSpeed's LOCAL_SIZE."""
+    os.environ.update(RANK=str(rank), WORLD_SIZE=str(size))
+    _set_local_variables(local_rank, local_size)
+
+
+def _set_local_variables(local_rank: int, local_size: int) -> None:
+    # A LOCAL_SIZE that has another value is the user's own.
+    if os.environ.get("LOCAL_SIZE") in (None, os.environ.get("LOCAL_WORLD_SIZE")):
+        os.environ["LOCAL_SIZE"] = str(local_size)
+    os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(local_size))
 
 
 def _correct_variables_of_part() -> None:
@@ -122,7 +140,7 @@ def all_ranks() -> Communicator:
     if _exported and job.is_part():
         _exported.clear()
         node = world.split_by_node()
-        _set_rank_variables(world.rank, world.size, node.rank, node.size)
+        set_rank_variables(world.rank, world.size, node.rank, node.size)
     elif _exported:
         _correct_local_variables()
     return world
@@ -134,9 +152,7 @@ def _correct_local_variables() -> None:
     local = launched.local_rank, launched.local_size
     if _exported != [local]:
         _exported[:] = [local]
-        os.environ.update(
-            LOCAL_RANK=str(launched.local_rank), LOCAL_WORLD_SIZE=str(launched.local_size)
-        )
+        _set_local_variables(*local)
 
 
 def resolve_timeout(timeout: timedelta) -> timedelta:
@@ -183,6 +199,8 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     group.set_timeout(options.timeout)
     if not members:
         versions.check(world)
+        if world.rank == 0:
+            debugging.warn_of_ignored_switches()
         ended_peers.start_watching()
         # runs before hpcai tells the others that this rank has ended
         atexit.register(background.wait_for_submitted)

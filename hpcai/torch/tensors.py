@@ -1,18 +1,18 @@
 """Views of PyTorch tensors as the numpy arrays that the communicator takes.
 
-Arrays are created from the tensor's address: `tensor.numpy()` would permanently forbid resizing the
-storage, which FSDP does.
+The kernels view plain tensors, and others are viewed by their address. `tensor.numpy()` would
+permanently forbid resizing the storage, which FSDP does.
 """
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
 
 from hpcai.core.xp import Array, bfloat16
+from hpcai.ops import native
 from hpcai.torch.calls import InvalidCall
 
 DTYPES = {
@@ -24,12 +24,16 @@ DTYPES = {
     torch.int32: np.dtype(np.int32),
     torch.int16: np.dtype(np.int16),
     torch.int8: np.dtype(np.int8),
+    torch.uint64: np.dtype(np.uint64),
+    torch.uint32: np.dtype(np.uint32),
+    torch.uint16: np.dtype(np.uint16),
     torch.uint8: np.dtype(np.uint8),
     torch.bool: np.dtype(np.bool_),
     torch.complex64: np.dtype(np.complex64),
     torch.complex128: np.dtype(np.complex128),
+    torch.complex32: np.dtype(np.float16),  # as pairs
 }
-"""The dtypes that PyTorch and numpy both have. Tensors of other dtypes are sent as bytes."""
+"""The dtypes of the tensors' views. Tensors of other dtypes are sent as bytes."""
 
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
 
@@ -40,35 +44,36 @@ No version changes, and inference tensors and leaves that require gradients can 
 """
 
 
+flat_views: Callable[[list[torch.Tensor]], list[Array] | None] = getattr(
+    native.kernels(), "flat_views", lambda tensors: None
+)
+"""Returns `array` of each tensor, or None unless all are plain (kernels/cpu/python/tensors.cpp)."""
+
+
 def array(x: torch.Tensor) -> Array:
     """Return a flat view of a contiguous CPU tensor.
 
-    The array does not keep the tensor's memory alive.
+    Raises: InvalidCall if its storage has been freed.
     """
-    dtype = DTYPES.get(x.dtype)
-    if dtype is None:
-        return _array_at(x.data_ptr(), x.numel() * x.element_size(), DTYPES[torch.uint8])
-    return _array_at(x.data_ptr(), x.numel(), dtype)
-
-
-@functools.lru_cache(maxsize=4096)
-def _array_at(address: int, count: int, dtype: np.dtype) -> Array:
-    """Return the array at this address.
-
-    It is cached, since training reduces the same gradients in every step.
-    """
-    if not count:
-        return np.empty(0, dtype)
-    return np.asarray(_RawBytes(address, count * dtype.itemsize)).view(dtype)
+    if views := flat_views([x]):
+        return views[0]
+    dtype = DTYPES.get(x.dtype, DTYPES[torch.uint8])
+    return np.asarray(_RawBytes(x)).view(dtype) if x.numel() else np.empty(0, dtype)
 
 
 class _RawBytes:
-    """Bytes at an address, with numpy's array interface."""
+    """The bytes of a tensor, with numpy's array interface."""
 
-    def __init__(self, address: int, nbytes: int):
+    def __init__(self, x: torch.Tensor):
+        if not x.data_ptr():
+            raise InvalidCall(
+                f"expected a tensor with memory for its shape {tuple(x.shape)}, got one without; "
+                "resize its storage first"
+            )
+        self.tensor = x
         self.__array_interface__ = {
-            "data": (address, False),
-            "shape": (nbytes,),
+            "data": (x.data_ptr(), False),
+            "shape": (x.nbytes,),
             "typestr": "|u1",
             "version": 3,
         }
@@ -128,12 +133,6 @@ def overwrite(x: torch.Tensor, values: torch.Tensor) -> None:
         target.copy_(values)
 
 
-def assign(x: torch.Tensor, values: torch.Tensor) -> None:
-    """As `overwrite`, but increase the version of `x`. For the calls in which Gloo does so."""
-    overwrite(x, values)
-    torch.autograd.graph.increment_version(x)
-
-
 def is_viewable(x: torch.Tensor) -> bool:
     """Return whether `array(x)` has the elements of `x`, so that a collective can work in place."""
     is_plain = type(x) is torch.Tensor or not _is_wrapper(x)
@@ -155,11 +154,6 @@ def from_real(values: Array, like: torch.Tensor) -> torch.Tensor:
     """Return a tensor in an array's memory; a complex one of its pairs if `like` is complex."""
     x = torch.from_numpy(values)
     return torch.view_as_complex(x) if like.is_complex() else x
-
-
-def overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
-    """Return whether two viewable tensors have bytes in common."""
-    return x.data_ptr() < y.data_ptr() + y.nbytes and y.data_ptr() < x.data_ptr() + x.nbytes
 
 
 def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -229,8 +223,10 @@ def single_tensor(tensors: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tenso
     # PyTorch itself passes a list, so the faster check for that comes first.
     if type(tensors) is not list and isinstance(tensors, torch.Tensor):
         return tensors
-    if len(tensors) != 1:
+    try:
+        (x,) = tensors
+    except ValueError:
         raise InvalidCall(
             f"expected one tensor on each rank, got a list of {len(tensors)}: make a call for each"
-        )
-    return tensors[0]
+        ) from None
+    return x

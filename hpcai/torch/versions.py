@@ -20,7 +20,7 @@ from hpcai.core import log
 from hpcai.errors import LaunchError
 
 OLDEST = (2, 6)
-NEWEST = (2, 14)
+NEWEST = (2, 15)
 """The oldest and the newest version that are tested."""
 
 CALLED_BY_TORCH_2_6 = (

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import bisect
 import functools
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import Any
 
@@ -13,17 +14,17 @@ import torch
 from torch.distributed import Work
 
 from hpcai.comm import NAP_S, tagged
+from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankMismatch, StallError
+from hpcai.ops import native
 from hpcai.torch import progress
 from hpcai.torch.calls import InvalidCall
 from hpcai.torch.tensors import (
     array,
     contiguous,
-    empty,
     is_viewable,
     overwrite,
     require_rank,
-    unwrapped,
 )
 
 EAGER_BYTES = 1 << 13
@@ -31,8 +32,6 @@ EAGER_BYTES = 1 << 13
 
 CANCEL_S = 0.1
 """How long the cancellation of a receive waits for another thread that polls it."""
-
-_NOTHING = empty([0], torch.uint8)
 
 
 class WaitTimeout(StallError):
@@ -197,10 +196,17 @@ class MessageWork(CompletedWork):
         progress.in_flight.pop(self, None)
 
 
-TO_ALL = tagged.TO_ALL
-
-MAX_COMPARED_RANKS = 8
-"""In a group of up to so many ranks, an exchange sends its empty parts too, to find mismatches."""
+def _apart_from(inputs: dict[int, Array], outputs: Iterable[Array]) -> dict[int, Array]:
+    """Return the inputs, with a copy of each that overlaps an output."""
+    written = sorted((native.address(x), x.nbytes) for x in outputs)
+    apart = dict(inputs)
+    for rank, x in inputs.items():
+        start = native.address(x)
+        # Outputs do not overlap each other, so only the last that starts before the end counts.
+        index = bisect.bisect_left(written, (start + x.nbytes, 0)) - 1
+        if index >= 0 and sum(written[index]) > start:
+            apart[rank] = x.copy()
+    return apart
 
 
 class PointToPoint:
@@ -247,49 +253,30 @@ class PointToPoint:
         message.receiver = self
         return self._track(message)
 
-    def exchange(self, outputs: dict[int, torch.Tensor], inputs: dict[int, torch.Tensor]) -> None:
-        """Receive and send tensors by rank. All ranks call it."""
-        rank = self.transport.rank
-        outputs = {
-            other: x if is_viewable(x) else unwrapped(x)
-            for other, x in outputs.items()
-            if self.sends(x.numel())
-        }
-        inputs = {
-            other: x if is_viewable(x) else contiguous(x)
-            for other, x in inputs.items()
-            if self.sends(x.numel())
-        }
-        written = {x.untyped_storage()._cdata for x in outputs.values()}
-        for other, x in inputs.items():
-            if x.untyped_storage()._cdata in written:
-                inputs[other] = x.detach().clone()
-        own_output = outputs.pop(rank, _NOTHING)
-        own_input = inputs.pop(rank, _NOTHING)
-        if own_output.numel() != own_input.numel():
-            raise InvalidCall(
-                f"invalid tensor size: expected {tuple(own_input.shape)} from this rank itself, "
-                f"got {tuple(own_output.shape)}"
-            )
-        self._enter()
-        self._exchanges += 1
-        self._transfer(outputs, inputs)
-        if own_input.numel():
-            overwrite(own_output, own_input.detach())
+    def exchange(
+        self, outputs: dict[int, Array], inputs: dict[int, Array], is_compared: bool = False
+    ) -> None:
+        """Receive and send flat arrays by rank, without handles and without the polling thread.
 
-    def _transfer(self, outputs: dict[int, torch.Tensor], inputs: dict[int, torch.Tensor]) -> None:
-        """Send and receive an exchange's parts, without handles and without the polling thread."""
+        This rank's own output, if it has one, is as long as its own input.
+
+        is_compared: whether the ranks have checked that both sides know of each message. Otherwise
+        all ranks must call this, even those without messages.
+        """
         transport = self.transport
-        tag = self._mpi_tag(None)
-        buffers = {other: x if is_viewable(x) else contiguous(x) for other, x in outputs.items()}
-        self._in_use.append((buffers, inputs))
-        requests = [
-            tagged.receive(transport, array(x), other, tag, exact=True)
-            for other, x in buffers.items()
-        ]
-        for other in sorted(inputs, key=lambda other: other < transport.rank):  # not all to 0 first
-            requests.append(tagged.send(transport, array(inputs[other]), other, tag))
-        self.balance += len(inputs) - len(outputs)
+        rank = transport.rank
+        inputs = _apart_from(inputs, outputs.values())
+        own = inputs.pop(rank, None)
+        tag = tagged.TO_ALL if is_compared else self._exchange_tag()
+        self._in_use.append((outputs, inputs))
+        # Sends come first, as in `Builder.send`. Not all ranks begin with rank 0.
+        receivers = sorted(inputs, key=lambda other: other < rank)
+        senders = [other for other in outputs if other != rank]
+        requests = [tagged.send(transport, inputs[other], other, tag) for other in receivers]
+        requests += [tagged.receive(transport, outputs[other], other, tag) for other in senders]
+        self.balance += len(receivers) - len(senders)
+        if own is not None:
+            outputs[rank][:] = own
         mismatch = None
         for request in requests:
             try:
@@ -299,13 +286,6 @@ class PointToPoint:
         self._in_use.pop()
         if mismatch:
             raise mismatch
-        for other, x in outputs.items():
-            if buffers[other] is not x:
-                overwrite(x, buffers[other])
-
-    def sends(self, length: int) -> bool:
-        """Return whether an exchange sends a part of this length."""
-        return length > 0 or self.transport.size <= MAX_COMPARED_RANKS
 
     def cancel_receives(self) -> None:
         """Withdraw the receives that no message has matched."""
@@ -322,19 +302,23 @@ class PointToPoint:
         """The number of tags that are sent as they are: nearly half of MPI's."""
         return tagged.max_tag(self.transport) // 17 * 8
 
-    def _mpi_tag(self, tag: int | None) -> int:
-        """Return the MPI tag for a PyTorch tag; for None, that of the present exchange.
+    def _exchange_tag(self) -> int:
+        """Return the MPI tag for the next of the exchanges that all ranks call.
 
-        PyTorch has more tags than MPI, so the higher ones share as many again. Exchanges take
-        turns with the rest, lest one get a message that its receiver did not expect in another.
+        They take turns with the tags that `_mpi_tag` leaves, lest one get a message that its
+        receiver did not expect in another.
+        """
+        self._exchanges += 1
+        return 2 * self._direct_tags + self._exchanges % (self._direct_tags // 8)
+
+    def _mpi_tag(self, tag: int) -> int:
+        """Return the MPI tag for a PyTorch tag.
+
+        PyTorch has more tags than MPI, so the higher ones share as many again.
 
         Raises: InvalidCall for a negative tag, and for one that shares its number with another that
             this rank has used.
         """
-        if tag is None and self.sends(0):  # no message can be left behind
-            return TO_ALL
-        if tag is None:
-            return 2 * self._direct_tags + self._exchanges % (self._direct_tags // 8)
         if tag < 0:
             raise InvalidCall(f"Tag must be nonnegative, got {tag}")
         if tag < self._direct_tags:

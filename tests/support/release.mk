@@ -2,14 +2,14 @@
 GCC_9 := $(abspath build/gcc-9)/bin/x86_64-conda-linux-gnu-g++
 MINUTES ?= 30
 SEED ?= 0
-TORCH ?= 2.6.0 2.14.1
+TORCH ?= 2.6.0 2.15.0
 COMPILERS ?= $(GCC_9) clang++
 FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and collectives, each way
 KILLS ?= 1000
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
 PARTS := long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories \
-    torch-versions torch-suite oracle-test big fuzz fuzz-inputs dist
+    torch-versions torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist
 OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
@@ -116,20 +116,25 @@ gpu-histories: $(VENV)/dev-$(MPI)
 	python -m tests.support.histories --first $(SEED) --count 1000 --plant
 	mpirun -n 4 python -m tests.support.histories --first $(SEED) --count 100
 
-# The backend under other versions of PyTorch (TORCH="2.6.0 2.14.1"), each installed into build/.
+# The backend under other versions of PyTorch (TORCH="2.6.0 2.15.0"), each installed into build/.
 torch-versions: $(VENV)/dev-$(MPI)
 	for version in $(TORCH); do \
 	    folder=$(abspath build)/torch-$$version && packages=$$folder/lib/python$$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])'); \
 	    test -d $$packages/site-packages/torch || \
 	        micromamba create -qy --no-pyc -p $$folder -c conda-forge "pytorch=$$version=cpu_generic*" python=$${packages##*python} 2>/dev/null || \
 	        pip install -q --no-compile --target $$packages/site-packages torch==$$version || exit 1; \
-	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q -m "" $(patsubst %,tests/torch/test_%.py,group training hooks like_gloo) || exit 1; \
+	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q -m "" $(patsubst %,tests/torch/test_%.py,group training hooks like_gloo collectives batch_norm) || exit 1; \
 	done
 
 # PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch).
 torch-suite: $(VENV)/dev-$(MPI)
 	pip install -q torch==2.13.0 expecttest
 	python -m tests.torch.suite --ranks $(RANKS)
+
+# DeepSpeed's ZeRO and tensor-parallel inference, against Gloo. It compiles a kernel, which takes two minutes.
+deepspeed-test: $(VENV)/frameworks
+	pip install -q deepspeed ninja
+	pytest -m "" -q tests/torch/test_deepspeed.py
 
 # Comparisons with scikit-learn, librosa, Opacus, ByzFL, datasets, webdataset and published models.
 oracle-test: $(VENV)/frameworks

@@ -176,13 +176,34 @@ def test_a_program_without_a_process_group_is_told_so(tmp_path):
     assert "--symmetric had no effect" in err
 
 
+FOR_CCL = """
+import oneccl_bindings_for_pytorch
+dist.init_process_group("ccl")
+dist.all_reduce(x := torch.ones(1), group=dist.new_group())
+print("sum", x.item(), dist.get_backend(), type(dist.group.WORLD).__name__, os.environ["LOCAL_SIZE"])
+"""
+
+SWITCHES = {
+    "TORCH_FR_BUFFER_SIZE": "100",
+    "TORCH_DIST_NAN_CHECK": "1",
+    "TORCH_DISTRIBUTED_DEBUG": "DETAIL",
+}
+
+
+def test_a_program_for_ccl_runs_and_ignored_switches_are_named(tmp_path):
+    code, out, err = run_source(2, FOR_CCL, tmp_path, **SWITCHES, TORCH_FR_DUMP_ON_TIMEOUT="0")
+    assert (code, out.count("sum 2.0 ccl ProcessGroupHpcai 2")) == (0, 2), err
+    assert re.findall(r"hpcai.torch: warning: (TORCH\w+)", err) == list(SWITCHES)
+    assert "HPCAI_TIMEOUT_S" in err
+
+
 IMPORTED = """
 from hpcai.comm.launch.launcher import launch
 dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=launch().rank, world_size=2)
 import hpcai.torch
 hpcai.init().barrier()
 dist.destroy_process_group()
-for backend in (None, "mpi", "cpu:hpcai,cuda:nccl", "gloo"):
+for backend in (None, "mpi", "ccl", "cpu:hpcai,cuda:nccl", "gloo"):
     dist.init_process_group(backend)
     if dist.get_rank() == 0:
         print(dist.get_backend(), type(dist.group.WORLD).__name__)
@@ -201,7 +222,9 @@ def test_after_the_import_only_gloo_by_name_runs_over_gloo_and_is_warned_of(tmp_
         HPCAI_RANKS_PER_NODE="1",
     )
     assert code == 0, err
-    ours = [f"{name} ProcessGroupHpcai" for name in ("undefined", "mpi", "cpu:hpcai,cuda:nccl")]
+    ours = [
+        f"{name} ProcessGroupHpcai" for name in ("undefined", "mpi", "ccl", "cpu:hpcai,cuda:nccl")
+    ]
     assert [line for line in out.splitlines() if "ProcessGroup" in line] == [
         *ours,
         "gloo ProcessGroup",

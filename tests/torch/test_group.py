@@ -340,7 +340,7 @@ def test_a_gather_into_one_tensor(world):
     ranks = dist.get_world_size()
     options.rootRank = ranks - 1
     output = torch.empty(2 * ranks if dist.get_rank() == ranks - 1 else 0)
-    world.gather_single(output, torch.full((2,), 1.0 * dist.get_rank()), options)
+    world.gather_single(output, torch.full((2,), 1.0 * dist.get_rank()), options).wait()
     assert output.tolist() == [i // 2 for i in range(len(output))]
 
 

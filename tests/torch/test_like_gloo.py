@@ -345,14 +345,17 @@ def test_a_failed_background_call_is_raised_once_and_later_calls_end(world):
     world.uses_thread = True
     x = torch.ones(2)
     minute = timedelta(minutes=1)
-    failed = dist.all_reduce(x, dist.ReduceOp.BAND, async_op=True)
+    uneven = torch.ones(1 + dist.get_rank())
+    failed = dist.all_reduce(uneven, async_op=True)
     later = dist.all_reduce(x, async_op=True)
-    check_refused(lambda: failed.wait(minute), "BAND")
+    with pytest.raises(RankMismatch):
+        failed.wait(minute)
     assert later.wait(minute)
     dist.barrier()
     assert x.tolist() == [dist.get_world_size()] * 2
-    dist.all_reduce(x, dist.ReduceOp.BAND, async_op=True)
-    check_refused(dist.barrier, "BAND")  # nobody has waited for it
+    dist.all_reduce(uneven, async_op=True)
+    with pytest.raises(RankMismatch):  # nobody has waited for it
+        dist.barrier()
 
 
 @pytest.mark.parametrize("memory", ["staged", "attached", "symmetric"])

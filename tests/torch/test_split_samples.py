@@ -2,6 +2,7 @@
 
 import json
 import runpy
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -90,7 +91,8 @@ def test_the_example_equals_its_serial_run():
 
 @pytest.mark.parametrize("call", ["list", "single", "scatters"])
 def test_a_halo_costs_two_requests_for_each_neighbor(call, monkeypatch):
-    comm = SimpleNamespace(rank=500, size=1024)
+    guard = SimpleNamespace(ident=threading.get_ident())
+    comm = mock.Mock(rank=500, size=1024, shares_memory=False, guard=guard)
     p2p = PointToPoint(comm, lambda: None)
     request = mock.Mock()
     tagged = SimpleNamespace(send=request, receive=request, max_tag=lambda transport: 1 << 20)
@@ -112,7 +114,8 @@ def test_a_halo_costs_two_requests_for_each_neighbor(call, monkeypatch):
 @pytest.mark.mpi
 @pytest.mark.parametrize("compared", [0, 8])
 def test_an_all_to_all_may_overwrite_its_inputs(world, comm, monkeypatch, compared):
-    monkeypatch.setattr("hpcai.torch.work.MAX_COMPARED_RANKS", compared)
+    monkeypatch.setattr("hpcai.torch.collectives.MAX_COMPARED_RANKS", compared)
+    monkeypatch.setattr(world, "_is_small", bool(compared))
     sizes = [70_001 * ((comm.rank + other) % 2) for other in range(comm.size)]
     x = torch.full([sum(sizes)], comm.rank)
     dist.all_to_all_single(x, x, sizes, sizes)

@@ -2,6 +2,7 @@
 nothing hangs.
 """
 
+import importlib.metadata
 import subprocess
 import sys
 from pathlib import Path
@@ -223,10 +224,21 @@ def test_an_estimated_local_size_is_corrected_once(monkeypatch):
     monkeypatch.setattr(start, "launch", lambda: SimpleNamespace(local_rank=1, local_size=3))
     monkeypatch.setattr(start.os, "environ", {})
     start._correct_local_variables()
-    assert start.os.environ == {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "3"}
+    assert start.os.environ == {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "3", "LOCAL_SIZE": "3"}
     start.os.environ["LOCAL_RANK"] = "the program's"
     start._correct_local_variables()
     assert start.os.environ["LOCAL_RANK"] == "the program's"
+
+
+def test_a_local_size_of_the_users_own_stays(monkeypatch):
+    monkeypatch.setattr(start.os, "environ", {"LOCAL_SIZE": "128x128"})
+    start.set_rank_variables(0, 2, 0, 2)
+    assert start.os.environ["LOCAL_SIZE"] == "128x128"
+
+
+def test_pytorchs_entry_points_lead_to_the_backend():
+    found = importlib.metadata.entry_points(group="torch.distributed.backends")
+    assert found["hpcai"].load() is found["ccl"].load() is start.register
 
 
 def test_calls_of_hpcai_follow_those_of_pytorch_on_two_nodes(tmp_path):

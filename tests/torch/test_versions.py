@@ -46,7 +46,7 @@ def test_ranks_may_have_other_builds_but_no_other_releases(monkeypatch):
 def test_versions_outside_the_tested_range_are_named():
     assert [
         bool(versions.untested(version))
-        for version in ("2.5.1", "2.6.0", "2.10.0a0", "2.14.1", "2.15.0.dev1", "3.0")
+        for version in ("2.5.1", "2.6.0", "2.10.0a0", "2.15.1", "2.16.0.dev1", "3.0")
     ] == [
         1,
         0,
@@ -55,4 +55,4 @@ def test_versions_outside_the_tested_range_are_named():
         1,
         1,
     ]
-    assert "PyTorch 2.15.0 is not tested" in versions.untested("2.15.0")
+    assert "PyTorch 2.16.0 is not tested" in versions.untested("2.16.0")

@@ -126,9 +126,10 @@ def to_out(
         operands.store(out, reduce_scatter(comm, whole, op, algorithm).reshape(shape))
     else:
         whole = comm.collective(kind, out, op, root, algorithm)
-    is_plain = type(x) is type(out) is np.ndarray and x is not out and type(op) is str
-    if is_plain and dispatch.native is not None and dispatch.memory is None:
-        dispatch.runner.plan_out(CallRecord(kind, whole, op, root, algorithm).key())
+    are_plain = type(foreign.viewed(x)) is type(foreign.viewed(out)) is np.ndarray
+    has_schedules = dispatch.native is not None and dispatch.memory is None
+    if has_schedules and are_plain and x is not out and type(op) is str:
+        dispatch.runner.plan_out(CallRecord(kind, foreign.viewed(whole), op, root, algorithm).key())
 
 
 def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str) -> Any:

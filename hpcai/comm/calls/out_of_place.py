@@ -14,10 +14,13 @@ from hpcai.comm.calls import operands
 from hpcai.comm.checking import checks
 from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.core.xp import Array
+from hpcai.ops import foreign
 
 
 def source_of(dispatch: Dispatch, kind: str, x: Any) -> Array:
     """Return the input as a numpy array that a schedule can read."""
+    if type(x) is not np.ndarray:
+        x = foreign.viewed(x)
     if type(x) is np.ndarray:
         flags = x.flags
         if flags.c_contiguous and flags.aligned:
@@ -45,9 +48,9 @@ def result_for(
         dtype = source.dtype
     if out is None:
         return np.empty(shape, dtype)
-    view = out
-    is_match = type(out) is np.ndarray and out.shape == shape and out.dtype == dtype
-    if not (is_match and out.flags.carray):
+    view = out if type(out) is np.ndarray else foreign.viewed(out)
+    is_match = type(view) is np.ndarray and view.shape == shape and view.dtype == dtype
+    if not (is_match and view.flags.carray):
         try:
             view = operands.checked_out(kind, out, shape, dtype)
         except operands.PROBLEMS as problem:

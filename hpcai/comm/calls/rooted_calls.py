@@ -56,8 +56,8 @@ def to_root(comm: DeviceComm, kind: str, x: Any, op: Any, root: int, out: Any) -
             total = comm.allreduce(source.copy(), op)
         if is_root:
             result[...] = total
-    elif source is x and (result is out or not is_root):
-        dispatch.allow_repeats(plan, x, out)
+    elif not is_root or (out is not None and (result is out or not result.flags.owndata)):
+        dispatch.allow_repeats(plan, foreign.viewed(x), foreign.viewed(out))
     return as_returned(result, x, out) if is_root else None
 
 

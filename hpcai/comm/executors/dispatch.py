@@ -2,7 +2,7 @@
 
 A call takes one of these ways, and ranks need not agree on the first two:
 
-    fast_path   the kernels make the record of a call on plain numpy arrays, and run it
+    fast_path   the kernels make the record of a call on plain arrays or tensors, and run it
     repeat      the same for a reduce or a gather like an earlier one
     run         an ordinary collective, in shared memory or by the runner's choice of schedule
     run_plan    a schedule that the caller has chosen, for a *phase* such as counts or data
@@ -33,6 +33,7 @@ from hpcai.comm.watchdog.guard import CallGuard, nested_error
 from hpcai.core.environment import host_algorithm
 from hpcai.core.xp import FOLD_CODES, Array, namespace
 from hpcai.errors import RankFailed, RankMismatch, StallError
+from hpcai.ops import foreign
 
 if TYPE_CHECKING:
     from hpcai.comm.algorithms.compressed import CompressedCall
@@ -69,6 +70,8 @@ class Dispatch:
         memory: the memory that all ranks share, or None.
         native: the kernels' object that has the fast path, or None.
         fast_path: fast_path(kind, x, op, root[, out]) returns a status; NOT_HERE if it did nothing.
+        fast_chunk: the same for a vector's reduce-scatter; on success it returns the own chunk.
+        rooted_path: the same for a reduce or a gather; see `allow_repeats`.
         checked_calls: the number of calls that did not take the fast path.
         algorithm: what "auto" stands for in an all-reduce: $HPCAI_ALGORITHM, or "auto".
         device: exchanges GPU arrays, once there have been any (gpu/device.py).
@@ -88,7 +91,7 @@ class Dispatch:
         self.native: Any = None
         self._runner: Runner | None = None
         self._owner = owner
-        self._rooted_path = _no_fast_path
+        self.rooted_path = _no_fast_path
 
     def connect(self, is_whole: bool) -> None:
         """Find the nodes, and attach their memory. Collective; the watchdog may look meanwhile."""
@@ -102,6 +105,7 @@ class Dispatch:
         ranks_are_threads = isinstance(self.transport, ThreadTransport)
         self.guard = CallGuard(self.native, self._owner, ranks_are_threads)
         self.fast_path = _no_fast_path if self.native is None else self.native.try_fast_path
+        self.fast_chunk: Any = _no_fast_path if self.native is None else self.native.try_chunk
 
     @property
     def runner(self) -> Runner:
@@ -273,18 +277,28 @@ class Dispatch:
         if self.size > 1 and not self.guard.thread and (kernels := self.runner.executor.native):
             arguments = (plan.call.kind, x, plan.call.op, plan.call.choice, out)
             kernels.add_rooted(arguments, plan.routine, plan.digest)
-            self._rooted_path = kernels.try_rooted
+            self.rooted_path = kernels.try_rooted
 
     def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
         """Run a reduce or a gather if the kernels have its plan, and return whether they had."""
         try:
-            status = self._rooted_path(kind, x, op, root, out)
+            status = self.rooted_path(kind, x, op, root, out)
         except BaseException as error:
             self.note_interruption(error)
             raise
-        if status and status != node.NOT_HERE:
-            self.fail(status, CallRecord(kind, x, op, root))
-        return not status
+        return not status or self.complete(status, kind, x, op, root, out)
+
+    def complete(self, status: int, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
+        """Finish or fail a call that the fast path has left. False: run it with all checks."""
+        if status == node.NOT_HERE:
+            return False
+        compares_input = out is None or kind in ("reduce_scatter", "reduce", "gather")
+        compared = foreign.viewed(x if compares_input else out)
+        if status == node.FOR_MPI:
+            self.guarded(kind, self.run_mpi, compared, op)
+            return True
+        self.fail(status, CallRecord(kind, compared, op, root))
+        return False
 
     # Failing.
 

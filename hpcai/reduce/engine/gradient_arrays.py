@@ -6,7 +6,6 @@ along a last axis of 2.
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Sequence
 from itertools import chain, compress
@@ -17,7 +16,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.core.text import one_line
-from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
+from hpcai.core.xp import DTYPES, Array, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
 from hpcai.ops.gpu import copy_launches
@@ -52,7 +51,7 @@ class GradientArrays:
     """
 
     def __init__(self, names: list[str], leaves: list[Any]):
-        self.arrays = _torch_views(leaves) or leaves.copy()
+        self.arrays = list(map(foreign.viewed, leaves))
         self.parameter: Any = None
         self._names = names
         self._are_plain_on_gpu = False
@@ -250,23 +249,3 @@ def _jax_copy(leaf: Any) -> Array:
     if isinstance(leaf, sys.modules["jax"].core.Tracer):
         raise TypeError("call mean outside of jax.jit and jax.grad")
     return np.array(leaf, order="C")
-
-
-def _torch_views(leaves: list[Any]) -> list[Any] | None:
-    """Return views of all leaves if all are plain CPU tensors, else None.
-
-    It takes a fraction of the time of DLPack.
-    """
-    if not foreign.is_torch(leaves[0]) or not leaves[0].is_cpu:
-        return None
-    torch = sys.modules["torch"]
-
-    def view(tensor: Any) -> Any:
-        if tensor.dtype is torch.bfloat16 and not tensor.requires_grad:
-            return tensor.view(torch.int16).numpy().view(bfloat16)
-        return tensor.numpy()
-
-    # Under no_grad, numpy() would take a tensor that requires a gradient.
-    with contextlib.suppress(*foreign.EXPORT_ERRORS), torch.enable_grad():
-        return list(map(view, leaves))
-    return None

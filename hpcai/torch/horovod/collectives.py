@@ -92,9 +92,8 @@ def allgather(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     lengths = comm.allreduce(np.array([len(x) for x in tensors]))
     outputs = []
     for x, rows in zip(tensors, lengths.tolist(), strict=True):
-        source = contiguous(x)  # keeps a copy alive, which `array` does not
         outputs.append(x.new_empty((rows, *x.shape[1:])))
-        comm.allgatherv(array(source), out=array(outputs[-1]))
+        comm.allgatherv(array(contiguous(x)), out=array(outputs[-1]))
     return outputs
 
 
@@ -143,6 +142,7 @@ def reducescatter(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) ->
         else:
             options = ReduceScatterOptions()
             options.reduceOp = ReduceOp(REDUCE_OPS[how.op])
+            options.asyncOp = False
             outputs.append(x.new_empty((rows_per_rank, *x.shape[1:])))
             group.reduce_scatter_single(outputs[-1], x, options)
     return outputs

@@ -211,6 +211,7 @@ struct UnevenCall {
     // NOT_HERE if Python must check the counts; COUNTED if it must check `out`, or as `move`.
     int exchange(nb::handle source, nb::handle counts, nb::handle out) {
         if (executor.in_call()) return NESTED;
+        const nb::object result = viewed(out);
         std::int64_t* const sent = numbers + parts + 1;
         if (!read_integers(counts.ptr(), sent, parts)) return NOT_HERE;
         const auto rows = std::int64_t(nb::len(source));
@@ -227,8 +228,8 @@ struct UnevenCall {
         executor.reserve(routine.scratch_bytes);
         const Status status = run(executor, routine, header.second, buffers, {numbers_owner.ptr()});
         if (status != DONE) return status;
-        if (!takes_rows(out.ptr(), source.ptr(), data.rows(numbers))) return COUNTED;
-        return move(source, out);
+        if (!takes_rows(result.ptr(), source.ptr(), data.rows(numbers))) return COUNTED;
+        return move(source, result);
     }
 
     // Move the data after the counts. COUNTED if it is too long for the routine.
@@ -290,6 +291,7 @@ void add_executor(nb::module_& module) {
         .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
              nb::arg().none(), nb::arg(), nb::arg(), nb::keep_alive<1, 7>())
         .def_prop_ro("try_fast_path", &bind_fast_path<E, try_fast_path>)
+        .def_prop_ro("try_chunk", &bind_fast_path<E, try_fast_path, true>)
         .def_prop_ro("try_rooted", &bind_fast_path<E, try_rooted>)
         .def("add_rooted", &add_rooted)
         .def("add_fast_path", &add_fast_path)

@@ -228,6 +228,23 @@ bool takes_rows(PyObject* object, PyObject* source, std::int64_t rows) {
            std::equal(shape + 1, shape + PyArray_NDIM(out), PyArray_DIMS(x) + 1);
 }
 
+bool is_vector(PyObject* x) {
+    return Py_TYPE(x) == &PyArray_Type && PyArray_NDIM(reinterpret_cast<PyArrayObject*>(x)) == 1;
+}
+
+PyObject* own_chunk(PyObject* x, PyObject* vector, int rank, int size) {
+    auto* whole = reinterpret_cast<PyArrayObject*>(vector);
+    const auto [from, to] = chunk(std::size_t(PyArray_DIM(whole, 0)), size, rank);
+    if (x != vector) return PySequence_GetSlice(x, Py_ssize_t(from), Py_ssize_t(to));
+    auto length = npy_intp(to - from);
+    Py_INCREF(PyArray_DESCR(whole));
+    PyObject* const view = PyArray_NewFromDescr(
+        &PyArray_Type, PyArray_DESCR(whole), 1, &length, nullptr,
+        data_of(whole) + from * PyArray_ITEMSIZE(whole), NPY_ARRAY_WRITEABLE, nullptr);
+    if (view) PyArray_SetBaseObject(reinterpret_cast<PyArrayObject*>(view), Py_NewRef(x));
+    return view;
+}
+
 bool read_integers(PyObject* object, std::int64_t* integers, Py_ssize_t length) {
     if (Py_TYPE(object) == &PyArray_Type) {
         auto* x = reinterpret_cast<PyArrayObject*>(object);
@@ -336,6 +353,7 @@ void add_node(nb::module_& module) {
                  new (self) N(rank, size, reinterpret_cast<void*>(slots), timeout_s, crowded);
              })
         .def_prop_ro("try_fast_path", &bind_fast_path<N, try_fast_path>)
+        .def_prop_ro("try_chunk", &bind_fast_path<N, try_fast_path, true>)
         .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
              nb::arg(), nb::arg(), nb::arg(), nb::arg("out") = 0,
              nb::arg("owner_ranks") = std::vector<std::int64_t>(), nb::arg("allows_mpi") = false)

@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <functional>
 
+#include "../python/tensors.hpp"
 #include "node.hpp"
 
 namespace hpcai::cpu {
@@ -60,19 +61,31 @@ bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* 
 std::function<bool(bool)> serving_python(unsigned long main_thread, nanobind::object kept,
                                          nanobind::object progress);
 
+bool is_vector(PyObject* x);
+
+// x[comm.chunk(len(x))], of a contiguous vector or of the tensor that it views.
+PyObject* own_chunk(PyObject* x, PyObject* vector, int rank, int size);
+
 // The method `try_fast_path` of an object. It is bound by hand: nanobind's dispatch takes a
 // noticeable part of a short all-reduce.
-template <class T, Status (*kTry)(T&, PyObject* const*)>
+// kReturnsChunk: for a reduce-scatter in place, whose slicing would take as long in Python.
+template <class T, Status (*kTry)(T&, PyObject* const*), bool kReturnsChunk = false>
 nanobind::object bind_fast_path(nanobind::handle_t<T> owner) {
     const auto call =
         +[](PyObject* self, PyObject* const* arguments, Py_ssize_t count) -> PyObject* {
         if (count != 4 && count != 5)
             return PyErr_Format(PyExc_TypeError, "expected kind, x, op and root, got %zd arguments",
                                 count);
-        PyObject* const all[] = {arguments[0], arguments[1], arguments[2], arguments[3],
-                                 count == 5 ? arguments[4] : Py_None};
         try {
-            return PyLong_FromLong(kTry(*nanobind::inst_ptr<T>(self), all));
+            const nanobind::object x = viewed(arguments[1]);
+            const nanobind::object out = viewed(count == 5 ? arguments[4] : Py_None);
+            PyObject* const all[] = {arguments[0], x.ptr(), arguments[2], arguments[3], out.ptr()};
+            T& runner = *nanobind::inst_ptr<T>(self);
+            const Status status =
+                kReturnsChunk && !is_vector(x.ptr()) ? NOT_HERE : kTry(runner, all);
+            if (kReturnsChunk && status == DONE)
+                return own_chunk(arguments[1], x.ptr(), runner.rank, runner.size);
+            return PyLong_FromLong(status);
         } catch (nanobind::python_error& error) {
             error.restore();
             return nullptr;

@@ -17,6 +17,7 @@
 #include "../fold/copy.hpp"
 #include "deadline.hpp"
 #include "signature.hpp"
+#include "tensors.hpp"
 #include "../base/float_mode.hpp"
 #include "../fold/fold.hpp"
 #include "../layers/fused.hpp"
@@ -248,6 +249,8 @@ NB_MODULE(_native, m) {
     add_executor(m);
     add_fused(m);
     add_nests(m);
+    add_tensors(m);
+    add_process_group(m);
     m.def("lanes", &simd_name);
     m.def("tables", &tables);
     add_codec(m, "encode_wire", &encode_wire);

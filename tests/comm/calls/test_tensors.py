@@ -6,12 +6,15 @@ import warnings
 import numpy as np
 import pytest
 
+import hpcai
 from hpcai.comm import threads
 from hpcai.comm.calls import operands
 from hpcai.comm.checking import checks
 from hpcai.core.xp import bfloat16, to_host
-from hpcai.ops import foreign
+from hpcai.errors import RankMismatch
+from hpcai.ops import foreign, native
 from tests.support import command, device
+from tests.support.call_counts import warm_calls
 from tests.support.comm.tensors import CALLS, IN_PLACE, READING, WITH_OUT
 
 LIBRARIES = ("torch", "jax", "cupy")
@@ -137,6 +140,64 @@ def test_changes_of_a_chunk_reach_allgather_or_there_is_a_warning():
         threads.alone().reduce_scatter(torch.ones(2, 3).T)
     with pytest.warns(UserWarning, match=r"pass x.reshape\(1\) to both"):
         threads.run(2, lambda comm: comm.reduce_scatter(torch.tensor(1.0)))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.slow
+@pytest.mark.skipif(not native.is_native(), reason="needs the kernels")
+def test_a_repeated_call_on_tensors_goes_the_way_of_numpy_arrays(comm):
+    torch = pytest.importorskip("torch")
+    size = comm.size
+    reducer = {np.ndarray: hpcai.GradientReducer(comm), torch.Tensor: hpcai.GradientReducer(comm)}
+    calls = {
+        "allreduce": lambda x, out: comm.allreduce(x),
+        "allreduce with out": lambda x, out: comm.allreduce(x, out=out),
+        "broadcast": lambda x, out: comm.broadcast(x),
+        "allgather": lambda x, out: comm.allgather(x[0], out),
+        "reduce_scatter": lambda x, out: comm.reduce_scatter(x.reshape(-1)),
+        "reduce_scatter with out": lambda x, out: comm.reduce_scatter(x, out=out[0]),
+        "alltoall": lambda x, out: comm.alltoall(x, out),
+        "reduce": lambda x, out: comm.reduce(x, out=out),
+        "gather": lambda x, out: comm.gather(x[0], out=out),
+        "scatter": lambda x, out: comm.scatter(x, out=out[0]),
+        "alltoallv": lambda x, out: comm.alltoallv(x, [1] * size, out=out),
+        "mean": lambda x, out: reducer[type(x)].mean([*x, *out]),
+    }
+    extra = {}
+    for name, call in calls.items():
+        arrays = [np.full((size, 8), comm.rank, np.float32) for _ in range(2)]
+        tensors = [torch.tensor(x) for x in arrays]
+        extra[name] = warm_calls(call, *tensors) - warm_calls(call, *arrays)
+        if name != "reduce_scatter":  # which leaves the rest undefined
+            assert all(map(is_same, tensors, arrays)), name
+    assert {name: count for name, count in extra.items() if count > 10} == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("per_node", ["1", "2"])
+def test_a_repeated_call_reads_its_tensor_anew(monkeypatch, per_node):
+    torch = pytest.importorskip("torch")
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
+
+    def program(comm):
+        x = torch.ones(4)
+        for length in (4, 4, 50_000, 4):
+            assert comm.allreduce(x.resize_(length).fill_(1)).tolist() == [2] * length
+        hpcai.GradientReducer(comm).mean([x])
+        x.untyped_storage().resize_(64)  # which `Tensor.numpy` would forbid
+        with pytest.raises(RankMismatch, match=r"float32\[4\].*float32\[2, 2\]"):
+            comm.allreduce(x.view(2, 2) if comm.rank else x)
+        for refused in (torch._neg_view(x), torch.nn.Parameter(x)):
+            with pytest.raises(TypeError, match="negation|requires a gradient"):
+                comm.allreduce(refused)
+        with torch.no_grad():
+            comm.allreduce(torch.nn.Parameter(x)[::2])
+        assert x.tolist() == [4, 2, 4, 2]
+        x.untyped_storage().resize_(0)
+        with pytest.raises(TypeError, match="storage"):
+            comm.allreduce(x)
+
+    threads.run(2, program)
 
 
 def test_a_strided_receive_is_written_once():

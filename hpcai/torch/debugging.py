@@ -1,0 +1,37 @@
+"""Warns of PyTorch's debugging switches, which do not see a process group written in Python."""
+
+from __future__ import annotations
+
+import functools
+import os
+
+import torch.distributed as dist
+
+from hpcai.core import log
+
+FOR_HANGS = (
+    "to find a hang, set HPCAI_TIMEOUT_S=60: hpcai then names the late rank and the line that it "
+    "is running"
+)
+
+SWITCHES = {
+    "TORCH_FR_BUFFER_SIZE": FOR_HANGS,
+    "TORCH_FR_DUMP_ON_TIMEOUT": FOR_HANGS,
+    "TORCH_NCCL_TRACE_BUFFER_SIZE": FOR_HANGS,
+    "TORCH_DIST_NAN_CHECK": "to use it, run the program with hpcai torch --backend gloo",
+}
+"""Each variable that the backend ignores, and what to do instead."""
+
+
+@functools.cache
+def warn_of_ignored_switches() -> None:
+    """Warn of each that is set, once."""
+    for name, advice in SWITCHES.items():
+        if os.environ.get(name, "0") not in ("", "0"):
+            log.warn(f"{name} has no effect on hpcai's groups; {advice}", "hpcai.torch")
+    if dist.get_debug_level() == dist.DebugLevel.DETAIL:
+        log.warn(
+            "TORCH_DISTRIBUTED_DEBUG=DETAIL adds no checks to hpcai's groups, which always compare "
+            f"the ranks' calls; {FOR_HANGS}",
+            "hpcai.torch",
+        )
