@@ -505,6 +505,16 @@ class Communicator:
             return self._checked(status, kind, x, op, root, algorithm, out)
         return x if out is None else out
 
+    def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
+        """Internal: run a collective if the kernels need no checks in Python, and say whether."""
+        path = self.dispatch.rooted_path if kind in ("reduce", "gather") else self._fast_path
+        try:
+            status = path(kind, x, op, root, out)
+        except BaseException as error:
+            self.dispatch.note_interruption(error)
+            raise
+        return not status or self.dispatch.complete(status, kind, x, op, root, out)
+
     def _checked(
         self, status: int, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any
     ) -> T:
@@ -703,7 +713,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.reduce(np.arange(3), root=1))
         [None, array([0, 2, 4])]
         """
-        if self.dispatch.repeat("reduce", x, op, root, out):
+        if self.repeat("reduce", x, op, root, out):
             return out if self.rank == root else None
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             if problem := checks.root_problem("reduce", root, self.size):
@@ -729,7 +739,7 @@ class Communicator:
         Raises: as `reduce`.
         Cost: the root receives one message from each node, or fewer if they would be short.
         """
-        if self.dispatch.repeat("gather", x, "", root, out):
+        if self.repeat("gather", x, "", root, out):
             return out if self.rank == root else None
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             return self.gather_object(x, root)

@@ -14,9 +14,35 @@ from typing import Any
 import torch
 from torch.distributed import Work
 
-from hpcai.comm import Communicator, background
-from hpcai.torch.calls import refusals_as_invalid_call
-from hpcai.torch.work import CompletedWork, seconds, wait_at_most
+from hpcai.comm import Background, Communicator, background
+from hpcai.torch.calls import CompletedWork, refusals_as_invalid_call
+from hpcai.torch.work import seconds, wait_at_most
+
+
+class OrderedFuture(torch.futures.Future):
+    """The future of a background call. Its callbacks take their turn when they are added.
+
+    A callback may make collectives. If it ran as soon as the call has ended, these would come
+    before later calls on one rank, and after them on another.
+    """
+
+    def __init__(self, executor: Background):
+        super().__init__()
+        self._executor = executor
+
+    def then(self, callback: Callable[[Any], Any]) -> Any:
+        """Return the future of `callback(self)`, which runs after the calls started so far."""
+        is_caller = background.outstanding.get(threading.current_thread()) is self._executor
+        if not is_caller or self._executor.idle():
+            return super().then(callback)
+        turn: torch.futures.Future = torch.futures.Future()
+        result = turn.then(lambda _: callback(self))
+        self._executor.submit(lambda: turn.set_result(None))
+        return result
+
+    def add_done_callback(self, callback: Callable[[Any], Any]) -> None:
+        """As `then`, without a result. PyTorch logs the callback's error."""
+        self.then(callback).add_done_callback(lambda result: result.wait())
 
 
 class BackgroundWork(Work):
@@ -81,7 +107,7 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
         call()
         return CompletedWork(tensors)
     executor = background.of_this_thread()
-    future: torch.futures.Future = torch.futures.Future()
+    future = OrderedFuture(executor)
 
     def run() -> None:
         """Complete the future.
@@ -108,3 +134,17 @@ def wait_for_submitted() -> None:
     """
     if threading.current_thread() in background.outstanding:
         background.of_this_thread().settle()
+
+
+def caller() -> threading.Thread:
+    """Return this thread; on a background thread, the one whose calls it runs."""
+    return background.acting_for(threading.current_thread())
+
+
+def wait_for_other_thread(thread: threading.Thread) -> None:
+    """Wait for the calls that a thread has submitted, unless this one runs them.
+
+    Raises: the error of a failed call.
+    """
+    if thread is not caller():
+        background.settle_submitted(thread)

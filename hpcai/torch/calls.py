@@ -1,19 +1,23 @@
-"""Wraps each call of the process group: exception classes as in PyTorch, and profiler events."""
+"""Wraps each call of the process group: PyTorch's exception classes, profiler events, handles."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
 from typing import Any, TypeVar, cast
 
 import torch
 from torch.autograd import profiler
-from torch.distributed import distributed_c10d
+from torch.distributed import Work, distributed_c10d
 
 from hpcai.errors import UsageError
 
 Method = TypeVar("Method", bound=Callable[..., Any])
+
+_OF_TORCH = vars(distributed_c10d)
 
 
 class InvalidCall(UsageError, RuntimeError, ValueError):
@@ -21,6 +25,43 @@ class InvalidCall(UsageError, RuntimeError, ValueError):
 
     Gloo raises a RuntimeError or a ValueError, depending on the call.
     """
+
+
+class CompletedWork(Work):
+    """A finished call. Its future holds the tensors, as DistributedDataParallel expects."""
+
+    def __init__(self, tensors: Any = ()):
+        super().__init__()
+        self._tensors = tensors
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """Return True at once."""
+        return True
+
+    def is_completed(self) -> bool:
+        """Return True."""
+        return True
+
+    def is_success(self) -> bool:
+        """Return True: a call that fails raises its error at once."""
+        return True
+
+    def exception(self) -> None:
+        """Return None: a call that fails raises its error at once."""
+
+    def result(self) -> Any:
+        """Return the tensors that the call wrote."""
+        return self._tensors
+
+    def get_future(self) -> torch.futures.Future:
+        """Return a completed future of the tensors."""
+        future: torch.futures.Future = torch.futures.Future()
+        future.set_result(self._tensors)
+        return future
+
+
+COMPLETED = CompletedWork()
+"""The handle of a blocking call, whose tensors nobody requests."""
 
 
 @contextlib.contextmanager
@@ -63,15 +104,21 @@ def backend_call(
         def wrapper(group: Any, *args: Any, **kwargs: Any) -> Any:
             """Call the method, with profiler events only while the profiler runs."""
             try:  # not a context manager, which would cost a microsecond
-                if not profiler._is_profiler_enabled:
-                    if kind and group.run_even(kind, args):
-                        return group.completed
-                    return method(group, *args, **kwargs)
-                inputs = () if input_at is None else args[input_at : input_at + 1]
-                with profiled(group, operator, collective, inputs):
-                    return method(group, *args, **kwargs)
+                if profiler._is_profiler_enabled:
+                    inputs = () if input_at is None else args[input_at : input_at + 1]
+                    with profiled(group, operator, collective, inputs):
+                        work = method(group, *args, **kwargs)
+                elif kind and group.run_even(kind, args):
+                    work = COMPLETED
+                else:
+                    work = method(group, *args, **kwargs)
             except UsageError as error:
                 raise _as_invalid_call(error) from error.__cause__
+            # Only other callers than torch.distributed may ask a blocking call for its outputs.
+            if work is not COMPLETED or sys._getframe(1).f_globals is _OF_TORCH:
+                return work
+            outputs = args[0] if args and input_at is not None else []
+            return CompletedWork([outputs] if isinstance(outputs, torch.Tensor) else outputs)
 
         return wrapper
 

@@ -140,7 +140,7 @@ def alltoall_rows(
             f"{received[comm.rank]}"
         )
     if comm.size <= MAX_COMPARED_RANKS or comm.shares_memory:
-        uneven(comm, x, sent, output, received)
+        uneven(comm, *_as_bytes(x, sent), *_as_bytes(output, received))
     else:
         p2p.exchange(_cut(output, received), _cut(x, sent))
 
@@ -153,14 +153,20 @@ def scatter(
         p2p.exchange(_not_empty(outputs, first_rank=root), _not_empty(inputs))
         return
     nothing = [outputs[0][:0]] * comm.size
-    exchange(comm, nothing[:root] + outputs + nothing[root + 1 :], inputs or nothing, p2p)
+    exchange(
+        comm, nothing[:root] + outputs + nothing[root + 1 :], inputs or nothing, p2p, as_bytes=False
+    )
 
 
-def exchange(comm: Communicator, outputs: Arrays, inputs: Arrays, p2p: PointToPoint) -> None:
+def exchange(
+    comm: Communicator, outputs: Arrays, inputs: Arrays, p2p: PointToPoint, as_bytes: bool = True
+) -> None:
     """Send each rank an input, and receive an output from each, of any sizes.
 
     In a small group the *heads* of all parts travel in one collective, which compares their sizes.
     The rest of a long part is a message, which needs no copy.
+
+    as_bytes: whether the ranks' dtypes may differ, as for `_as_bytes`.
     """
     if comm.size > MAX_COMPARED_RANKS:
         p2p.exchange(_not_empty(outputs), _not_empty(inputs))
@@ -170,7 +176,11 @@ def exchange(comm: Communicator, outputs: Arrays, inputs: Arrays, p2p: PointToPo
     sent = [x.size for x in sent_heads]
     received = [x.size for x in heads]
     joined = np.empty(sum(received), outputs[0].dtype)
-    uneven(comm, np.concatenate(sent_heads), sent, joined, received)
+    x = np.concatenate(sent_heads)
+    if as_bytes:
+        uneven(comm, *_as_bytes(x, sent), *_as_bytes(joined, received))
+    else:
+        uneven(comm, x, sent, joined, received)
     if HEAD_ELEMENTS in sent or HEAD_ELEMENTS in received:
         p2p.exchange(_tails(outputs), _tails(inputs), is_compared=True)
     _split_into(heads, joined)
@@ -189,13 +199,19 @@ def uneven(
         else:
             _, counts = comm.alltoallv(x, sent, out=out, return_counts=True)
     except ValueError as error:  # `out` does not fit; the other ranks raise RankMismatch
-        raise RankMismatch(
-            f"invalid tensor size: expected the sizes {sizes}, got another total: {error}"
-        ) from None
+        raise _size_mismatch(out, sizes, f"another total: {error}") from None
     if counts.tolist() != sizes:
-        raise RankMismatch(
-            f"invalid tensor size: expected the sizes {sizes}, got {counts.tolist()}"
-        )
+        raise _size_mismatch(out, sizes, str(counts.tolist()))
+
+
+def _size_mismatch(out: Array, sizes: list[int], got: str) -> RankMismatch:
+    unit = "bytes" if out.itemsize == 1 else "elements"
+    return RankMismatch(f"invalid tensor size: expected, in {unit}, the parts {sizes}, got {got}")
+
+
+def _as_bytes(x: Array, sizes: list[int]) -> tuple[Array, list[int]]:
+    """Return an operand of an all-to-all, in which a rank without parts may pass any dtype."""
+    return x.view(np.uint8), [size * x.itemsize for size in sizes]
 
 
 def _split_into(parts: Arrays, whole: Array) -> None:

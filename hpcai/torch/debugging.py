@@ -18,6 +18,8 @@ SWITCHES = {
     "TORCH_FR_BUFFER_SIZE": FOR_HANGS,
     "TORCH_FR_DUMP_ON_TIMEOUT": FOR_HANGS,
     "TORCH_NCCL_TRACE_BUFFER_SIZE": FOR_HANGS,
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": FOR_HANGS,
+    "TORCH_NCCL_DESYNC_DEBUG": FOR_HANGS,
     "TORCH_DIST_NAN_CHECK": "to use it, run the program with hpcai torch --backend gloo",
 }
 """Each variable that the backend ignores, and what to do instead."""

@@ -29,7 +29,13 @@ from hpcai.core.text import counted, short_repr
 from hpcai.ops import native
 from hpcai.torch import background, collectives, ddp, ended_groups, progress, reductions, versions
 from hpcai.torch.barrier import monitored_barrier
-from hpcai.torch.calls import InvalidCall, backend_call, refusals_as_invalid_call
+from hpcai.torch.calls import (
+    COMPLETED,
+    CompletedWork,
+    InvalidCall,
+    backend_call,
+    refusals_as_invalid_call,
+)
 from hpcai.torch.reductions import operation
 from hpcai.torch.tensors import (
     array,
@@ -44,7 +50,7 @@ from hpcai.torch.tensors import (
     single_tensor,
     unwrapped,
 )
-from hpcai.torch.work import COMPLETED, CompletedWork, PointToPoint, seconds
+from hpcai.torch.work import PointToPoint, seconds
 
 CALLED_BY_TORCH = (
     "allreduce",
@@ -148,6 +154,7 @@ def ready_for_call(comm: Communicator) -> Communicator:
     """Return the communicator, ready for a call from this thread."""
     if outstanding:
         background.wait_for_submitted()
+        background.wait_for_other_thread(comm.guard.owner)
     if comm.guard.ident != threading.get_ident():
         comm.guard.hand_over()
     return comm
@@ -247,8 +254,6 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         uses_thread: whether a background thread runs collectives while the program computes.
     """
 
-    completed = COMPLETED
-
     def __init__(
         self, comm: Communicator, store: Any, owns: bool, messages: GroupMessages | None = None
     ):
@@ -272,7 +277,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             place = (comm.rank, comm.size)
             exchange = functools.partial(collectives.uneven, comm)
             self.run_even = functools.partial(
-                kernels.run_even, comm.dispatch, reductions.NAMES, increment_version, *place
+                kernels.run_even, comm.repeat, reductions.NAMES, increment_version, *place
             )
             self._run_uneven = functools.partial(kernels.run_uneven, exchange, comm.guard, *place)
 
@@ -282,6 +287,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         Across nodes the call overlaps with computation.
         """
         if self.uses_thread:
+            if self.comm.guard.owner is not background.caller():
+                self.enter()  # so that the next thread's call follows this one
             return background.start(call, tensors)
         call()
         return CompletedWork(tensors)
@@ -305,7 +312,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             # Detached tensors keep their memory, even if the program assigns to `x.data` meanwhile.
             kept = list(map(unwrapped, outputs)), list(map(unwrapped, inputs))
             call = functools.partial(self._run, collective, *kept, arguments, False)
-            return background.start(call, result or outputs)
+            return self.submit(call, result or outputs)
         comm = self.comm
         if outstanding or comm.guard.ident != threading.get_ident():
             ready_for_call(comm)
@@ -447,7 +454,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if self._is_small:
             nothing: list[Any] = [None] * self.comm.size
             received = nothing[:root] + outputs + nothing[root + 1 :]
-            if self._run_uneven(inputs if is_root else [nothing], None, [received], None, opts):
+            sent = inputs if is_root else [nothing]
+            if self._run_uneven(sent, None, [received], None, opts, False):
                 return COMPLETED
         parts = self._joined("tensors to scatter", inputs, outputs) if is_root else []
         return self._run(collectives.scatter, outputs, parts, (root, self._p2p), _is_async(opts))
@@ -493,9 +501,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         opts: Any = None,
     ) -> Work:
         """Send each rank some rows of `x`: equal parts, or the numbers of rows in `sizes`."""
-        if len(output_sizes) or len(sizes):
+        if output_sizes or sizes:
             is_collective = self._is_small or self.comm.shares_memory
-            if is_collective and self._run_uneven(x, sizes, output, output_sizes, opts):
+            if is_collective and self._run_uneven(x, sizes, output, output_sizes, opts, True):
                 return COMPLETED
             require_dtype([output], x.dtype)
             arguments = (self._rows(output, output_sizes), self._rows(x, sizes), self._p2p)
@@ -514,7 +522,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @backend_call("alltoall_", "all_to_all", 1)
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Send each rank a tensor, of any length."""
-        if self._is_small and self._run_uneven([inputs], None, [outputs], None, opts):
+        if self._is_small and self._run_uneven([inputs], None, [outputs], None, opts, True):
             increment_version(outputs)
             return COMPLETED
         require_count("tensors to receive", len(outputs), self.comm.size)

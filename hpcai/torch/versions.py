@@ -96,6 +96,9 @@ def _for_torch_2_6(method: Callable[..., Work]) -> Callable[..., Work]:
             work = method(*args, **kwargs)
             if sys._getframe(1).f_globals is vars(distributed_c10d):
                 return work
+            # Such a handle hides errors. Only DDP, in the backward pass, looks at its future.
+            if method.__name__ != "allreduce" or torch._C._current_graph_task_id() < 0:
+                work.wait()
             return torch._C._distributed_c10d._create_work_from_future(work.get_future())
         finally:
             frames.set_eval_frame(tracer)

@@ -1,4 +1,4 @@
-"""Work handles for torch.distributed: finished calls, and point-to-point messages in flight."""
+"""Work handles for torch.distributed: point-to-point messages in flight, and their timeouts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.ops import native
 from hpcai.torch import progress
-from hpcai.torch.calls import InvalidCall
+from hpcai.torch.calls import CompletedWork, InvalidCall
 from hpcai.torch.tensors import (
     array,
     contiguous,
@@ -50,43 +50,6 @@ def wait_at_most(limit_s: float, is_done: Callable[[], bool], subject: str) -> N
         if time.monotonic() > deadline:
             raise WaitTimeout(f"Timed out waiting {limit_s * 1000:.0f}ms for {subject} to complete")
         time.sleep(NAP_S)
-
-
-class CompletedWork(Work):
-    """A finished call. Its future holds the tensors, as DistributedDataParallel expects."""
-
-    def __init__(self, tensors: Any = ()):
-        super().__init__()
-        self._tensors = tensors
-
-    def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return True at once."""
-        return True
-
-    def is_completed(self) -> bool:
-        """Return True."""
-        return True
-
-    def is_success(self) -> bool:
-        """Return True: a call that fails raises its error at once."""
-        return True
-
-    def exception(self) -> None:
-        """Return None: a call that fails raises its error at once."""
-
-    def result(self) -> Any:
-        """Return the tensors that the call wrote."""
-        return self._tensors
-
-    def get_future(self) -> torch.futures.Future:
-        """Return a completed future of the tensors."""
-        future: torch.futures.Future = torch.futures.Future()
-        future.set_result(self._tensors)
-        return future
-
-
-COMPLETED = CompletedWork()
-"""The handle of a blocking call, whose tensors nobody requests."""
 
 
 class MessageWork(CompletedWork):

@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import threading
 from datetime import timedelta
 
 import pytest
@@ -12,6 +13,7 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore::F
 
 from hpcai.errors import RankMismatch, UsageError  # noqa: E402
 from hpcai.ops import native  # noqa: E402
+from hpcai.torch.calls import COMPLETED  # noqa: E402
 from hpcai.torch.collectives import HEAD_ELEMENTS  # noqa: E402
 from tests.support.call_counts import warm_calls  # noqa: E402
 
@@ -126,6 +128,55 @@ def test_a_background_call_keeps_the_memory_that_it_was_given(world, monkeypatch
     assert gathered.all()
 
 
+def test_a_callback_takes_its_turn_when_it_is_added(world, comm, monkeypatch):
+    """Rank 0 adds it while the first call waits, and the others after that call has ended."""
+    monkeypatch.setattr(world, "uses_thread", True)
+    store = world.get_group_store()
+    x, y, z = torch.ones(4), torch.ones(4), torch.full([4], 100.0)
+    if comm.rank:
+        store.wait(["added"], LIMIT)
+    first = dist.all_gather_into_tensor(torch.ones(4 * comm.size), x, async_op=True)
+    second = dist.all_reduce(y, async_op=True)
+    if comm.rank:
+        first.wait()
+    future = first.get_future().then(lambda _: second.wait() and dist.all_reduce(z))
+    store.set("added", "")
+    future.wait()
+    assert (y[0], z[0]) == (comm.size, 100 * comm.size)
+
+
+def test_a_call_follows_those_that_another_thread_has_started(world, comm, monkeypatch):
+    monkeypatch.setattr(world, "uses_thread", True)
+    dist.all_reduce(y := torch.ones(4))
+    for _ in range(20):
+        x = torch.full([4], comm.rank)
+        thread = threading.Thread(target=dist.broadcast, args=(x, 1), kwargs={"async_op": True})
+        thread.start()
+        thread.join()
+        dist.all_reduce(y, MAX)
+        assert x.tolist() == [1] * 4
+
+
+def test_a_direct_blocking_call_has_its_outputs(world):
+    options = dist.BroadcastOptions()
+    options.asyncOp = False
+    x = torch.ones(2)
+    for _ in range(2):
+        assert world.broadcast([x], options).get_future().wait()[0] is x
+
+
+@pytest.mark.parametrize("kind", [torch.Tensor.clone, with_gaps])
+def test_a_rank_without_parts_may_pass_any_dtype(world, comm, kind):
+    splits = [3 * (comm.rank == other == 0) for other in range(comm.size)]
+    x = kind(torch.empty(0) if comm.rank else torch.arange(3))
+    for exchange in (
+        lambda out: dist.all_to_all_single(out, x, splits, splits),
+        lambda out: dist.all_to_all(list(out.split(splits)), list(x.split(splits))),
+    ):
+        exchange(out := torch.zeros_like(x))
+        assert out.equal(x)
+
+
 @pytest.mark.parametrize("device", [None, torch.device("cpu")])
 def test_coalesced_calls_have_ended_after_their_wait(world, monkeypatch, device):
     monkeypatch.setattr(world, "uses_thread", True)
@@ -159,8 +210,9 @@ def test_a_mismatch_of_tensors_is_reported(world, n):
         call()
         if name == "barrier":
             continue
-        with pytest.raises(RankMismatch, match="int32"):
-            calls(n, dtype=torch.int32)[name]() if is_odd else call()
+        if name not in ("all_to_all", "all_to_all_single, splits"):  # which send bytes
+            with pytest.raises(RankMismatch, match="int32"):
+                calls(n, dtype=torch.int32)[name]() if is_odd else call()
         if n < HEAD_ELEMENTS and name != "scatter":  # whose root may choose any sizes
             with pytest.raises(RankMismatch):
                 calls(n + 1)[name]() if is_odd else call()
@@ -210,6 +262,6 @@ def test_a_mode_and_a_replaced_method_still_see_all_reduce(world, monkeypatch):
     with Watching():
         dist.all_reduce(x)
     assert dist.all_reduce in seen or not hasattr(dist.distributed_c10d, "has_torch_function")
-    monkeypatch.setattr(world, "allreduce", lambda *_: seen.append("method") or world.completed)
+    monkeypatch.setattr(world, "allreduce", lambda *_: seen.append("method") or COMPLETED)
     dist.all_reduce(x)
     assert (seen[-1], x.tolist()) == ("method", [dist.get_world_size()] * 2)

@@ -183,6 +183,24 @@ dist.all_reduce(x := torch.ones(1), group=dist.new_group())
 print("sum", x.item(), dist.get_backend(), type(dist.group.WORLD).__name__, os.environ["LOCAL_SIZE"])
 """
 
+HANGS = """
+import time
+dist.init_process_group("gloo")
+dist.all_reduce(x := torch.ones(3))
+dist.group.WORLD.comm.set_timeout(1)
+if dist.get_rank() == 1:
+    time.sleep(60)
+dist.all_reduce(x)
+"""
+
+
+def test_a_stall_in_a_repeated_call_names_the_lines_of_both_ranks(tmp_path):
+    code, _, err = run_source(2, HANGS, tmp_path)
+    assert code
+    assert re.search(r"allreduce of float32\[3\].*train.py:9 ", err), err
+    assert "train.py:8 " in err
+
+
 SWITCHES = {
     "TORCH_FR_BUFFER_SIZE": "100",
     "TORCH_DIST_NAN_CHECK": "1",

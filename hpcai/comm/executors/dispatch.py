@@ -3,7 +3,7 @@
 A call takes one of these ways, and ranks need not agree on the first two:
 
     fast_path   the kernels make the record of a call on plain arrays or tensors, and run it
-    repeat      the same for a reduce or a gather like an earlier one
+    rooted_path the same for a reduce or a gather like an earlier one
     run         an ordinary collective, in shared memory or by the runner's choice of schedule
     run_plan    a schedule that the caller has chosen, for a *phase* such as counts or data
 """
@@ -273,20 +273,11 @@ class Dispatch:
             self.fail(status, plan.call._replace(x=shown))
 
     def allow_repeats(self, plan: Plan, x: Any, out: Any) -> None:
-        """Give `repeat` the plan that has just run for a reduce or a gather on these arrays."""
+        """Give `rooted_path` the plan of the reduce or gather that has just run on these arrays."""
         if self.size > 1 and not self.guard.thread and (kernels := self.runner.executor.native):
             arguments = (plan.call.kind, x, plan.call.op, plan.call.choice, out)
             kernels.add_rooted(arguments, plan.routine, plan.digest)
             self.rooted_path = kernels.try_rooted
-
-    def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
-        """Run a reduce or a gather if the kernels have its plan, and return whether they had."""
-        try:
-            status = self.rooted_path(kind, x, op, root, out)
-        except BaseException as error:
-            self.note_interruption(error)
-            raise
-        return not status or self.complete(status, kind, x, op, root, out)
 
     def complete(self, status: int, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
         """Finish or fail a call that the fast path has left. False: run it with all checks."""

@@ -30,6 +30,9 @@ COMM = os.path.join(PACKAGE_DIR, "comm") + os.sep
 _WITHIN_CALL = (COMM, os.path.join(PACKAGE_DIR, "released.py"))
 """The files whose frames belong to a call. released.py wraps functions with renamed keywords."""
 
+_OF_TORCH = ("hpcai.torch.", "torch.distributed.")
+"""The modules between a PyTorch program and the communicator."""
+
 PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep
 LIBRARY = os.path.dirname(os.__file__) + os.sep
 
@@ -115,7 +118,7 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
         code = frame.f_code
         if code in _methods:
             comm = comm or frame.f_locals["self"]
-            if code.co_name in (*checks.KINDS, *_STREAMS):
+            if code.co_name in (*checks.KINDS, *_STREAMS, "repeat"):
                 outermost_call_frame = frame
         elif code in _waits and comm is None:
             request = frame.f_locals["self"]
@@ -126,6 +129,7 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
             else:
                 peer = getattr(request, "peer", None)
         frame = frame.f_back
+    frame = _outside_torch(frame)
     if outermost_call_frame is not None:
         return ActiveCall(
             _describe_call(outermost_call_frame, comm), location(frame), comm, comm.transport
@@ -137,6 +141,15 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
         direction = "to" if "send" in message else "from"
         message += f" {direction} rank {transport.ranks[peer]}"
     return ActiveCall(message, location(frame), comm, transport, peer)
+
+
+def _outside_torch(frame: FrameType | None) -> FrameType | None:
+    """Return the frame that has called torch.distributed, or this one if there is none."""
+    caller = frame
+    while caller is not None and caller.f_globals.get("__name__", "").startswith(_OF_TORCH):
+        caller = caller.f_back
+    is_program = caller is not None and not caller.f_code.co_filename.startswith(COMM)
+    return caller if is_program else frame
 
 
 def is_calling(thread: threading.Thread) -> bool:
@@ -208,7 +221,7 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
     """
     values = frame.f_locals
     name = frame.f_code.co_name
-    kind = _STREAMS.get(name, name)
+    kind = values["kind"] if name == "repeat" else _STREAMS.get(name, name)
     comm = values["self"]
     x = values.get("x")
     array = x if isinstance(x, namespace(x).ndarray) else None

@@ -24,7 +24,7 @@ namespace {
 // As HEAD_ELEMENTS in hpcai/torch/collectives.py.
 constexpr npy_intp kShortElements = 1 << 14;
 
-PyObject *async_name, *op_name, *root_name, *no_op, *fast_name, *rooted_name, *ident_name;
+PyObject *async_name, *op_name, *root_name, *no_op, *ident_name;
 
 PyArrayObject* array_of(nb::handle x) { return reinterpret_cast<PyArrayObject*>(x.ptr()); }
 npy_intp length_of(nb::handle x) { return x.is_valid() ? PyArray_DIM(array_of(x), 0) : 0; }
@@ -105,27 +105,21 @@ nb::object in_rows(nb::handle flat, int ranks) {
     return checked(PyArray_Newshape(array_of(flat), &shape, NPY_CORDER));
 }
 
+nb::object bytes_of(nb::handle flat) {
+    npy_intp length = PyArray_NBYTES(array_of(flat));
+    nb::object bytes =
+        checked(PyArray_SimpleNewFromData(1, &length, NPY_UINT8, PyArray_DATA(array_of(flat))));
+    PyArray_SetBaseObject(array_of(bytes), flat.inc_ref().ptr());
+    return bytes;
+}
+
 bool is_blocking(nb::handle options) {
     return nb::getattr(options, async_name, nb::none()).ptr() == Py_False;
 }
 
-// As Dispatch.repeat in hpcai/comm/executors/dispatch.py, with the fast path of this name.
-bool repeat(nb::handle dispatch, nb::handle path, nb::handle kind, nb::handle x, nb::handle op,
-            nb::handle root, nb::handle out) {
-    nb::object status;
-    try {
-        status = nb::getattr(dispatch, path)(kind, x, op, root, out);
-    } catch (const nb::python_error& error) {
-        dispatch.attr("note_interruption")(error.value());
-        throw;
-    }
-    return PyLong_AsLong(status.ptr()) == DONE ||
-           dispatch.attr("complete")(status, kind, x, op, root, out).ptr() == Py_True;
-}
-
-// A collective with equal parts. operations: their names, by the hash of a ReduceOp.
-// arguments: the output and the input, or one operand for both, and then the options.
-bool run_even(nb::handle dispatch, nb::handle operations, nb::handle increment_version, int rank,
+// A collective with equal parts. repeat: Communicator.repeat. operations: their names, by the hash
+// of a ReduceOp. arguments: the output and the input, or one operand for both, and the options.
+bool run_even(nb::handle repeat, nb::handle operations, nb::handle increment_version, int rank,
               int ranks, nb::str kind_name, nb::tuple arguments) {
     const std::string_view kind = kind_name.c_str();
     const bool is_in_place = kind == "allreduce" || kind == "broadcast";
@@ -169,18 +163,19 @@ bool run_even(nb::handle dispatch, nb::handle operations, nb::handle increment_v
     input.join(x);
     if (kind == "alltoall") x = in_rows(x, ranks);
     if (has_output && (kind == "alltoall" || kind == "gather")) out = in_rows(out, ranks);
-    const nb::handle path = only_root_writes ? rooted_name : fast_name;
-    if (!repeat(dispatch, path, kind_name, x, op, root, out)) return false;
+    if (repeat(kind_name, x, op, root, out).ptr() != Py_True) return false;
     if (has_output) output.split(out);
     if (has_output && !has_one_operand && kind != "alltoall") increment_version(output.tensors());
     return true;
 }
 
-// The elements of each rank's part; None if they are not given plainly. rows: of a tensor's parts.
-nb::object sizes_of(const Operand& operand, nb::handle tensor, nb::handle rows, int ranks) {
+// The size of each rank's part; None if they are not given plainly. rows: of a tensor's parts.
+// unit: the size of an element.
+nb::object sizes_of(const Operand& operand, nb::handle tensor, nb::handle rows, int ranks,
+                    npy_intp unit) {
     nb::list sizes;
     if (operand.is_list) {
-        for (const nb::object& part : operand.parts) sizes.append(length_of(part));
+        for (const nb::object& part : operand.parts) sizes.append(unit * length_of(part));
         return std::move(sizes);
     }
     std::vector<std::int64_t> counts(ranks);
@@ -190,30 +185,32 @@ nb::object sizes_of(const Operand& operand, nb::handle tensor, nb::handle rows, 
     for (const std::int64_t count : counts) {
         if (count < 0 || count > left) return nb::none();
         left -= count;
-        sizes.append(count ? count * (operand.length / all_rows) : 0);
+        sizes.append(count ? unit * count * (operand.length / all_rows) : 0);
     }
     return left ? nb::none() : nb::object(std::move(sizes));
 }
 
 // An all-to-all with parts of any sizes, by exchange(x, their sizes, out, their sizes).
-// guard: of the communicator.
+// guard: of the communicator. as_bytes: whether it gets bytes instead of elements.
 bool run_uneven(nb::handle exchange, nb::handle guard, int rank, int ranks, nb::handle source,
                 nb::handle sent_rows, nb::handle result, nb::handle received_rows,
-                nb::handle options) {
+                nb::handle options, bool as_bytes) {
     const auto caller = nb::cast<unsigned long>(nb::getattr(guard, ident_name));
     if (!is_blocking(options) || !is_this_thread(caller)) return false;
     Operand input, output;
     int type = -1;
     if (!input.read(source.ptr(), ranks, type) || !output.read(result.ptr(), ranks, type))
         return false;
-    const nb::object sent = sizes_of(input, source, sent_rows, ranks);
-    const nb::object received = sizes_of(output, result, received_rows, ranks);
-    if (type < 0 || sent.is_none() || received.is_none()) return false;
-    if (!nb::object(sent[rank]).equal(received[rank])) return false;
+    if (type < 0) return false;
     const nb::object x = input.buffer(type);
     const nb::object out = output.buffer(type);
+    const npy_intp unit = as_bytes ? PyArray_ITEMSIZE(array_of(x)) : 1;
+    const nb::object sent = sizes_of(input, source, sent_rows, ranks, unit);
+    const nb::object received = sizes_of(output, result, received_rows, ranks, unit);
+    if (sent.is_none() || received.is_none()) return false;
+    if (!nb::object(sent[rank]).equal(received[rank])) return false;
     input.join(x);
-    exchange(x, sent, out, received);
+    exchange(as_bytes ? bytes_of(x) : x, sent, as_bytes ? bytes_of(out) : out, received);
     output.split(out);
     return true;
 }
@@ -226,12 +223,10 @@ void add_process_group(nb::module_& module) {
     op_name = PyUnicode_InternFromString("reduceOp");
     root_name = PyUnicode_InternFromString("rootRank");
     no_op = PyUnicode_InternFromString("");
-    fast_name = PyUnicode_InternFromString("fast_path");
-    rooted_name = PyUnicode_InternFromString("rooted_path");
     ident_name = PyUnicode_InternFromString("ident");
     const auto any = nb::arg().none();
     module.def("run_even", &run_even);
-    module.def("run_uneven", &run_uneven, any, any, any, any, any, any, any, any, any);
+    module.def("run_uneven", &run_uneven, any, any, any, any, any, any, any, any, any, any);
 }
 
 }  // namespace hpcai::cpu
