@@ -17,7 +17,8 @@ OP = ReduceOp.RedOpType
 SUMS = {OP.SUM: "sum", OP.AVG: "mean"}
 ARITHMETIC = {**SUMS, OP.PRODUCT: "prod"}
 ORDERED = {**ARITHMETIC, OP.MIN: "min", OP.MAX: "max"}
-ALL = {**ORDERED, OP.BAND: "band", OP.BOR: "bor", OP.BXOR: "bxor"}
+BITWISE = {OP.BAND: "band", OP.BOR: "bor", OP.BXOR: "bxor"}
+ALL = {**ORDERED, **BITWISE}
 OF_BOOLS = {**ALL, OP.SUM: "max", OP.AVG: "min", OP.PRODUCT: "min"}  # a mean is truncated
 
 NAMES = {hash(ReduceOp(op)): name for op, name in ALL.items()}
@@ -65,6 +66,11 @@ def operation(op: Any, dtype: torch.dtype) -> Operation:
     return Operation("sum", float(op.__getstate__()[1]))  # PyTorch 2.6 has no op.factor
 
 
+def kernel_op(x: torch.Tensor, op: Any) -> str:
+    """Return the communicator's name for a ReduceOp on this tensor; empty if it has none."""
+    return _OPERATIONS.get((hash(op), x.dtype), Operation("")).name
+
+
 def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     """Reduce a contiguous tensor in place, by any ReduceOp but PREMUL_SUM. Raises: UsageError."""
     comm.allreduce(array(x), operation(op, x.dtype).name)
@@ -72,7 +78,7 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
 
 def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     """Sum sparse tensors: gather all, since their indices differ, and add them in rank order."""
-    if operation(op, x.dtype) != Operation("sum"):
+    if kernel_op(x, op) != "sum":
         raise UsageError(
             f"sparse tensors of floats and integers can be summed; got {op.op.name} of {x.dtype}"
         )
@@ -81,3 +87,16 @@ def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     for indices, values in comm.allgather_object((local.indices(), local.values())):
         total = total + torch.sparse_coo_tensor(indices, values, x.shape, check_invariants=True)
     x.copy_(total.coalesce())
+
+
+TORCH_OPS = {
+    OP.SUM: torch.add,
+    OP.AVG: torch.add,
+    OP.MIN: torch.minimum,
+    OP.MAX: torch.maximum,
+    OP.PRODUCT: torch.mul,
+    OP.BAND: torch.bitwise_and,
+    OP.BOR: torch.bitwise_or,
+    OP.BXOR: torch.bitwise_xor,
+}
+"""Only for released programs, which may import it (released.txt)."""

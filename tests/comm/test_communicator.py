@@ -430,7 +430,7 @@ def test_a_collective_begins_within_no_other_and_is_the_last_if_interrupted(name
     with comm.guard.closed_for("on_root"), pytest.raises(UsageError, match="while on_root"):
         COLLECTIVES[name](comm)
     interrupt = Mock(side_effect=TimeoutError("late\nby far"))
-    comm._fast_path = comm.dispatch.run = comm.runner.executor.run = interrupt
+    comm._fast_path = comm._fast_chunk = comm.dispatch.run = comm.runner.executor.run = interrupt
     comm.dispatch.native = SimpleNamespace(interrupted=True)
     with pytest.raises(TimeoutError):
         COLLECTIVES[name](comm)
