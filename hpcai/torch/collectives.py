@@ -186,6 +186,10 @@ def exchange(
     _split_into(heads, joined)
 
 
+REDUCING = (allreduce, allreduce_joined, reduce, reduce_scatter, reduce_scatter_lists)
+"""The collectives that compute with the elements. The others only copy bytes."""
+
+
 def uneven(
     comm: Communicator, x: Array, sent: list[int] | None, out: Array, sizes: list[int]
 ) -> None:

@@ -193,6 +193,9 @@ def _run_on_copies(
 ) -> None:
     """Run a collective on tensors of any kind. Those that `array` cannot view are copied."""
     buffers = [x if is_viewable(x) else contiguous(x) for x in outputs]
+    if collective in collectives.REDUCING:
+        buffers = list(map(reductions.widened, buffers))
+        inputs = list(map(reductions.widened, inputs))
     collective(
         comm, [array(x) for x in buffers], [array(contiguous(x)) for x in inputs], *arguments
     )

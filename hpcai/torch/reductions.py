@@ -11,11 +11,10 @@ from torch.distributed import ReduceOp
 from hpcai.comm import Communicator
 from hpcai.core.xp import Array, accumulation_dtype
 from hpcai.errors import UsageError
-from hpcai.torch.tensors import DTYPES, array
+from hpcai.torch.tensors import DTYPES, array, contiguous, overwrite
 
 OP = ReduceOp.RedOpType
-SUMS = {OP.SUM: "sum", OP.AVG: "mean"}
-ARITHMETIC = {**SUMS, OP.PRODUCT: "prod"}
+ARITHMETIC = {OP.SUM: "sum", OP.AVG: "mean", OP.PRODUCT: "prod"}
 ORDERED = {**ARITHMETIC, OP.MIN: "min", OP.MAX: "max"}
 BITWISE = {OP.BAND: "band", OP.BOR: "bor", OP.BXOR: "bxor"}
 ALL = {**ORDERED, **BITWISE}
@@ -42,7 +41,7 @@ class Operation(NamedTuple):
 
 def _supported(dtype: torch.dtype) -> dict[Any, str]:
     if dtype.is_complex:
-        return SUMS if dtype == torch.complex32 else ARITHMETIC
+        return ARITHMETIC
     if dtype == torch.bool:
         return OF_BOOLS
     return ORDERED if dtype.is_floating_point else ALL
@@ -55,12 +54,24 @@ _OPERATIONS = {
 }
 
 
+def reducible_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype in which values are reduced: a wider one for float8 and complex32."""
+    if dtype in DTYPES or not (dtype.is_floating_point or dtype.is_complex):
+        return dtype
+    return torch.complex64 if dtype.is_complex else torch.float32
+
+
+def widened(x: torch.Tensor) -> torch.Tensor:
+    """Return `x`, or a copy of it in its `reducible_dtype`."""
+    return x if x.dtype in DTYPES else contiguous(x).to(reducible_dtype(x.dtype))
+
+
 def operation(op: Any, dtype: torch.dtype) -> Operation:
     """Return the operation for a ReduceOp. Raises: UsageError if the dtype does not support it."""
     try:
-        return _OPERATIONS[hash(op), dtype]
+        return _OPERATIONS[hash(op), reducible_dtype(dtype)]
     except KeyError:
-        is_inexact = dtype in DTYPES and (dtype.is_floating_point or dtype.is_complex)
+        is_inexact = dtype.is_floating_point or dtype.is_complex
         if op.op != OP.PREMUL_SUM or not is_inexact:
             raise UsageError(f"there is no reduction {op.op.name} of {dtype}") from None
     return Operation("sum", float(op.__getstate__()[1]))  # PyTorch 2.6 has no op.factor
@@ -73,7 +84,10 @@ def kernel_op(x: torch.Tensor, op: Any) -> str:
 
 def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     """Reduce a contiguous tensor in place, by any ReduceOp but PREMUL_SUM. Raises: UsageError."""
-    comm.allreduce(array(x), operation(op, x.dtype).name)
+    total = widened(x)
+    comm.allreduce(array(total), operation(op, x.dtype).name)
+    if total is not x:
+        overwrite(x, total)
 
 
 def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:

@@ -31,7 +31,6 @@ DTYPES = {
     torch.bool: np.dtype(np.bool_),
     torch.complex64: np.dtype(np.complex64),
     torch.complex128: np.dtype(np.complex128),
-    torch.complex32: np.dtype(np.float16),  # as pairs
 }
 """The dtypes of the tensors' views. Tensors of other dtypes are sent as bytes."""
 

@@ -239,6 +239,18 @@ def test_splits_must_cover_the_rows(world, comm, splits):
         dist.all_to_all_single(torch.ones(4, 2), torch.ones(4, 2), splits, splits)
 
 
+@pytest.mark.filterwarnings("ignore:ComplexHalf")
+@pytest.mark.parametrize("dtype, value", [(torch.float8_e5m2, -2), (torch.complex32, 2j)])
+def test_dtypes_that_numpy_lacks_are_multiplied(world, comm, dtype, value):
+    options = dist.ReduceScatterOptions()
+    options.reduceOp = dist.ReduceOp.PRODUCT
+    x = torch.full([2 * comm.size], value).to(dtype)
+    world.reduce_scatter_single(part := torch.empty(2, dtype=dtype), x, options).wait()
+    world.allreduce(x, dist.ReduceOp.PRODUCT).wait()
+    wide = torch.tensor(value * 1.0).dtype
+    assert {*x.to(wide).tolist(), *part.to(wide).tolist()} == {value**comm.size}
+
+
 def test_a_tensor_is_read_anew_in_each_call(world, comm):
     x = torch.ones(4)
     for length in (4, 4, 100_000, 2):
