@@ -52,7 +52,7 @@ def main() -> None:
         ratios = []
         for a, b in ((x, weight), (y, weight.T), (x.T, y)):
             out = memory.empty((len(a), b.shape[1]), np.float32)
-            ours = partial(native.kernels().product, out, a, b, None)
+            ours = partial(native.kernels().product, out, a, b, None, False)
             blas = partial(np.matmul, a, b, out=out)
             calls = max(1, min(200, 10**8 // (a.size * b.shape[1])))
             times = interleaved(comm, {"hpcai": ours, "BLAS": blas}, 7, calls)

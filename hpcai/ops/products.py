@@ -49,9 +49,12 @@ def chosen_as_on_one_thread() -> Iterator[None]:
 
 
 @takes(out="R m n", a="S m k", b="S k n", bias="R n", writes="out", strided="a b")
-def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Array:
+def matmul_into(
+    out: Array, a: Array, b: Array, bias: Array | None = None, add: bool = False
+) -> Array:
     """out = a b + bias, the bias added to each row; a and b may be transposed views. Returns out.
 
+    With `add`, out += a b + bias.
     On a GPU the factors may be f16 or bf16. Sums are then in f32, and out is f32 or of the factors'
     dtype.
     Cost: 2 m n k operations.
@@ -61,9 +64,12 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
         is_faster = out.shape[0] >= ROWS
     has_cores = blas.threads is not None and blas.threads <= threads.team.threads
     if HAS_KERNEL and has_cores and out.dtype == native.F32 and is_faster:
-        native.kernels().product(out, a, b, bias)
+        native.kernels().product(out, a, b, bias, add)
         return out
-    np.matmul(a, b, out=out)
+    if add:
+        out += a @ b
+    else:
+        np.matmul(a, b, out=out)
     return out if bias is None else add_bias_into(out, bias)
 
 

@@ -62,6 +62,7 @@ def row_max_into(top: Array, x: Array) -> Array:
     top="T rows",
     labels="i64 rows",
     writes="out sums picked",
+    same="out x",
     where={"first >= 0": "a first class of at least 0", "columns": "at least one column"},
 )
 def exponentials_into(
@@ -70,7 +71,7 @@ def exponentials_into(
     """Compute the terms of a softmax cross-entropy over some columns of the logits.
 
     out = e**(x - top); sums = the row sums of out; picked = x[label] - top if the label is one of
-    these columns, else 0.
+    these columns, else 0. out may be x.
 
     Column j stands for class first + j. A row with a negative label does not count. Its sum is
     infinite, so its gradient becomes 0, and cross_entropy_totals skips it.
@@ -84,13 +85,13 @@ def _exponentials_by_kernel(
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
 ) -> None:
     """Do `exponentials_into` with the C++ kernel for `out` and `sums`, and numpy for `picked`."""
-    native.kernels().row_exponentials(
-        address(out), address(sums), address(x), address(top), *x.shape
-    )
     column = labels - first
     in_range = (column >= 0) & (column < x.shape[1])
     logits = x[np.arange(len(x)), np.where(in_range, column, 0)].astype(np.float64)
     picked[:] = np.where(in_range, logits - top, 0.0)
+    native.kernels().row_exponentials(
+        address(out), address(sums), address(x), address(top), *x.shape
+    )
 
 
 @takes(sums="f64 rows", picked="f64 rows")

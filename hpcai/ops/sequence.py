@@ -325,6 +325,11 @@ def exponentials(out, sums, picked, logits, top, labels, first_class):
     columns = logits.shape[1]
     tail_start = columns - columns % 8
     for i in range(logits.shape[0]):
+        label = labels[i] - first_class
+        if 0 <= label < columns:
+            picked[i] = np.float64(logits[i, label]) - np.float64(top[i])
+        else:
+            picked[i] = 0.0
         for j in range(columns):
             out[i, j] = _exp(logits[i, j] - top[i])
         total = np.zeros(8)
@@ -334,11 +339,6 @@ def exponentials(out, sums, picked, logits, top, labels, first_class):
         for j in range(tail_start, columns):
             total[0] += out[i, j]
         sums[i] = _sum_of_lanes(total)
-        label = labels[i] - first_class
-        if 0 <= label < columns:
-            picked[i] = np.float64(logits[i, label]) - np.float64(top[i])
-        else:
-            picked[i] = 0.0
 
 
 @native_or_compiled

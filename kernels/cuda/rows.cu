@@ -309,6 +309,11 @@ HPCAI_TILE void exponentials(T* out, double* sums, double* picked, const T* x, c
         const Row<const T> in(x, i, columns);
         const Row<T> to(out, i, columns);
         const float maximum = top[i];
+        const long label = labels[i] - first;
+        if (threadIdx.x == 0)
+            picked[i] =
+                in_range(label, columns) ? double(to_f32(in.x[label])) - double(maximum) : 0.0;
+        __syncthreads();  // out may be x
         float local[kColumns];
         float sum = 0.0f;
         each_column(columns, [&](long at) {
@@ -320,12 +325,7 @@ HPCAI_TILE void exponentials(T* out, double* sums, double* picked, const T* x, c
             to.put(local, at);
         });
         const double total = block_reduce<Add>(double(sum));
-        const long label = labels[i] - first;
-        if (threadIdx.x == 0) {
-            sums[i] = labels[i] < 0 ? not_counted() : total;
-            picked[i] =
-                in_range(label, columns) ? double(to_f32(in.x[label])) - double(maximum) : 0.0;
-        }
+        if (threadIdx.x == 0) sums[i] = labels[i] < 0 ? not_counted() : total;
     });
 }
 

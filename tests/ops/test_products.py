@@ -122,7 +122,7 @@ def test_one_thread_takes_the_kernel_where_it_is_faster_for_every_object_that_sa
     numpy's own.
     """
     taken = []
-    kernels = SimpleNamespace(product=lambda out, a, b, bias: taken.append(1))
+    kernels = SimpleNamespace(product=lambda out, a, b, bias, add: taken.append(1))
     monkeypatch.setattr(native, "_native", kernels)
     monkeypatch.setattr(products, "MAX_RIGHT", 100)
     own = np.dtype(np.float32)

@@ -66,7 +66,17 @@ def test_norm(dtype, shape, centred, implementation):
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize(
     "context, heads, width, b",
-    [(1, 1, 1, 1), (7, 3, 5, 2), (16, 2, 8, 3), (130, 2, 20, 1), (300, 1, 33, 1), (4, 2, 3, 0)],
+    [
+        (1, 1, 1, 1),
+        (7, 3, 5, 2),
+        (16, 2, 8, 3),
+        (130, 2, 20, 1),
+        (300, 1, 33, 1),
+        (4, 2, 3, 0),
+        (701, 2, 128, 2),
+        (1100, 1, 32, 1),
+        (199, 1, 600, 1),
+    ],
 )
 def test_attention(dtype, context, heads, width, b):
     x = rng().normal(size=(b * context, 3 * heads * width)).astype(dtype)
@@ -91,6 +101,19 @@ def test_attention(dtype, context, heads, width, b):
             ds = p * (g @ v.T - ((g @ v.T) * p).sum(1, keepdims=True)) / np.sqrt(width)
             for i, expected in enumerate((ds @ k, ds.T @ q, p.T @ g)):
                 close(dx[rows, i * heads * width :][:, columns], expected, dtype, 10)
+
+
+def test_attention_rescales_its_sums_when_later_keys_score_higher():
+    x = rng().normal(size=(900, 3 * 128))
+    x[:, :128] += 1
+    x[:, 128:256] += np.linspace(-8, 8, 900)[:, None]  # the scores span 180
+    results = []
+    for dtype in F:
+        y = np.empty((900, 128), dtype)
+        norms = np.empty((1, 1, 900), dtype)
+        attention.attention_into(y, norms, x.astype(dtype), 1)
+        results.append(np.append(y, norms))
+    np.testing.assert_allclose(*results, atol=2e-4)
 
 
 def test_attention_survives_large_scores_and_lets_nan_pass():

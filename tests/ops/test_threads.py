@@ -165,10 +165,22 @@ def test_products_have_the_bytes_of_one_thread(m, n, k, view):
 
     def multiply():
         out = np.full((m, n), np.nan, np.float32)
-        native.kernels().product(out, view(a), view(b), bias)
-        return [out]
+        native.kernels().product(out, view(a), view(b), bias, False)
+        twice = out.copy()
+        native.kernels().product(twice, view(a), view(b), bias, True)
+        np.testing.assert_allclose(twice, 2 * out, atol=1e-3)
+        return [out, twice]
 
     assert_same_bytes_on_any_threads(multiply)
+
+
+def test_attention_over_several_tiles_has_the_bytes_of_one_thread():
+    rows = Random(701, 128)
+    norms = Random(1, 1, 701)
+    qkv = Random(701, 3 * 128)
+    forward = ("attention_into", rows, norms, qkv, 1)
+    backward = ("attention_backward_into", qkv, rows, rows, norms, qkv, 1)
+    assert_same_bytes_on_any_threads(lambda: [*outcome(*forward), *outcome(*backward)])
 
 
 @pytest.mark.parametrize("form", wire.BITS)

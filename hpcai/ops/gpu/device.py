@@ -200,6 +200,12 @@ def free_bytes(xp: Any) -> int:
     return free
 
 
+def used_bytes(xp: Any) -> int:
+    """Return the bytes in use on the current GPU: their peak, since cupy's pool keeps them."""
+    free, total = xp.cuda.Device().mem_info
+    return int(total - free)
+
+
 def describe(xp: Any) -> str:
     """Return the name of the library's current device; empty for numpy.
 

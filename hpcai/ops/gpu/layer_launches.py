@@ -49,11 +49,15 @@ MAX_PARTS = 1024
 
 
 @kernel
-def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Array:
+def matmul_into(
+    out: Array, a: Array, b: Array, bias: Array | None = None, add: bool = False
+) -> Array:
     """Multiply by cuBLAS. The sums begin at the bias, so that a 16-bit result is rounded once."""
     if bias is None:
-        return cublas.gemm(out, a, b)
-    if out.dtype == np.float64:
+        return cublas.gemm(out, a, b, beta=float(add))
+    if add:
+        out += bias
+    elif out.dtype == np.float64:
         out[...] = bias
     else:
         launch_rows(out, "rows.cu", typed("repeat_row", out), *out.shape, out, bias, *out.shape)

@@ -229,9 +229,12 @@ def starts(lengths, n):
     return first_rows
 
 
-def matmul_into(out, a, b, bias=None):
-    """out = a b + bias, bias added to every row."""
-    namespace(out).matmul(a, b, out=out)
+def matmul_into(out, a, b, bias=None, add=False):
+    """out = a b + bias, bias added to every row; with `add`, out += a b + bias."""
+    if add:
+        out += namespace(out).matmul(a, b)
+    else:
+        namespace(out).matmul(a, b, out=out)
     return out if bias is None else add_bias_into(out, bias)
 
 

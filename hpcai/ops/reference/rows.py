@@ -54,10 +54,10 @@ def row_max_into(top, x):
 def exponentials_into(out, sums, picked, x, top, labels, first=0):
     """out = e**(x - top); sums = its row sums; picked = x[label] - top, or 0 for other labels."""
     xp = namespace(x)
-    out[...] = xp.exp(x - top[:, None])
-    sums[...] = xp.where(labels < 0, np.inf, out.sum(1, dtype=np.float64))
     one_hot = xp.arange(first, first + x.shape[1]) == labels[:, None]
     picked[...] = xp.where(one_hot, x.astype(np.float64) - top[:, None], 0).sum(1)
+    out[...] = xp.exp(x - top[:, None])
+    sums[...] = xp.where(labels < 0, np.inf, out.sum(1, dtype=np.float64))
 
 
 def cross_entropy_totals(sums, picked):

@@ -1,10 +1,10 @@
-// Tiled attention: all matmuls of a head run on packed copies in the L1 and L2 caches. Backward
-// recomputes the probabilities from the saved log-sum-exp of their rows (`norms`). A head's keys
-// fit a CPU's cache, so a row of scores is complete and needs no running maximum.
+// Tiled attention: a head's matmuls run on packed copies, one tile of keys at a time, so that they
+// stay in the L2 cache at any context. Forward keeps a running maximum and sum for each query.
+// Backward recomputes the probabilities from the saved log-sum-exp of their rows (`norms`).
 // Source: Dao et al., arXiv:2205.14135.
 //
-// Packed copies are padded with zeros: their rows to kRows or kLane, and a head's width to d, a
-// multiple of kLane. kt and vt are transposed.
+// Packed copies are padded with zeros: a head's width to d, a multiple of kLane, and the keys to
+// whole panels. kt and vt are transposed, panel by panel.
 //
 // Threads that share a head take strips of its queries, and for dk and dv strips of its keys. So
 // every sum keeps its order.
@@ -14,42 +14,62 @@
 namespace hpcai::cpu::LAYERS {
 namespace {
 
-constexpr std::size_t kRows = 8;    // queries of a strip
-constexpr std::size_t kBlock = 64;  // queries that share scratch memory, on up to 4 threads
-// rows whose sums stay in registers, two in each row
-constexpr std::size_t kTile = kRegister == 16 ? 8 : 4;
+constexpr std::size_t kRows = kTileRows;    // queries or keys of a strip
+constexpr std::size_t kBlock = 16 * kRows;  // queries that pass a tile of keys together
+constexpr std::size_t kPanel = 64;          // keys that are transposed together
 
-// C (kTile rows, COLUMNS registers) = A B, or C += A B if `add`, with k terms in each sum. A's
-// element (r, i) is a[r * row + i * step]; the rows of B and C are contiguous.
-template <int COLUMNS>
-INLINE void tile(float* c, std::size_t ldc, const float* a, std::size_t row, std::size_t step,
-                 const float* b, std::size_t ldb, std::size_t k, bool add) {
-    R sum[kTile][COLUMNS];
-    for (std::size_t r = 0; r < kTile; ++r)
-        for (int j = 0; j < COLUMNS; ++j)
-            sum[r][j] = add ? load<R>(c + r * ldc + j * kRegister) : R{};
-    for (std::size_t i = 0; i < k; ++i) {
-        R right[COLUMNS];
-        for (int j = 0; j < COLUMNS; ++j) right[j] = load<R>(b + i * ldb + j * kRegister);
-        for (std::size_t r = 0; r < kTile; ++r) {
-            const R left = in_register(a[r * row + i * step]);
-            for (int j = 0; j < COLUMNS; ++j) sum[r][j] += left * right[j];
-        }
-    }
-    for (std::size_t r = 0; r < kTile; ++r)
-        for (int j = 0; j < COLUMNS; ++j) store(c + r * ldc + j * kRegister, sum[r][j]);
+// The keys of a tile, if each of its arrays may have so many floats.
+INLINE std::size_t tile_keys(std::size_t floats, std::size_t d, std::size_t context) {
+    return smaller(larger(floats / d / kPanel * kPanel, kPanel), round_up(context, kPanel));
 }
 
-// The same for kRows rows and any number of columns that is a multiple of a vector.
-INLINE void strip(float* c, std::size_t ldc, const float* a, std::size_t row, std::size_t step,
-                  const float* b, std::size_t ldb, std::size_t k, std::size_t columns,
-                  bool add = false) {
-    for (std::size_t r = 0; r < kRows; r += kTile, c += kTile * ldc, a += kTile * row) {
-        std::size_t j = 0;
-        for (; j + 2 * kRegister <= columns; j += 2 * kRegister)
-            tile<2>(c + j, ldc, a, row, step, b + j, ldb, k, add);
-        if (j < columns) tile<1>(c + j, ldc, a, row, step, b + j, ldb, k, add);
+// A strip of one or two registers, as narrow heads have, is too short for a call and prefetches.
+template <int REGISTERS>
+INLINE void narrow_tile(float* c, std::size_t ldc, Matrix a, const float* b, std::size_t ldb,
+                        std::size_t k, bool add) {
+    R sum[kRows][REGISTERS] = {};
+    for (std::size_t i = 0; i < k; ++i) {
+        R right[REGISTERS];
+        for (int j = 0; j < REGISTERS; ++j) right[j] = load<R>(b + i * ldb + j * kRegister);
+        for (std::size_t r = 0; r < kRows; ++r) {
+            const R left = in_register(a.at[r * a.row + i * a.column]);
+            for (int j = 0; j < REGISTERS; ++j) sum[r][j] += left * right[j];
+        }
     }
+    for (std::size_t r = 0; r < kRows; ++r)
+        for (int j = 0; j < REGISTERS; ++j) {
+            float* to = c + r * ldc + j * kRegister;
+            store(to, add ? load<R>(to) + sum[r][j] : sum[r][j]);
+        }
+}
+
+// c (m, n) = a b, or c += a b if `add`, with k terms in each sum. m: at most kRows.
+INLINE void strip(float* c, std::size_t ldc, Matrix a, const float* b, std::size_t ldb,
+                  std::size_t m, std::size_t n, std::size_t k, bool add, PrefetcherPair& ahead) {
+    for (std::size_t j = 0; j < n; j += kTileColumns) {
+        const Factors factors{a, b + j, Offset(ldb), Offset(k), kZeros};
+        const Offset columns = smaller<Offset>(kTileColumns, n - j);
+        if (kRegister == 16 && m == kRows && columns == 2 * kRegister)
+            narrow_tile<2>(c + j, ldc, a, b + j, ldb, k, add);
+        else if (kRegister == 16 && m == kRows && columns == kRegister)
+            narrow_tile<1>(c + j, ldc, a, b + j, ldb, k, add);
+        else
+            tile_into(c + j, ldc, factors, m, columns, add, ahead);
+    }
+}
+
+// c (m, n) = the dot products of the rows of a with n keys in panels.
+INLINE void scores_into(float* c, std::size_t ldc, Matrix a, const float* panels, std::size_t m,
+                        std::size_t n, std::size_t width, PrefetcherPair& ahead) {
+    for (std::size_t j = 0; j < n; j += kPanel)
+        strip(c + j, ldc, a, panels + j * width, kPanel, m, smaller(kPanel, n - j), width, false,
+              ahead);
+}
+
+INLINE Matrix rows_of(const float* x, std::size_t ld) { return {x, Offset(ld), 1}; }
+INLINE Matrix columns_of(const float* x, std::size_t ld) { return {x, 1, Offset(ld)}; }
+INLINE Prefetcher2d floats_at(const float* x, std::size_t n) {
+    return {rows_of(x, n), 1, Offset(n)};
 }
 
 INLINE void copy_row(float* out, const float* x, std::size_t n) {
@@ -80,12 +100,6 @@ INLINE void pack_columns(float* out, std::size_t ld, const float* x, std::size_t
     for (std::size_t i = 0; i < t; ++i)
         for (std::size_t k = i < square_rows ? square_columns : 0; k < d; ++k)
             out[k * ld + i] = x[i * stride + k];
-}
-
-// The causal mask of query i for the vector of keys that begins at `first`: `seen` in visible
-// lanes, `hidden` in the others.
-INLINE V causal(V seen, V hidden, std::size_t first, std::size_t i) {
-    return select_through(int(i) - int(first), seen, hidden);
 }
 
 // Zeroed scratch memory of one call. The padding stays zero, since only real rows and columns are
@@ -126,113 +140,178 @@ struct NextHead {
     const std::size_t first, column, part, width;
 };
 
-// Call body(first row, rows) on the threads, for work of so many bytes in each row.
+// Call body(first row, rows) on the threads, for each panel's rows, with so many bytes of work in
+// each row.
 template <class Body>
-INLINE void for_rows(std::size_t context, std::size_t row_bytes, Body body) {
-    for_ranges(round_up(context, kLane) / kLane, kLane * row_bytes, [&](Offset first, Offset end) {
-        body(first * kLane, smaller<std::size_t>(end * kLane, context) - first * kLane);
+INLINE void for_panels(std::size_t context, std::size_t row_bytes, Body body) {
+    const Offset panels = round_up(context, kPanel) / kPanel;
+    for_ranges(panels, kPanel * row_bytes, [&](Offset first, Offset end) {
+        for (std::size_t i = first * kPanel; i < end * kPanel; i += kPanel)
+            body(i, smaller(kPanel, context - i));
     });
 }
 
-// Call body(first row) on the threads, for each strip of the rows from `begin` to `end`. Later
-// queries see more keys, so threads take strips from both ends.
+// Call body(first row, rows) on the threads, for the rows from `begin` to `end` in strips of `rows`.
+// Later queries see more keys, so threads take strips from both ends.
 template <class Body>
-INLINE void for_strips(std::size_t begin, std::size_t end, std::size_t strip_bytes, Body body) {
-    const Offset strips = (end - begin) / kRows;
-    for_ranges(strips, strip_bytes, [&](Offset first, Offset last) {
+INLINE void for_strips(std::size_t begin, std::size_t end, std::size_t rows, std::size_t row_bytes,
+                       Body body) {
+    const Offset strips = round_up(end - begin, rows) / rows;
+    for_ranges(strips, rows * row_bytes, [&](Offset first, Offset last) {
         const bool alternates = last - first < strips;
         for (Offset i = first; i < last; ++i) {
             const Offset from_both_ends = i % 2 ? strips - 1 - i / 2 : i / 2;
-            body(begin + (alternates ? from_both_ends : i) * kRows);
+            const std::size_t row = begin + (alternates ? from_both_ends : i) * rows;
+            body(row, smaller(rows, end - row));
         }
     });
 }
+
+// The softmax of one query over the keys so far.
+struct RunningSoftmax {
+    V sums;  // of e**(score - top)
+    float top;
+
+    // Turn the first `seen` of a tile's scores into e**(score - top), and the others into 0.
+    // Rescale the output so far, d floats, to the new top.
+    INLINE void add(float* scores, std::size_t seen, std::size_t columns, float scale,
+                    bool is_first, float* out, std::size_t d) {
+        const std::size_t last = (seen - 1) / kLane * kLane;
+        const int last_lane = int(seen - 1 - last);
+        V maxima = select_through(last_lane, load(scores + last), broadcast(-__builtin_inff()));
+        for (std::size_t j = 0; j < last; j += kLane) maxima = larger(load(scores + j), maxima);
+        const float tile_top = max_of(maxima) * scale;
+        if (is_first) {
+            sums = V{};
+            top = tile_top;
+        } else if (tile_top > top) {
+            const V factor = exponential(broadcast(top - tile_top));
+            for (std::size_t j = 0; j < d; j += kLane) store(out + j, load(out + j) * factor);
+            sums = sums * factor;
+            top = tile_top;
+        }
+        const float shift = top;
+        V total = select_through(last_lane, exponential(load(scores + last) * scale - shift), V{});
+        store(scores + last, total);
+        for (std::size_t j = 0; j < last; j += kLane) {
+            const V p = exponential(load(scores + j) * scale - shift);
+            store(scores + j, p);
+            total += p;
+        }
+        if (last + kLane < columns) store(scores + last + kLane, V{});
+        sums += total;
+    }
+};
 
 thread_local KeptMemory<float> scratch_strip;
 
 void attention(float* y, float* norms, const float* x, std::size_t first_head, std::size_t end_head,
                std::size_t context, std::size_t heads, std::size_t width, float scale) {
-    const std::size_t padded_rows = round_up(context, kRows);
-    const std::size_t padded_keys = round_up(context, kLane) + kLane;
+    const std::size_t padded = round_up(context, kPanel);
     const std::size_t d = round_up(width, kLane);
     const std::size_t stride = 3 * heads * width;
     const std::size_t all_heads = heads * width;
-    Scratch scratch(padded_rows * d + width * padded_keys + padded_keys * d);
-    float* q = scratch.take(padded_rows * d);
-    float* kt = scratch.take(width * padded_keys);
-    float* v = scratch.take(padded_keys * d);
+    const std::size_t tile = tile_keys(1 << 15, d, context);
+    const std::size_t pitch = tile + kLane;
+    // With one tile, strips need not pass it together.
+    const std::size_t block = context > tile ? kBlock : kRows;
+    Scratch scratch(padded * (2 * d + width));
+    float* q = scratch.take(padded * d);
+    float* kt = scratch.take(padded * width);
+    float* v = scratch.take(padded * d);
     for (std::size_t head = first_head; head < end_head; ++head) {
         const std::size_t b = head / heads;
         const std::size_t h = head % heads;
         const float* x_head = x + b * context * stride + h * width;
-        for_rows(context, 24 * width, [=](std::size_t i, std::size_t rows) {
+        float* y_head = y + b * context * all_heads + h * width;
+        for_panels(context, 24 * width, [=](std::size_t i, std::size_t rows) {
             const float* x_rows = x_head + i * stride;
             pack_rows(q + i * d, d, x_rows, stride, rows, width);
-            pack_columns(kt + i, padded_keys, x_rows + all_heads, stride, rows, width);
+            pack_columns(kt + i * width, kPanel, x_rows + all_heads, stride, rows, width);
             pack_rows(v + i * d, d, x_rows + 2 * all_heads, stride, rows, width);
         });
         const NextHead next(head, end_head, context, heads, width);
-        for_strips(0, padded_rows, 2 * context * width, [=](std::size_t i0) {
-            float* scores = scratch_strip.of(kRows * (padded_keys + d));
-            float* o = scores + kRows * padded_keys;
-            float sums[kRows];
-            const std::size_t keys = i0 + kRows < context ? i0 + kRows : context;
-            const std::size_t columns = round_up(keys, kLane);
-            strip(scores, padded_keys, q + i0 * d, d, 1, kt, padded_keys, width, columns);
-            for (std::size_t r = 0; r < kRows && i0 + r < context; ++r) {
-                next.prefetch(x, 3, i0 + r);
-                next.prefetch(y, 1, i0 + r);
-                float* row = scores + r * padded_keys;
-                // a tile's queries all end in one vector of keys
-                const std::size_t last = columns - kLane;
-                V maxima = causal(load(row + last), broadcast(-__builtin_inff()), last, i0 + r);
-                for (std::size_t j = 0; j < last; j += kLane)
-                    maxima = larger(load(row + j), maxima);
-                const float max_score = max_of(maxima) * scale;
-                V total = {};
-                for (std::size_t j = 0; j < last; j += kLane) {
-                    const V p = exponential(load(row + j) * scale - max_score);
-                    store(row + j, p);
-                    total += p;
+        for_strips(0, context, block, context * width / 4, [=](std::size_t top, std::size_t count) {
+            float* scores = scratch_strip.of(kRows * pitch + block * d);
+            float* out = scores + kRows * pitch;
+            RunningSoftmax softmax[kBlock];
+            const std::size_t bottom = top + count;
+            for (std::size_t t0 = 0; t0 < bottom; t0 += tile) {
+                const std::size_t t1 = t0 + tile;
+                const std::size_t later = t1 < bottom ? smaller(tile, padded - t1) : 0;
+                PrefetcherPair ahead;
+                if (later)
+                    ahead = {floats_at(kt + t1 * width, later * width),
+                             floats_at(v + t1 * d, later * d)};
+                for (std::size_t i0 = larger(top, t0); i0 < bottom; i0 += kRows) {
+                    const std::size_t rows = smaller(kRows, bottom - i0);
+                    const std::size_t keys = smaller(tile, i0 + rows - t0);
+                    const std::size_t columns = round_up(keys, kLane);
+                    float* o = out + (i0 - top) * d;
+                    scores_into(scores, pitch, rows_of(q + i0 * d, d), kt + t0 * width, rows,
+                                columns, width, ahead);
+                    for (std::size_t r = 0; r < rows; ++r) {
+                        if (context <= tile) {
+                            next.prefetch(x, 3, i0 + r);
+                            next.prefetch(y, 1, i0 + r);
+                        }
+                        const std::size_t seen = smaller(tile, i0 + r + 1 - t0);
+                        softmax[i0 + r - top].add(scores + r * pitch, seen, columns, scale, t0 == 0,
+                                                  o + r * d, d);
+                    }
+                    strip(o, d, rows_of(scores, pitch), v + t0 * d, d, rows, d, keys, t0 > 0,
+                          ahead);
                 }
-                const V p =
-                    causal(exponential(load(row + last) * scale - max_score), V{}, last, i0 + r);
-                store(row + last, p);
-                sums[r] = sum_of(total + p);
-                norms[head * context + i0 + r] = max_score + __builtin_logf(sums[r]);
             }
-            strip(o, d, scores, padded_keys, 1, v, d, keys, d);
-            for (std::size_t r = 0; r < kRows && i0 + r < context; ++r) {
-                const float factor = 1.0f / sums[r];
-                float* to = y + (b * context + i0 + r) * all_heads + h * width;
-                for_each_vector(width, [&](std::size_t c, auto, auto put)
-                                           INLINED { put(to + c, load(o + r * d + c) * factor); });
+            for (std::size_t r = 0; r < count; ++r) {
+                const float sum = sum_of(softmax[r].sums);
+                const float factor = 1.0f / sum;
+                norms[head * context + top + r] = softmax[r].top + __builtin_logf(sum);
+                float* to = y_head + (top + r) * all_heads;
+                for_each_vector(width, [&](std::size_t c, auto, auto put) INLINED {
+                    put(to + c, load(out + r * d + c) * factor);
+                });
             }
         });
+    }
+}
+
+// Turn the first `seen` scores of a query into probabilities, and their gradients `ds` into those of
+// the scores. The other columns become 0. delta: the query's output times its gradient.
+INLINE void softmax_backward(float* p, float* ds, std::size_t seen, std::size_t columns,
+                             float scale, float norm, float delta) {
+    for (std::size_t j = 0; j < columns; j += kLane) {
+        V probability = exponential(load(p + j) * scale - norm);
+        if (j + kLane > seen)
+            probability = select_through(int(seen) - 1 - int(j), probability, V{});
+        store(p + j, probability);
+        store(ds + j, probability * (load(ds + j) - delta) * scale);
     }
 }
 
 void attention_backward(float* dx, const float* dy, const float* y, const float* norms,
                         const float* x, std::size_t first_head, std::size_t end_head,
                         std::size_t context, std::size_t heads, std::size_t width, float scale) {
-    const std::size_t padded_rows = round_up(context, kRows);
-    const std::size_t padded_keys = round_up(context, kLane) + kLane;
+    const std::size_t padded = round_up(context, kPanel);
     const std::size_t d = round_up(width, kLane);
     const std::size_t stride = 3 * heads * width;
     const std::size_t all_heads = heads * width;
+    const std::size_t tile = tile_keys(1 << 14, d, context);
+    const std::size_t pitch = tile + kLane;
     // two strips for each thread
-    const std::size_t block =
-        smaller<std::size_t>(round_up(2 * kRows * available_threads(), kBlock), padded_rows);
-    Scratch scratch(5 * padded_keys * d + 2 * d * padded_keys + 2 * block * padded_keys);
-    float* q = scratch.take(padded_keys * d);
-    float* k = scratch.take(padded_keys * d);
-    float* kt = scratch.take(d * padded_keys);
-    float* vt = scratch.take(d * padded_keys);
-    float* dout = scratch.take(padded_keys * d);
-    float* dk = scratch.take(padded_keys * d);
-    float* dv = scratch.take(padded_keys * d);
-    float* p = scratch.take(block * padded_keys);
-    float* ds = scratch.take(block * padded_keys);
+    const std::size_t block = round_up(smaller(2 * kRows * available_threads(), context), kBlock);
+    Scratch scratch(padded * (4 * d + 2 * width + 1) + 2 * tile * d + 2 * block * pitch);
+    float* q = scratch.take(padded * d);
+    float* k = scratch.take(padded * d);
+    float* kt = scratch.take(padded * width);
+    float* vt = scratch.take(padded * width);
+    float* dout = scratch.take(padded * d);
+    float* dq = scratch.take(padded * d);
+    float* deltas = scratch.take(padded);
+    float* dk = scratch.take(tile * d);
+    float* dv = scratch.take(tile * d);
+    float* p = scratch.take(block * pitch);
+    float* ds = scratch.take(block * pitch);
     for (std::size_t head = first_head; head < end_head; ++head) {
         const std::size_t b = head / heads;
         const std::size_t h = head % heads;
@@ -240,73 +319,84 @@ void attention_backward(float* dx, const float* dy, const float* y, const float*
         const float* dy_head = dy + b * context * all_heads + h * width;
         const float* y_head = y + b * context * all_heads + h * width;
         float* dx_head = dx + b * context * stride + h * width;
-        for_rows(context, 48 * width, [=](std::size_t i, std::size_t rows) {
-            const float* x_rows = x_head + i * stride;
-            pack_rows(q + i * d, d, x_rows, stride, rows, width);
-            pack_rows(k + i * d, d, x_rows + all_heads, stride, rows, width);
-            pack_columns(kt + i, padded_keys, x_rows + all_heads, stride, rows, width);
-            pack_columns(vt + i, padded_keys, x_rows + 2 * all_heads, stride, rows, width);
-            pack_rows(dout + i * d, d, dy_head + i * all_heads, all_heads, rows, width);
-            std::memset(dk + i * d, 0, round_up(rows, kRows) * d * sizeof(float));
-            std::memset(dv + i * d, 0, round_up(rows, kRows) * d * sizeof(float));
-        });
-        const NextHead next(head, end_head, context, heads, width);
-        for (std::size_t begin = 0; begin < context; begin += block) {
-            const std::size_t end = smaller(begin + block, padded_rows);
-            for_strips(begin, end, 4 * end * width, [=](std::size_t i0) {
-                const std::size_t keys = i0 + kRows < context ? i0 + kRows : context;
-                const std::size_t columns = round_up(keys, kLane);
-                float* p_row = p + (i0 - begin) * padded_keys;
-                float* ds_row = ds + (i0 - begin) * padded_keys;
-                strip(p_row, padded_keys, q + i0 * d, d, 1, kt, padded_keys, width, columns);
-                strip(ds_row, padded_keys, dout + i0 * d, d, 1, vt, padded_keys, width, columns);
-                for (std::size_t r = 0; r < kRows;
-                     ++r, p_row += padded_keys, ds_row += padded_keys) {
-                    const std::size_t i = i0 + r;
-                    if (i >= context) {
-                        std::memset(p_row, 0, columns * sizeof(float));
-                        std::memset(ds_row, 0, columns * sizeof(float));
-                        continue;
-                    }
-                    next.prefetch(x, 3, i);
-                    next.prefetch(dx, 3, i);
-                    next.prefetch(dy, 1, i);
-                    next.prefetch(y, 1, i);
-                    V dots = {};
-                    for_each_vector(width, [&](std::size_t c, auto get, auto) INLINED {
-                        dots += get(dy_head + i * all_heads + c) * get(y_head + i * all_heads + c);
-                    });
-                    const V norm = broadcast(norms[head * context + i]);
-                    const V delta = broadcast(sum_of(dots));
-                    for (std::size_t j = 0; j < columns; j += kLane) {
-                        V probability = exponential(load(p_row + j) * scale - norm);
-                        if (j + kLane == columns) probability = causal(probability, V{}, j, i);
-                        store(p_row + j, probability);
-                        store(ds_row + j, probability * (load(ds_row + j) - delta) * scale);
-                    }
-                }
-                float* dq = scratch_strip.of(kRows * d);
-                strip(dq, d, ds + (i0 - begin) * padded_keys, padded_keys, 1, k, d, keys, d);
-                for (std::size_t r = 0; r < kRows && i0 + r < context; ++r)
-                    copy_row(dx_head + (i0 + r) * stride, dq + r * d, width);
-            });
-            // Queries before a tile of keys do not see that tile; rows that begin within the tile
-            // are zero for the keys they do not see.
-            for_strips(0, end, 3 * (end - begin) * width, [=](std::size_t j0) {
-                const std::size_t from = j0 > begin ? j0 : begin;
-                const std::size_t rows = end - from;
-                strip(dk + j0 * d, d, ds + (from - begin) * padded_keys + j0, 1, padded_keys,
-                      q + from * d, d, rows, d, true);
-                strip(dv + j0 * d, d, p + (from - begin) * padded_keys + j0, 1, padded_keys,
-                      dout + from * d, d, rows, d, true);
-            });
-        }
-        for_rows(context, 16 * width, [=](std::size_t first, std::size_t rows) {
+        for_panels(context, 48 * width, [=](std::size_t first, std::size_t rows) {
+            const float* x_rows = x_head + first * stride;
+            pack_rows(q + first * d, d, x_rows, stride, rows, width);
+            pack_rows(k + first * d, d, x_rows + all_heads, stride, rows, width);
+            pack_columns(kt + first * width, kPanel, x_rows + all_heads, stride, rows, width);
+            pack_columns(vt + first * width, kPanel, x_rows + 2 * all_heads, stride, rows, width);
+            pack_rows(dout + first * d, d, dy_head + first * all_heads, all_heads, rows, width);
             for (std::size_t i = first; i < first + rows; ++i) {
-                copy_row(dx_head + i * stride + all_heads, dk + i * d, width);
-                copy_row(dx_head + i * stride + 2 * all_heads, dv + i * d, width);
+                V dots = {};
+                for_each_vector(width, [&](std::size_t c, auto get, auto) INLINED {
+                    dots += get(dy_head + i * all_heads + c) * get(y_head + i * all_heads + c);
+                });
+                deltas[i] = sum_of(dots);
             }
         });
+        const NextHead next(head, end_head, context, heads, width);
+        for (std::size_t t0 = 0; t0 < context; t0 += tile) {
+            const std::size_t t1 = smaller(t0 + tile, context);
+            // Queries before the tile do not see it.
+            for (std::size_t begin = t0; begin < context; begin += block) {
+                const std::size_t end = smaller(begin + block, context);
+                const std::size_t keys_end = smaller(t1, end);
+                const auto of_queries = [=](std::size_t i0, std::size_t rows) {
+                    const std::size_t keys = smaller(t1, i0 + rows) - t0;
+                    const std::size_t columns = round_up(keys, kLane);
+                    float* p_rows = p + (i0 - begin) * pitch;
+                    float* ds_rows = ds + (i0 - begin) * pitch;
+                    const std::size_t i1 = i0 + rows;
+                    PrefetcherPair ahead;
+                    if (context > tile)
+                        ahead = {floats_at(q + i1 * d, kRows * d),
+                                 floats_at(dout + i1 * d, kRows * d)};
+                    scores_into(p_rows, pitch, rows_of(q + i0 * d, d), kt + t0 * width, rows,
+                                columns, width, ahead);
+                    scores_into(ds_rows, pitch, rows_of(dout + i0 * d, d), vt + t0 * width, rows,
+                                columns, width, ahead);
+                    for (std::size_t r = 0, i = i0; r < rows; ++r, ++i) {
+                        if (context <= tile) {
+                            next.prefetch(x, 3, i);
+                            next.prefetch(dx, 3, i);
+                            next.prefetch(dy, 1, i);
+                            next.prefetch(y, 1, i);
+                        }
+                        softmax_backward(p_rows + r * pitch, ds_rows + r * pitch,
+                                         smaller(t1, i + 1) - t0, columns, scale,
+                                         norms[head * context + i], deltas[i]);
+                    }
+                    strip(dq + i0 * d, d, rows_of(ds_rows, pitch), k + t0 * d, d, rows, d, keys,
+                          t0 > 0, ahead);
+                };
+                // Queries before a strip of keys do not see it. Those of the same strip have zeros
+                // for later keys. A sum takes kBlock queries at a time, whatever the threads.
+                const auto of_keys = [=](std::size_t j0, std::size_t rows) {
+                    PrefetcherPair none;
+                    for (std::size_t top = begin; top < end; top += kBlock) {
+                        const std::size_t from = larger(j0, top);
+                        const std::size_t to = smaller(top + kBlock, end);
+                        if (from >= to) continue;
+                        const std::size_t at = (from - begin) * pitch + j0 - t0;
+                        strip(dk + (j0 - t0) * d, d, columns_of(ds + at, pitch), q + from * d, d,
+                              rows, d, to - from, from > j0, none);
+                        strip(dv + (j0 - t0) * d, d, columns_of(p + at, pitch), dout + from * d, d,
+                              rows, d, to - from, from > j0, none);
+                    }
+                };
+                for_strips(begin, end, kRows, (keys_end - t0) * width / 2, of_queries);
+                for_strips(t0, keys_end, kRows, (end - begin) * width / 3, of_keys);
+            }
+            // The tile's own queries see no later keys, so their gradients are complete too.
+            for_panels(t1 - t0, 24 * width, [=](std::size_t first, std::size_t rows) {
+                for (std::size_t j = first; j < first + rows; ++j) {
+                    float* dx_row = dx_head + (t0 + j) * stride;
+                    copy_row(dx_row, dq + (t0 + j) * d, width);
+                    copy_row(dx_row + all_heads, dk + j * d, width);
+                    copy_row(dx_row + 2 * all_heads, dv + j * d, width);
+                }
+            });
+        }
     }
 }
 

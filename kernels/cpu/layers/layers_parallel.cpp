@@ -137,9 +137,9 @@ Grid balanced_grid(Offset m, Offset n, int fewest, int most) {
 // A long sum for a small result, as in a weight's gradient, is cut too: into the slices that the
 // kernel would add one after the other, so that no bit changes.
 void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m, Offset n,
-             Offset k) {
+             Offset k, bool add) {
     const int parts = parts_for(m * n, 4 + k / kProductsPerByte);
-    if (parts == 1 || k == 0) return layers().product(out, ld, a, b, bias, m, n, k);
+    if (parts == 1 || k == 0) return layers().product(out, ld, a, b, bias, m, n, k, add);
     const Offset most_slices = std::min<Offset>(kMaxParts, kMaxPartialFloats / (m * n));
     const bool is_sliced = ld == n && k >= 2 * std::max(m, n) && k <= most_slices * depth(k);
     const Offset terms = is_sliced ? depth(k) : k;
@@ -149,6 +149,7 @@ void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offse
     const Grid grid = balanced_grid(m, n, fewest, int(ceil_div(parts, slices)));
     const int blocks = grid.down * grid.across;
     float* const results = slices > 1 ? partial_sums(slices * m * n) : out;
+    if (add && slices > 1) std::copy_n(out, m * n, results);
     run_parts(slices * blocks, [&](int part) {
         const int slice = part / blocks;
         const Offset done = slice * terms;
@@ -156,7 +157,7 @@ void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offse
         const auto [left, right] = cut(n, kBlockColumns, grid.across, part % grid.across);
         layers().product(results + (slice * m + top) * ld + left, ld, submatrix(a, top, done),
                          submatrix(b, done, left), slice ? nullptr : advanced(bias, left),
-                         bottom - top, right - left, std::min(terms, k - done));
+                         bottom - top, right - left, std::min(terms, k - done), add && !slice);
     });
     if (slices > 1) add_up({out, size_t(m * n)}, results, slices, m * n);
 }

@@ -58,8 +58,9 @@ struct ConvolutionShape {
 
 struct Layers {
     // out (m, n), in rows of ld floats, = a b + bias; a: (m, k). bias: a row, or null.
+    // With `add`, out += that.
     void (*product)(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m,
-                    Offset n, Offset k);
+                    Offset n, Offset k, bool add);
     // y = gelu(y + bias) in place, and slope = its derivative there; by_tanh: of the approximation
     // by tanh.
     void (*bias_gelu)(float* y, float* slope, const float* bias, bool by_tanh, std::size_t rows,

@@ -13,7 +13,7 @@
 namespace hpcai::cpu::LAYERS {
 namespace {
 
-constexpr Offset kRight = 1 << 17;  // the maximum floats of a block of the right factor
+constexpr Offset kRight = 9 << 14;  // the maximum floats of a block of the right factor
 // rows of the left factor that are prefetched together, and copied unless they are contiguous
 constexpr Offset kStripRows = 48;
 
@@ -88,20 +88,24 @@ void block_into(float* out, Offset ld, Matrix a, const float* panels, const floa
     }
 }
 
-// The floats of a block of the right factor: at most half of the L2 cache. Results do not depend on
-// it.
+// The floats of a block of the right factor: at most 9/16 of the L2 cache, of which 1 MiB then
+// takes 384 x 384. Results do not depend on it.
 Offset block_floats() {
 #if defined(_SC_LEVEL2_CACHE_SIZE)
     static const Offset cache = sysconf(_SC_LEVEL2_CACHE_SIZE);
-    if (cache > 0) return smaller(kRight, larger<Offset>(cache / 2 / sizeof(float), kRight / 4));
+    if (cache > 0)
+        return smaller(kRight, larger<Offset>(cache / 16 * 9 / sizeof(float), kRight / 4));
 #endif
     return kRight / 2;
 }
 
 void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offset m, Offset n,
-             Offset k) {
+             Offset k, bool add) {
     const Offset slice_depth = depth(k);
-    const Offset wide = block_floats() / slice_depth / kTileColumns * kTileColumns;
+    // Blocks are equally wide, since each reads the whole left factor.
+    const Offset widest = block_floats() / slice_depth / kTileColumns * kTileColumns;
+    const Offset blocks = larger<Offset>((n + widest - 1) / widest, 1);
+    const Offset wide = round_up((n + blocks - 1) / blocks, kTileColumns);
     float* strip = scratch_panels.of(kStripRows * kMaxDepth + kRight);
     float* panels = strip + kStripRows * kMaxDepth;
     for (Offset done = 0; done == 0 || done < k; done += slice_depth)
@@ -115,8 +119,8 @@ void product(float* out, Offset ld, Matrix a, Matrix b, const float* bias, Offse
                          : Prefetcher2d();
             pack_panels(panels, submatrix(b, done, j), terms, columns);
             block_into(out + j, ld, submatrix(a, 0, done), panels,
-                       bias && done == 0 ? bias + j : nullptr, m, columns, terms, done > 0, strip,
-                       ahead);
+                       bias && done == 0 ? bias + j : nullptr, m, columns, terms, add || done > 0,
+                       strip, ahead);
         }
 }
 

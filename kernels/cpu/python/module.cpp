@@ -57,7 +57,7 @@ static hpcai::cpu::Matrix matrix(nb::handle x) {
     return {static_cast<const float*>(PyArray_DATA(array)), strides[0] / 4, strides[1] / 4};
 }
 
-static void product(nb::handle out, nb::handle a, nb::handle b, nb::handle bias) {
+static void product(nb::handle out, nb::handle a, nb::handle b, nb::handle bias, bool add) {
     PyArrayObject* array = reinterpret_cast<PyArrayObject*>(out.ptr());
     const hpcai::cpu::Matrix left = matrix(a);
     const hpcai::cpu::Matrix right = matrix(b);
@@ -68,7 +68,7 @@ static void product(nb::handle out, nb::handle a, nb::handle b, nb::handle bias)
     nb::gil_scoped_release released;
     hpcai::cpu::parallel_layers().product(static_cast<float*>(PyArray_DATA(array)), n, left, right,
                                           static_cast<const float*>(start), PyArray_DIM(array, 0),
-                                          n, k);
+                                          n, k, add);
 }
 
 // A kernel's parameter as Python passes it: a pointer is an address.
@@ -294,7 +294,7 @@ NB_MODULE(_native, m) {
     add_codec(m, "add_fixed", &add_fixed);
     add_codec(m, "from_fixed", &from_fixed);
     add_codec(m, "scatter", &scatter);
-    m.def("product", &product, nb::arg(), nb::arg(), nb::arg(), nb::arg().none());
+    m.def("product", &product, nb::arg(), nb::arg(), nb::arg(), nb::arg().none(), nb::arg());
     add_layer(m, "attention", &Layers::attention);
     add_layer(m, "attention_backward", &Layers::attention_backward);
     add_layer(m, "bias_gelu", &Layers::bias_gelu);
