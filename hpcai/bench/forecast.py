@@ -289,6 +289,6 @@ def _row(
         buckets=len(rehearsal.replica.buckets),
         overlap=rehearsal.overlaps,
         algorithms=sorted({forecast_cost.algorithm_of(call, machine.chosen_by) for call in counts}),
-        memory_bytes=max(sum(memory_by_use.values()), memory.start_bytes()),
+        memory_bytes=sum(memory_by_use.values()),
         memory_by_use=memory_by_use,
     )

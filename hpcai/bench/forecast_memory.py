@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from typing import cast
-
-from hpcai.bench.forecast_rank import CallLog, RecordingRank
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.executors.cost_model import Constants
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.train.builders import parts
 from hpcai.train.builders.device import ARRAYS
-from hpcai.train.rehearsal import dry_run
 from hpcai.train.replica import Replica
 from hpcai.train.settings import TrainingSettings
-from hpcai.train.setup import memory_check
+from hpcai.train.setup import activations, memory_account, memory_check
 from hpcai.train.setup.data import SHARED_BYTES
 
 PROCESS_BYTES = 90 << 20
@@ -31,24 +25,20 @@ class JobMemory:
         self._settings = settings
         self._dataset = dataset
         self._shape = shape
-        rank = RecordingRank(shape, Constants(), CallLog())
-        self._need = memory_check.predict(settings, dataset, cast(Communicator, rank))
+        self._sizes = memory_account.model_sizes(settings, dataset)
 
     def activation_bytes(self) -> int:
         """Return an estimate of a rank's activations."""
-        model = parts.build_model(self._settings, self._dataset)
-        layers = dry_run.layer_summaries(model, self._dataset)
         rank_batch = ceil_div(self._settings.batch, self._shape.ranks)
-        of_rank = self._settings.for_ranks(1).replace(batch=rank_batch)
-        return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers)
+        of_rank = self._settings.for_ranks(1).replace(batch=rank_batch, dry_run=True)
+        sample = memory_account.sample_activations(of_rank, self._dataset)
+        return activations.rank_bytes(of_rank, self._dataset, sample)
 
     def require_room(self, comm: Communicator, activation_bytes: int = 0) -> None:
         """Raise UsageError unless each rank of `comm` can hold a rank of the job. Collective."""
-        need = self._need._replace(
-            by_use=self._need.by_use | {memory_check.ACTIVATIONS: activation_bytes}
-        )
-        if memory_check.shortage(self._settings, need, comm):
-            rank_bytes = sum(need.by_use.values())
+        account = memory_account.predicted(self._settings, self._dataset, self._sizes)
+        rank_bytes = memory_account.minimum(account) + activation_bytes
+        if memory_check.shortage(self._settings, rank_bytes, comm):
             raise UsageError(
                 "expected free memory to rehearse a rank, got less than its "
                 f"{format_bytes(rank_bytes)}; a node of {counted(self._shape.per_node, 'rank')} "
@@ -58,10 +48,7 @@ class JobMemory:
 
     def by_use(self, replica: Replica, activation_bytes: int, scratch_bytes: int) -> dict[str, int]:
         """Return the bytes of a node by their use, while it trains."""
-        persistent = dry_run.persistent_bytes(replica)
-        rank_bytes = persistent | {
-            # the buffers of sharded units, and the f32 copies of 16-bit arrays
-            "buffers": persistent["buffers"] + self._need.by_use["buffers"],
+        rank_bytes = memory_account.counted(replica) | {
             "activations": activation_bytes,
             "collectives": scratch_bytes,
             "Python and MPI": PROCESS_BYTES,
@@ -75,11 +62,3 @@ class JobMemory:
                 copies = 1 if array.nbytes >= SHARED_BYTES else ranks
                 node_bytes["data"] += copies * array.nbytes
         return {use: nbytes for use, nbytes in node_bytes.items() if nbytes}
-
-    def start_bytes(self) -> int:
-        """Return a node's bytes while its ranks draw the initial parameters, all unsharded."""
-        # The pages of the compression's arrays have not been touched yet.
-        rank_bytes = sum(
-            nbytes for use, nbytes in self._need.by_use.items() if use != "compression"
-        )
-        return self._shape.per_node * (rank_bytes + PROCESS_BYTES)

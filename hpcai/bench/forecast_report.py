@@ -25,7 +25,7 @@ class ForecastRow(NamedTuple):
         communication_share: the fraction of the step that the collectives add.
         calls: rank 0's collectives in a step.
         link_bytes: the bytes that leave rank 0's node in a step.
-        memory_bytes: a node's peak memory, at the start or in a step.
+        memory_bytes: a node's memory in a step, without the optional image of a checkpoint.
         memory_by_use: a node's memory in a step, by what it holds.
     """
 

@@ -9,7 +9,7 @@ new tokens with their changes (see nn/token_rows.py).
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.described import StoredAdapters, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
+from hpcai.checkpoint.streams import WINDOW_ELEMENTS, Block
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
@@ -133,6 +134,20 @@ def merged_arrays(
     return arena.views(flat, layout)
 
 
+def merged_blocks(
+    source: CheckpointReader, target: FlatLayout, span: slice, dtype: np.dtype
+) -> Iterator[Block]:
+    """Yield the merged parameters within a run of the layout `target`. Raises: CheckpointError."""
+    for start in range(span.start, span.stop, WINDOW_ELEMENTS):
+        for part in target.parts:
+            for box in part.cut(start, min(start + WINDOW_ELEMENTS, span.stop)):
+                alone = part._replace(box=box, start=0)
+                values = np.zeros(alone.stop, dtype)
+                layout = FlatLayout(values.size, (alone,))
+                fill_merged(values, layout, [slice(0, values.size)], source)
+                yield Block(part.name, box, values.reshape(alone.extent))
+
+
 def fill_merged(
     into: Array, target: FlatLayout, slices: Sequence[slice], source: CheckpointReader
 ) -> None:
@@ -145,7 +160,7 @@ def fill_merged(
         source.fill(into, "params", target, slices)
         return
     fill_merged(into, target, slices, base)
-    adapter_arrays = factors(source)
+    adapter_arrays = source.factors = source.factors or factors(source)
     stored = source.described.adapters
     assert stored is not None
     _add_low_rank_updates(into, target, adapter_arrays, stored, source.path)

@@ -1,9 +1,11 @@
 """Reading a checkpoint on many ranks, so that each byte is read once and in long requests.
 
 The runs of an array are dealt out to the ranks as they lie in the files, whichever ranks need them.
-Each rank puts its runs into an array of zeros, its *share*. An all-reduce of the shares then gives
-every rank the elements that it needs. That costs as much as summing one gradient, where reading by
-need would make a request for every bucket on every rank.
+Reading by need would make a request for every bucket on every rank.
+
+`load` streams the runs into the ranks' arrays (see streams.py). Arrays whose copies must be summed
+take another way: each rank puts its runs into an array of zeros, its *share*, and `assemble` sums
+the shares.
 """
 
 from __future__ import annotations
@@ -13,10 +15,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import boxes
+from hpcai.checkpoint import boxes, streams
+from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import FlatLayout, Shard
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
+from hpcai.checkpoint.streams import Block, Destination, Destinations
 from hpcai.comm import Communicator
 from hpcai.core.arena import merge_slices
 from hpcai.core.integers import ceil_div
@@ -42,11 +46,20 @@ class Readers(NamedTuple):
 ALONE = Readers(0, 1)
 
 
-class Destination(NamedTuple):
-    """An array, on the host or a GPU, that takes the flat layout's elements from `start` on."""
+def load(
+    comm: Communicator,
+    source: CheckpointReader,
+    array: str,
+    target: FlatLayout,
+    destinations: Sequence[Destination],
+    like: int = 0,
+) -> None:
+    """Fill runs of an array in the layout `target`, which all ranks have. Collective.
 
-    start: int
-    array: Array
+    Raises: BrokenCheckpoint, on all ranks; the destinations are then partly filled.
+    """
+    layout, blocks = _assigned_blocks(source, array, target, Readers(comm.rank, comm.size), like)
+    streams.distribute(comm, blocks, Destinations(layout, destinations))
 
 
 def read_share(
@@ -67,23 +80,11 @@ def read_share(
     else:
         name, _ = name_and_copy(array)
         dtype = source.dtypes[name]
-    everything = [slice(0, target.size)]
-    same_layout = source.same_layout(target, like)
-    if same_layout is not None:
-        share, _ = _read_assigned_runs(source, array, same_layout, everything, readers, dtype)
-        return share
-
     share = np.zeros(target.size, dtype)
-    for layout, pieces in source.intersections(target, everything).items():
-        # Rotate the ranks, so that small layouts are not all read by the same one.
-        rotated = Readers((readers.rank + layout) % readers.size, readers.size)
-        runs = [piece.run for piece in pieces]
-        stored, filled = _read_assigned_runs(source, array, layout, runs, rotated, dtype)
-        for piece in pieces:
-            filled_here = boxes.within(filled, piece.run.start, piece.run.stop)
-            for rows in piece.source.rows(filled_here):
-                if common := piece.restricted(rows):
-                    common.copy(stored, share)
+    layout, blocks = _assigned_blocks(source, array, target, readers, like)
+    destinations = Destinations(layout, [Destination(0, share)])
+    for block in blocks:
+        destinations.put(block, add=has_copies(source, array))
     return share
 
 
@@ -93,29 +94,40 @@ def has_copies(source: CheckpointReader, array: str) -> bool:
     return array in source.dtypes and copy is not None
 
 
-def _read_assigned_runs(
+def _assigned_blocks(
+    source: CheckpointReader, array: str, target: FlatLayout, readers: Readers, like: int
+) -> tuple[FlatLayout, Iterator[Block]]:
+    """Return the layout in which blocks are named, and the blocks that this rank reads."""
+    same_layout = source.same_layout(target, like)
+    if same_layout is not None:
+        flat = streams.as_one_part(target.size)
+        everything = [slice(0, target.size)]
+        return flat, _read_blocks(source, array, same_layout, flat.parts, everything, readers)
+
+    def of_all_layouts() -> Iterator[Block]:
+        for layout, pieces in source.intersections(target, [slice(0, target.size)]).items():
+            # Rotate the ranks, so that small layouts are not all read by the same one.
+            rotated = Readers((readers.rank + layout) % readers.size, readers.size)
+            parts = list(dict.fromkeys(piece.source for piece in pieces))
+            wanted = merge_slices(piece.run for piece in pieces)
+            yield from _read_blocks(source, array, layout, parts, wanted, rotated)
+
+    return target, of_all_layouts()
+
+
+def _read_blocks(
     source: CheckpointReader,
     array: str,
     layout: int,
-    slices: Sequence[slice],
+    parts: Sequence[ArrayPart],
+    wanted: Sequence[slice],
     readers: Readers,
-    dtype: np.dtype,
-) -> tuple[Array, list[slice]]:
-    """Read those of this rank's runs that reach into these slices.
-
-    Returns: a flat array of that layout, and the slices of it that were filled.
-    """
-    flat = np.zeros(source.layouts[layout].size, dtype)
-    wanted = merge_slices(slices)
-    sums_copies = has_copies(source, array)
-    filled = []
+) -> Iterator[Block]:
+    """Yield these parts' blocks, from those of this rank's runs that reach into `wanted`."""
     for shard, runs in assigned_runs(source, array, layout, readers):
         needed = [run for run in runs if boxes.within(wanted, run.start, run.stop)]
         for run, values in source.values(shard, needed):
-            where = slice(run.start, run.stop)
-            filled.append(where)
-            flat[where] = (flat[where] + values) if sums_copies else values
-    return flat, merge_slices(filled)
+            yield from streams.windows_of(parts, run.start, values)
 
 
 def assigned_runs(

@@ -34,7 +34,7 @@ class ArrayPart(NamedTuple):
     @property
     def extent(self) -> tuple[int, ...]:
         """The box's own shape."""
-        return tuple(stop - start for start, stop in self.box)
+        return extent(self.box)
 
     @property
     def stop(self) -> int:
@@ -77,6 +77,15 @@ class ArrayPart(NamedTuple):
                 stop_row = ceil_div(min(part.stop, self.stop) - self.start, row_size)
                 yield ((box_start + first_row, min(box_stop, box_start + stop_row)), *other_dims)
 
+    def cut(self, start: int, stop: int) -> Iterator[Box]:
+        """Yield, in order, the boxes that have this part's elements within a run of the flat array.
+
+        >>> [*part("w", (3, 4), [(0, 3), (0, 4)], 0).cut(2, 9)]
+        [((0, 1), (2, 4)), ((1, 2), (0, 4)), ((2, 3), (0, 1))]
+        """
+        if start < self.stop and self.start < stop:
+            yield from _cut(self.box, max(start - self.start, 0), min(stop, self.stop) - self.start)
+
     def _strides(self) -> list[int]:
         """Return the stride of each dim, in elements."""
         return [prod(self.extent[dim + 1 :]) for dim in range(len(self.box))]
@@ -94,14 +103,29 @@ class Intersection(NamedTuple):
         """The shortest run of the source's flat array that contains the box."""
         return self.source.run(self.box)
 
-    def restricted(self, box: Box) -> Intersection | None:
-        """Return the part of this intersection that lies in a box; None if there is none."""
-        common = _intersect_boxes(self.box, box)
-        return None if common is None else self._replace(box=common)
 
-    def copy(self, source: Array, target: Array) -> None:
-        """Copy the box from the source's flat array into the target's."""
-        self.target.view(target, self.box)[...] = self.source.view(source, self.box)
+def extent(box: Box) -> tuple[int, ...]:
+    """Return a box's shape."""
+    return tuple(stop - start for start, stop in box)
+
+
+def _cut(box: Box, start: int, stop: int) -> Iterator[Box]:
+    """Yield the boxes that have a box's elements from `start` to `stop`, in row-major order."""
+    while start < stop:
+        if not box:  # a scalar
+            yield ()
+            return
+        (origin, _), *others = box
+        row_size = prod(extent(tuple(others)))
+        row, offset = divmod(start, row_size)
+        whole_rows = 0 if offset else (stop - start) // row_size
+        rows = (origin + row, origin + row + max(1, whole_rows))
+        length = whole_rows * row_size or min(row_size - offset, stop - start)
+        if whole_rows:
+            yield rows, *others
+        else:
+            yield from ((rows, *rest) for rest in _cut(tuple(others), offset, offset + length))
+        start += length
 
 
 def part(name: str, shape: Sequence[int], box: Iterable[Sequence[int]], start: int) -> ArrayPart:
@@ -127,13 +151,14 @@ def intersections(
     pieces = []
     for target in targets:
         for rows, source in itertools.product(target.rows(slices), by_name.get(target.name, [])):
-            box = _intersect_boxes(rows, source.box)
+            box = intersect(rows, source.box)
             if box is not None:
                 pieces.append(Intersection(source, target, box))
     return pieces
 
 
-def _intersect_boxes(one: Box, other: Box) -> Box | None:
+def intersect(one: Box, other: Box) -> Box | None:
+    """Return the box that two boxes have in common; None if there is none."""
     box = tuple(
         (max(start, other_start), min(stop, other_stop))
         for (start, stop), (other_start, other_stop) in zip(one, other, strict=True)

@@ -26,6 +26,7 @@ from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import StoredRun, checksum, name_and_copy
 from hpcai.checkpoint.storage import Readable, Store
+from hpcai.checkpoint.streams import Destination, Destinations, blocks_of
 from hpcai.core import arena
 from hpcai.core.arena import merge_slices
 from hpcai.core.xp import Array
@@ -34,7 +35,7 @@ from hpcai.errors import CheckpointError
 if TYPE_CHECKING:  # it loads nn, which a Run does not need
     from hpcai.checkpoint.described import RunMetadata, StoredModel
 
-REQUEST_BYTES = 1 << 24
+REQUEST_BYTES = 1 << 23
 """Runs that follow each other in a shard are read by one request, up to this many bytes."""
 
 
@@ -81,6 +82,8 @@ class CheckpointReader:
 
         It is pickled with the reader, so other ranks need not check it again.
         """
+        self.factors: dict[str, Array] = {}
+        """The adapters of a LoRA run, once `adapters.fill_merged` has read them."""
 
     @property
     def path(self) -> str:
@@ -181,7 +184,13 @@ class CheckpointReader:
             offset: `into` is only the part of the flat array from this element on.
         Raises: BrokenCheckpoint if bytes are missing or differ from their checksum.
         """
-        wanted = merge_slices(slices)
+        for start, values in self._read_slices(array, layout, merge_slices(slices), partial):
+            into[start - offset : start - offset + values.size] = values
+
+    def _read_slices(
+        self, array: str, layout: int, wanted: Sequence[slice], partial: bool
+    ) -> Iterator[tuple[int, Array]]:
+        """Yield the start and the values of each run within sorted slices. See `read_into`."""
         filled = []
         for shard, span in self.spans(array, layout):
             if not boxes.within(wanted, span.start, span.stop):
@@ -193,10 +202,9 @@ class CheckpointReader:
             ]
             for run, values in self.values(shard, runs):
                 for part in boxes.within(wanted, run.start, run.stop):
-                    in_run = slice(part.start - run.start, part.stop - run.start)
-                    into[part.start - offset : part.stop - offset] = values[in_run]
+                    yield part.start, values[part.start - run.start : part.stop - run.start]
                     filled.append(part)
-        if not partial and not boxes.is_covered(slices, filled):
+        if not partial and not boxes.is_covered(wanted, filled):
             raise self._broken(f"the shards in {MANIFEST} lack a part of {array}")
 
     def fill(
@@ -216,12 +224,15 @@ class CheckpointReader:
         if same_layout is not None:
             self.read_into(into, array, same_layout, slices, partial)
             return
-        for i, pieces in self.intersections(target, slices).items():
-            # only the pages that are filled take memory
-            stored = np.zeros(self.layouts[i].size, into.dtype)
-            self.read_into(stored, array, i, [piece.run for piece in pieces], partial)
-            for piece in pieces:
-                piece.copy(stored, into)
+        destinations = Destinations(
+            target, [Destination(part.start, into[part]) for part in slices]
+        )
+        for layout, pieces in self.intersections(target, slices).items():
+            wanted = merge_slices(piece.run for piece in pieces)
+            parts = list(dict.fromkeys(piece.source for piece in pieces))
+            for start, values in self._read_slices(array, layout, wanted, partial):
+                for block in blocks_of(parts, start, values):
+                    destinations.put(block)
 
     def read_flat(self, array: str, target: FlatLayout, partial: bool = False) -> Array:
         """Return an array, or one copy of it, in the layout `target`. See `fill`."""

@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import functools
 import mmap
 import os
 import shutil
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -79,13 +80,20 @@ class LocalStore:
             return opened.read(max(0, end - start))
 
     def write(self, name: str, file: str, content: memoryview) -> None:
-        """Write a file of the checkpoint under way, in a hidden folder, and sync it.
+        """Write a file of the checkpoint under way, in a hidden folder, and sync it."""
+        with self.writing(name, file) as append:
+            append(content)
 
-        It gets its name only then, so that other nodes can tell that it is durable.
+    @contextlib.contextmanager
+    def writing(self, name: str, file: str) -> Iterator[Callable[[memoryview], None]]:
+        """As `write`, in pieces: yield a function that appends one.
+
+        The file gets its name at the end, so that other nodes can tell that it is durable.
         """
         self._staging(name).mkdir(parents=True, exist_ok=True)
         partial = self._staging(name) / f".{file}"
-        self._write_over_spare(partial, file, content)
+        with self._writing_over_spare(partial, file) as append:
+            yield append
         partial.rename(partial.with_name(file))
 
     def staged(self, name: str) -> str:
@@ -100,7 +108,8 @@ class LocalStore:
         """
         staging = self._staging(name)
         path = self.folder / name
-        self._write_over_spare(staging / MANIFEST, MANIFEST, memoryview(manifest))
+        with self._writing_over_spare(staging / MANIFEST, MANIFEST) as append:
+            append(memoryview(manifest))
         _sync_folder(staging)
         replaced = self.folder / f".replaced-{name}" if os.path.lexists(path) else None
         if replaced:
@@ -186,15 +195,25 @@ class LocalStore:
         if is_new:
             self.folder.rmdir()
 
-    def _write_over_spare(self, path: Path, file: str, content: memoryview) -> None:
-        """Write a file of the checkpoint under way, over the spare file of that name if any."""
+    @contextlib.contextmanager
+    def _writing_over_spare(self, path: Path, file: str) -> Iterator[Callable[[memoryview], None]]:
+        """Write and sync a file of the checkpoint under way, over the spare of that name if any."""
         spare = self._spare / file
         with contextlib.suppress(OSError):
             status = spare.lstat()
             # A file with more hard links is somebody's backup too.
             if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
                 spare.rename(path)
-        _write_synced(path, content)
+        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+        try:
+            yield functools.partial(_append, handle)
+            size = os.lseek(handle, 0, os.SEEK_CUR)
+            if os.fstat(handle).st_size > size:
+                os.ftruncate(handle, size)
+            # Overwriting changes no metadata except times.
+            getattr(os, "fdatasync", os.fsync)(handle)
+        finally:
+            os.close(handle)
 
     def _drop(self, name: str) -> None:
         """Move a checkpoint to the spare folder.
@@ -271,23 +290,16 @@ def buffer(nbytes: int) -> Array:
     return np.frombuffer(mapped, np.uint8)
 
 
-def _write_synced(path: Path, content: memoryview) -> None:
-    """Write and sync a file.
+def _append(handle: int, content: memoryview) -> None:
+    """Write at a file's present position.
 
     Whole pages bypass the page cache if the file system allows it; that takes a fifth of the
     processor time, which training steps need.
     """
     aligned_bytes = len(content) // PAGE_BYTES * PAGE_BYTES
-    handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
-    try:
-        if os.fstat(handle).st_size > len(content):
-            os.ftruncate(handle, len(content))
-        written = _write_direct(handle, content[:aligned_bytes]) if aligned_bytes else 0
-        while written < len(content):
-            written += os.write(handle, content[written:])
-        getattr(os, "fdatasync", os.fsync)(handle)  # overwriting changes no metadata except times
-    finally:
-        os.close(handle)
+    written = _write_direct(handle, content[:aligned_bytes]) if aligned_bytes else 0
+    while written < len(content):
+        written += os.write(handle, content[written:])
 
 
 def _write_direct(handle: int, content: memoryview) -> int:

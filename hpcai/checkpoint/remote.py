@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
@@ -11,6 +11,9 @@ from hpcai.errors import CheckpointError
 
 BUCKETS = frozenset(("s3", "gs", "gcs", "abfs", "az", "oci", "oss"))
 """URL schemes without folders: making a folder would make a bucket of that name."""
+
+COPIED_BYTES = 1 << 25
+"""fsspec takes copies of an object's bytes, so longer objects are written in such pieces."""
 
 
 class RemoteStore:
@@ -67,9 +70,29 @@ class RemoteStore:
 
     def write(self, name: str, file: str, content: memoryview) -> None:
         """Write an object of the checkpoint under way."""
-        self._delete(name, MANIFEST)  # of an earlier checkpoint of that name
-        self._make_folder(self._key(name))
+        if len(content) > COPIED_BYTES:
+            with self.writing(name, file) as append:
+                for start in range(0, len(content), COPIED_BYTES):
+                    append(content[start : start + COPIED_BYTES])
+            return
+        self._begin(name)
         self._call("pipe_file", self._key(name, file), bytes(content))
+
+    @contextlib.contextmanager
+    def writing(self, name: str, file: str) -> Iterator[Callable[[memoryview], None]]:
+        """As `write`, in pieces: yield a function that appends one."""
+        self._begin(name)
+        opened = self._call("open", self._key(name, file), "wb")
+
+        def append(content: memoryview) -> None:
+            with self._as_os_error():
+                opened.write(bytes(content))
+
+        try:
+            yield append
+        finally:
+            with self._as_os_error():
+                opened.close()
 
     def staged(self, name: str) -> str:
         """Return the name under which `files` and `read` find the checkpoint under way."""
@@ -129,6 +152,10 @@ class RemoteStore:
         self._call("pipe_file", f"{self.root}/.writable", b"\n")
         self._call("rm_file", f"{self.root}/.writable")
 
+    def _begin(self, name: str) -> None:
+        self._delete(name, MANIFEST)  # of an earlier checkpoint of that name
+        self._make_folder(self._key(name))
+
     def _key(self, name: str, file: str = "") -> str:
         return f"{self.root}/{name}/{file}".rstrip("/")
 
@@ -170,8 +197,13 @@ class RemoteStore:
         [...] to other runs' objects.
         """
         self.system.invalidate_cache()
-        try:
+        with self._as_os_error():
             return getattr(self.system, method)(*arguments, **keywords)
+
+    @contextlib.contextmanager
+    def _as_os_error(self) -> Iterator[None]:
+        try:
+            yield
         except OSError:
             raise
         except Exception as error:  # from any library behind fsspec

@@ -101,6 +101,11 @@ def checksum(content: Any) -> str:
     return xxhash.xxh3_128_hexdigest(content)
 
 
+def running_checksum() -> xxhash.xxh3_128:
+    """Return an object whose `hexdigest` is the `checksum` of all that its `update` has got."""
+    return xxhash.xxh3_128()
+
+
 def itemsize(dtype: str) -> int:
     """Return the bytes of an element of this dtype."""
     _, element_bytes = _TYPES[dtype]

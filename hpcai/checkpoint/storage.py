@@ -8,7 +8,8 @@ writes the manifest last and deletes it first.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
 
@@ -40,6 +41,9 @@ class Store(Readable, Protocol):
 
     def write(self, name: str, file: str, content: memoryview) -> None:
         """Write a file of a checkpoint that is not complete yet. The file is durable on return."""
+
+    def writing(self, name: str, file: str) -> AbstractContextManager[Callable[[memoryview], None]]:
+        """As `write`, in pieces: yield a function that appends one."""
 
     def staged(self, name: str) -> str:
         """Return the name under which `files` and `read` find an incomplete checkpoint."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from math import prod
 from pathlib import Path
@@ -20,6 +21,7 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.core import arena
+from hpcai.core.lazy_array import converted, lazy_array
 from hpcai.core.xp import Array, int4
 from hpcai.errors import CheckpointError
 
@@ -69,7 +71,9 @@ def _require_inputs(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
 
 
 def read(
-    path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, Any]] = _require_inputs
+    path: str,
+    completed: Callable[[Mapping[str, Any], str], Mapping[str, Any]] = _require_inputs,
+    lazily: bool = False,
 ) -> Weights:
     """Return the parameters of a checkpoint, whatever mesh wrote it. LoRA adapters are merged.
 
@@ -77,11 +81,13 @@ def read(
         path: as for `finding.newest`.
         completed: takes the manifest's `meta` and the path, and returns `meta` with the fields that
             old manifests lack (data.old_checkpoints.completed). By default these are rejected.
+        lazily: give stand-ins that read a parameter when it is used (see core/lazy_array.py).
     Raises: CheckpointError.
     """
     reader = finding.newest(path).fetch()
     meta = completed(reader.meta, reader.path)
-    arrays = arrays_of(reader)
+    is_lazy = lazily and "levels" not in reader.dtypes
+    arrays = _lazy_arrays(reader) if is_lazy else arrays_of(reader)
     parents = reader.record.parents
     ranges = (meta.get("strategy") or {}).get("ranges", {})
     identity = adapters.merged_identity(reader) if reader.described.adapters else meta["identity"]
@@ -102,6 +108,20 @@ def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
     arrays = adapters.merged_arrays(reader, adapters.merged_model(reader).shapes)
     levels = reader.read_full("levels", 0) if "levels" in reader.dtypes else np.empty(0, np.int8)
     return arrays | levels_of(reader.meta, levels)
+
+
+def _lazy_arrays(reader: CheckpointReader) -> dict[str, Array]:
+    """Return stand-ins for the unsharded arrays. The last one that was used stays in memory."""
+    shapes = adapters.merged_model(reader).shapes
+
+    @functools.lru_cache(1)
+    def load(name: str) -> Array:
+        return adapters.merged_arrays(reader, {name: shapes[name]})[name]
+
+    return {
+        name: lazy_array(shape, reader.dtypes["params"], functools.partial(load, name))
+        for name, shape in shapes.items()
+    }
 
 
 def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
@@ -181,11 +201,15 @@ def write(weights: Weights, folder: Path) -> str:
     }
     shapes = {name: array.shape for name, array in weights.arrays.items() if name not in levels}
     layout = arena.layout(shapes)
-    flat = np.zeros(layout.size, np.float64 if weights.described.dtype == "f64" else np.float32)
-    for name, view in arena.views(flat, layout).items():
-        view[...] = weights.arrays[name]
+    dtype = np.float64 if weights.described.dtype == "f64" else np.float32
+    runs = [
+        ArrayRun("params", start, converted(weights.arrays[name], (stop - start,), dtype))
+        for name, _, start, stop in layout.slots
+    ]
+    for gap in arena.gaps(layout):
+        runs.append(ArrayRun("params", gap.start, np.zeros(gap.stop - gap.start, dtype)))
     packed = np.concatenate([np.empty(0, np.int8), *map(_pack_levels, levels.values())])
-    runs = [ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)]
+    runs.append(ArrayRun("levels", 0, packed))
     if weights.untrained:
         runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(weights.untrained)))
     parameters = [[key, list(shape)] for key, shape in shapes.items()]

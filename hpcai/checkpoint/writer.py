@@ -2,6 +2,7 @@
 
 The ranks of a node copy their arrays into one shard in shared memory, the node's first rank writes
 that file, and rank 0 commits the checkpoint. Ranks that share no memory write a file each.
+Where memory is short, the shard in memory is only a piece of the file (see pieces.py).
 
 `CheckpointWriter.save` does all this at once. The trainer calls the parts, so that threads write
 while steps go on.
@@ -10,11 +11,12 @@ while steps go on.
 from __future__ import annotations
 
 import itertools
+import operator
 import resource
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from hpcai.checkpoint import image, local, naming
+from hpcai.checkpoint import image, local, naming, pieces
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.image import Extent, ShardImage, ShardPlan
@@ -22,7 +24,7 @@ from hpcai.checkpoint.retention import Retention, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import Communicator, votes
-from hpcai.core import log
+from hpcai.core import log, memory
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes, one_line
 from hpcai.core.xp import Array, copy_into
@@ -57,6 +59,7 @@ class CheckpointWriter:
             shard is empty.
         image: on a rank that writes a file, that file. It holds no communicator, so a thread may
             write it.
+        in_pieces: whether `memory` holds only a piece of the file. It is equal on all ranks.
     """
 
     def __init__(self, comm: Communicator, retention: Retention):
@@ -64,6 +67,7 @@ class CheckpointWriter:
         self.retention = retention
         self.memory: Array | None = None
         self.image: ShardImage | None = None
+        self.in_pieces = False
         self._extents: list[Extent] | None = None
         self._offsets: list[int] = []
 
@@ -79,8 +83,6 @@ class CheckpointWriter:
         store = self.retention.store
         name = naming.name_of(manifest.step)
         self.prepare(runs)
-        self.copy(runs)
-        self.comm.barrier()
 
         def write() -> tuple[Shard | None, str]:
             """Write this rank's file, if it has one; return its entry and the error's text."""
@@ -92,7 +94,12 @@ class CheckpointWriter:
             except (OSError, MemoryError) as error:
                 return None, one_line(error)
 
-        shard, failure = self.comm.on_all(write, slow=True)
+        if self.in_pieces:
+            shard, failure = self.write_in_pieces(name, runs)
+        else:
+            self.copy(runs)
+            self.comm.barrier()
+            shard, failure = self.comm.on_all(write, slow=True)
         outcome = self.gather(shard, failure)
         complete = manifest._replace(shards=outcome.shards)
         self.comm.on_root(
@@ -100,29 +107,59 @@ class CheckpointWriter:
         )
         return store.path(name)
 
-    def prepare(self, runs: Sequence[ArrayRun], layout: int = 0) -> None:
+    def prepare(self, runs: Sequence[ArrayRun], layout: int = 0, is_trial: bool = False) -> None:
         """Plan the shards and allocate their memory, unless all ranks have the same runs as before.
 
-        `layout` is the index of this rank's flat layout. Raises: CheckpointError, on all ranks.
+        Args:
+            layout: the index of this rank's flat layout.
+            is_trial: allocate at most a piece. Only after steps is it known what memory they leave.
+        Raises: CheckpointError, on all ranks.
         """
         extents = [Extent.of(run, layout) for run in runs if run.values.size]
         if votes.any_true(self.comm, extents != self._extents):
             self.memory = self.image = self._extents = None
             node = self.comm if len(self.comm.layout.nodes) == 1 else self.comm.split_by_node()
+            nbytes = node.allreduce_object(sum(run.values.nbytes for run in runs), operator.add)
+            fits = pieces.image_fits(nbytes, 0) or (
+                not is_trial and pieces.image_fits(nbytes, memory.available())
+            )
+            self.in_pieces = votes.any_true(self.comm, not fits)
             self.comm.on_all(lambda: self._allocate(node, extents))
-            self._extents = extents
+            self._extents = None if is_trial and self.in_pieces else extents
 
     def copy(
-        self, runs: Sequence[ArrayRun], copy: Callable[[Array, Array], None] = copy_into
+        self,
+        runs: Sequence[ArrayRun],
+        copy: Callable[[Array, Array], None] = copy_into,
+        start: int = 0,
     ) -> None:
         """Copy the prepared runs' values into the shard by copy(into, values). Not collective.
 
         The shard may be written once all ranks of the node have copied.
+
+        start: the byte of the file at which `memory` begins.
         """
         arrays = [run.values for run in runs if run.values.size]
         for values, offset in zip(arrays, self._offsets, strict=True):
             assert self.memory is not None
-            copy(self.memory[offset : offset + values.nbytes].view(values.dtype), values)
+            stop = start + (pieces.PIECE_BYTES if self.in_pieces else len(self.memory))
+            begin = max(offset, start)
+            end = min(offset + values.nbytes, stop)
+            if begin < end:
+                into = self.memory[begin - start : end - start].view(values.dtype)
+                first = (begin - offset) // values.dtype.itemsize
+                copy(into, values[first : first + into.size])
+
+    def write_in_pieces(self, name: str, runs: Sequence[ArrayRun]) -> tuple[Shard | None, str]:
+        """Write the prepared runs; return the entry of this rank's file, and an error's text."""
+
+        def copy_piece(start: int) -> None:
+            self.comm.on_all(lambda: self.copy(runs, start=start))
+
+        try:
+            return pieces.write(self.comm, self.retention.store, name, self.image, copy_piece), ""
+        except OSError as error:
+            return None, "" if self.image is None else one_line(error)
 
     def gather(self, shard: Shard | None, failure: str) -> Outcome:
         """Bring each rank's written shard, or the reason of its failure, to rank 0.
@@ -224,7 +261,7 @@ class CheckpointWriter:
         if not nbytes:
             self._offsets = []
             return
-        self.memory = _node_memory(node, nbytes)
+        self.memory = _node_memory(node, self._held_bytes(nbytes))
         if self.memory is None:
             self._allocate_alone(extents)
             return
@@ -234,12 +271,15 @@ class CheckpointWriter:
             file = naming.shard(layout.node_of(self.comm.rank), len(layout.nodes))
             self.image = ShardImage(file, node_plan.shard, self.memory)
 
+    def _held_bytes(self, file_bytes: int) -> int:
+        return min(file_bytes, pieces.PIECE_BYTES) if self.in_pieces else file_bytes
+
     def _allocate_alone(self, extents: list[Extent]) -> None:
         """Make a shard in private memory that holds only this rank's extents."""
         self._offsets = []
         if extents:
             plan, self._offsets = image.plan(extents)
-            self.memory = _private_memory(plan.nbytes)
+            self.memory = _private_memory(self._held_bytes(plan.nbytes))
             self.image = ShardImage(naming.shard(self.comm.rank, self.comm.size), plan, self.memory)
 
 

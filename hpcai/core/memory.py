@@ -1,4 +1,4 @@
-"""The memory that a process can still get, given its machine, control groups and ulimit."""
+"""The memory that a process has, and what its machine and its limits still leave."""
 
 from __future__ import annotations
 
@@ -26,6 +26,29 @@ def available() -> int:
     bounds = [free for free in (machine(), limit()) if free is not None]
     bounds += [free for _, free in control_groups()]
     return max(0, min([sys.maxsize, *bounds]))
+
+
+def resident() -> int:
+    """Return the bytes that this process has in memory. A shared page counts in equal parts."""
+    return _own_bytes("smaps_rollup", "Pss")
+
+
+def shared() -> int:
+    """Return the part of `resident` that lies in shared memory."""
+    return _own_bytes("smaps_rollup", "Pss_Shmem")
+
+
+def peak() -> int:
+    """Return the most that `resident` has been; 0 if the kernel does not say.
+
+    The kernel records the peak with shared pages in full, so their present surplus is subtracted.
+    """
+    surplus = _own_bytes("smaps_rollup", "Rss") - resident()
+    return max(0, _own_bytes("status", "VmHWM") - surplus)
+
+
+def _own_bytes(file: str, field: str) -> int:
+    return int(linux.read_field(_ROOT / "proc/self" / file, field).removesuffix("kB") or 0) * 1024
 
 
 def machine() -> int | None:

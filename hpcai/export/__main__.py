@@ -116,7 +116,9 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
     if form == "peft":
         peft.write(checkpoint, path)
         return
-    model = weights.read(checkpoint, old_checkpoints.complete_manifest)
+    # The libraries that write the other formats need the whole model.
+    lazily = form in ("checkpoint", "hf", "hf-gpt2", "safetensors")
+    model = weights.read(checkpoint, old_checkpoints.complete_manifest, lazily)
     if form == "checkpoint":
         model.require_unquantized("exported as a checkpoint")
         parent = privacy.parent("export", finding.newest(model.path))
@@ -163,7 +165,7 @@ def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
 
 def _import(source: str, run: Path) -> None:
     """Create a run's folder from a model of transformers, with its tokenizer if it needs one."""
-    model = gpt2.read(Path(source))
+    model = gpt2.read(Path(source), lazily=True)
     folder = hub.folder_of(source) or Path(source)
     if ignored := config.ignored_generation_settings(folder):
         message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"

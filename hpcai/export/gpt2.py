@@ -7,6 +7,7 @@ checkpoint/pretrained/gpt2.py has their names.
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,7 @@ from hpcai.checkpoint.pretrained.gpt2 import (
 )
 from hpcai.checkpoint.weights import Weights
 from hpcai.checkpoint.weights import read as read_weights
+from hpcai.core.lazy_array import lazy_array
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.tensors import write_tensors
@@ -42,14 +44,21 @@ def tensors(weights: Weights) -> dict[str, Array]:
 
     Raises: UsageError for another model.
     """
+    return {name: np.asarray(x, order="C") for name, x in _lazy_tensors(weights).items()}
+
+
+def _lazy_tensors(weights: Weights) -> dict[str, Array]:
     require(weights)
     model = weights.described.transformer
+
+    def convert(name: str, shape: tuple[int, ...]) -> Array:
+        array = np.asarray(weights.arrays[name])
+        return array.reshape(shape[::-1]).T if name.endswith(TRANSPOSED) else array
+
     converted: dict[str, Array] = {}
     for name, hf_name in names(model.layers, model.tied).items():
-        array = weights.arrays[name]
-        shape = hf_shape(name, array.shape)
-        matrix = array.reshape(shape[::-1]).T if name.endswith(TRANSPOSED) else array.reshape(shape)
-        converted[hf_name] = np.ascontiguousarray(matrix, np.float32)
+        shape = hf_shape(name, weights.arrays[name].shape)
+        converted[hf_name] = lazy_array(shape, np.float32, partial(convert, name, shape))
     return converted
 
 
@@ -60,7 +69,7 @@ def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
 
     Raises: UsageError, OSError.
     """
-    converted = tensors(weights)
+    converted = _lazy_tensors(weights)
     described = weights.described
     config = config_of(described.transformer, described.inputs.eos_token_ids, weights.path)
     tokenizer_config = {
@@ -73,14 +82,14 @@ def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
     (folder / "tokenizer_config.json").write_text(json.dumps(tokenizer_config, indent=2) + "\n")
 
 
-def read(folder: Path) -> Weights:
+def read(folder: Path, lazily: bool = False) -> Weights:
     """Return the model of a folder that transformers wrote.
 
     Raises: CheckpointError, also for a model that hpcai lacks.
     """
     if not hub.is_name(str(folder)) and not (folder / hub.CONFIG).is_file():
         raise CheckpointError(f"{folder} has no config.json; give a folder of transformers")
-    return read_weights(str(folder))._replace(path="")
+    return read_weights(str(folder), lazily=lazily)._replace(path="")
 
 
 def bytes_tokenizer() -> bytes:

@@ -9,14 +9,16 @@ template and generation.
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from hpcai.checkpoint.pretrained import hub, llama, reader
-from hpcai.checkpoint.pretrained.config import ModelConfig, Translation
+from hpcai.checkpoint.pretrained.config import ModelConfig, TensorRows, Translation
 from hpcai.checkpoint.weights import Weights
+from hpcai.core.lazy_array import converted, lazy_array
 from hpcai.core.xp import Array, bfloat16
 from hpcai.data.language import text
 from hpcai.data.tokenizer import folder as tokenizer_folder
@@ -52,13 +54,13 @@ def write(weights: Weights, folder: Path) -> None:
 
 def _write_with_config(weights: Weights, config: dict[str, Any], folder: Path) -> None:
     """Write the weights, config.json and a tokenizer of bytes."""
-    converted = tensors(weights)
+    stored = _lazy_tensors(weights)
     dtype = HALF_DTYPES.get(str(config.get("dtype") or config.get("torch_dtype")))
-    if dtype is not None and _fit_exactly(converted, dtype):
-        converted = {name: x.astype(dtype) for name, x in converted.items()}
+    if dtype is not None and _fit_exactly(stored, dtype):
+        stored = {name: converted(x, x.shape, dtype) for name, x in stored.items()}
     else:
         config |= {key: "float32" for key in ("dtype", "torch_dtype") if key in config}
-    write_tensors(converted, folder / hub.WEIGHTS)
+    write_tensors(stored, folder / hub.WEIGHTS)
     (folder / hub.CONFIG).write_text(json.dumps(config, indent=2) + "\n")
     (folder / text.FILE).write_bytes(gpt2.bytes_tokenizer())
     if weights.described.inputs.config is None:
@@ -69,7 +71,7 @@ def _write_with_config(weights: Weights, config: dict[str, Any], folder: Path) -
 def _fit_exactly(arrays: dict[str, Array], dtype: np.dtype) -> bool:
     """Return whether a cast to this dtype changes no value."""
     with np.errstate(over="ignore"):
-        return all(np.array_equal(x, x.astype(dtype)) for x in arrays.values())
+        return all(np.array_equal(x, x.astype(dtype)) for x in map(np.asarray, arrays.values()))
 
 
 def copy_files(checkpoint: str, folder: Path) -> None:
@@ -86,19 +88,29 @@ def tensors(weights: Weights) -> dict[str, Array]:
 
     Raises: UsageError.
     """
-    converted = dict[str, Array]()
-    config = _original_config(weights) or _llama_config(weights)
-    for piece in _translate(config).pieces:
-        if piece.theirs not in converted:
-            converted[piece.theirs] = np.empty(piece.shape, np.float32)
-        rows = converted[piece.theirs][piece.rows]
-        box = tuple(slice(start, stop) for start, stop in piece.box)
-        values = weights.arrays[piece.ours][box]
-        if piece.transposed:
-            rows[...] = values.reshape(rows.shape[::-1]).T
-        else:
-            rows[...] = values.reshape(rows.shape)
-    return converted
+    return {name: np.asarray(x) for name, x in _lazy_tensors(weights).items()}
+
+
+def _lazy_tensors(weights: Weights) -> dict[str, Array]:
+    by_tensor: dict[str, list[TensorRows]] = {}
+    for piece in _translate(_original_config(weights) or _llama_config(weights)).pieces:
+        by_tensor.setdefault(piece.theirs, []).append(piece)
+
+    def join(pieces: list[TensorRows]) -> Array:
+        tensor = np.empty(pieces[0].shape, np.float32)
+        for piece in pieces:
+            rows = tensor[piece.rows]
+            values = weights.arrays[piece.ours][tuple(slice(*span) for span in piece.box)]
+            if piece.transposed:
+                rows[...] = values.reshape(rows.shape[::-1]).T
+            else:
+                rows[...] = values.reshape(rows.shape)
+        return tensor
+
+    return {
+        name: lazy_array(pieces[0].shape, np.float32, partial(join, pieces))
+        for name, pieces in by_tensor.items()
+    }
 
 
 def _translate(config: dict[str, Any]) -> Translation:

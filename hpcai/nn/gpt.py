@@ -7,8 +7,10 @@ import itertools
 from math import prod, sqrt
 from typing import NamedTuple
 
+from hpcai.core.integers import ceil_div
 from hpcai.nn import layers, losses, sequence
 from hpcai.nn.layers import Layer, Parameter
+from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model, sequential
 from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.transformer import Architecture, Transformer
@@ -89,7 +91,7 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = UNSPLIT) -> Mo
         parts += attention_branch(f"block{i}/attention")
         parts += mlp_branch(f"block{i}/hidden")
     parts += build.head()
-    return sequential("gpt", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
+    return sequential("gpt", *parts, loss=build.loss())
 
 
 class TransformerLayers:
@@ -123,6 +125,11 @@ class TransformerLayers:
         tied_to = "embedding" if shape.tied else None
         logits = sequence.unembedding("head", shape.tokens, shape.width, tied_to, split=self.split)
         return [self._norm("head/norm"), *self.split.gather("head/gather"), logits]
+
+    def loss(self) -> Loss:
+        """Return the loss of the head's logits."""
+        loss = losses.token_cross_entropy(self.split, self.shape.tokens)
+        return loss._replace(head="head", columns=ceil_div(self.shape.tokens, self.split.parts))
 
     def branch(self, name: str, *inner: Layer) -> tuple[Layer, ...]:
         """Return a residual branch: a norm, the `inner` layers, any post-norm, and dropout."""

@@ -39,6 +39,13 @@ A layer whose function was wrapped or replaced runs as it is.
 _TAKE_16_BITS: WeakSet[Callable[..., Any]] = WeakSet()
 """The functions of layers and losses that take f16 and bf16 arrays on a GPU; see half.py."""
 
+_TAKE_ADDENDS: WeakSet[Callable[..., Any]] = WeakSet()
+"""The `gradients` functions that add to Addends by themselves. Their wrappers do not."""
+
+
+class Addends(dict[str, Array]):
+    """A layer's gradients so far, as from earlier micro-batches, to which more must be added."""
+
 
 class Parameter(NamedTuple):
     """The shape and initial values of a parameter.
@@ -113,6 +120,44 @@ def takes_16_bits(function: Callable[..., Any]) -> bool:
     """Return whether `mark_16_bits` has marked the function."""
     function = getattr(function, "__func__", function)
     return isinstance(function, FunctionType) and function in _TAKE_16_BITS
+
+
+def takes_addends(gradients: Compute) -> Compute:
+    """Declare that a layer's `gradients` adds to its `grads` if they are Addends."""
+    _TAKE_ADDENDS.add(gradients)
+    return gradients
+
+
+def write_gradients(layer: Layer, params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+    """Write a layer's gradients into `grads`, or add them if these are Addends."""
+    function = layer.gradients
+    assert function is not None
+    if isinstance(function, FunctionType) and function in _TAKE_ADDENDS:
+        function(params, grads, cache, dy)
+    elif isinstance(grads, Addends):
+        add_through_scratch(function, params, grads, cache, dy)
+    else:
+        _assign(function, params, grads, cache, dy)
+
+
+def _assign(
+    gradients: Callable[..., None], params: Params, grads: Params, cache: Cache, dy: Array
+) -> None:
+    written = dict(grads)
+    gradients(params, written, cache, dy)
+    for key, view in grads.items():
+        if written[key] is not view:  # a user's layer has assigned an array of its own
+            view[...] = written[key]
+
+
+def add_through_scratch(
+    gradients: Callable[..., None], params: Params, addends: Params, cache: Cache, dy: Array
+) -> None:
+    """Let a layer's `gradients` write into scratch memory, and add that to `addends`."""
+    scratch = {key: buffer(view.shape, view) for key, view in addends.items()}
+    _assign(gradients, params, scratch, cache, dy)
+    for key, view in addends.items():
+        view += scratch[key]
 
 
 def supports_16_bits(layer: Layer) -> Layer:
@@ -220,13 +265,17 @@ def matmul(
         b = params["bias"] if bias and adds_bias else None
         return apply_linear(x, params[key], outputs, transposed, b)
 
+    @takes_addends
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        adds = isinstance(grads, Addends)
         if transposed:
-            ops.matmul_into(grads[key], dy.T, cache["x"])
+            ops.matmul_into(grads[key], dy.T, cache["x"], None, adds)
         else:
-            ops.matmul_into(grads[key], cache["x"].T, dy)
-        if bias:
+            ops.matmul_into(grads[key], cache["x"].T, dy, None, adds)
+        if bias and adds:
+            grads["bias"] += ops.column_sums_into(buffer(bias.shape, grads["bias"]), dy)
+        elif bias:
             ops.column_sums_into(grads["bias"], dy)
 
     @dims(2)
@@ -292,11 +341,15 @@ def matmul_gelu(
             cache["dz"] = ops.multiply_and_sum_into(cache.pop("slope"), dy, cache["dbias"])
         return cache["dz"]
 
+    @takes_addends
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         assert product.gradients is not None
         product.gradients(params, grads, cache, preactivation_gradient(cache, dy))
-        grads["bias"][...] = cache["dbias"]
+        if isinstance(grads, Addends):
+            grads["bias"] += cache["dbias"]
+        else:
+            grads["bias"][...] = cache["dbias"]
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from hpcai.nn import grouped, layers, losses
+from hpcai.nn import grouped, layers
 from hpcai.nn.gpt import TransformerLayers
 from hpcai.nn.layers import Layer
 from hpcai.nn.models import Model, sequential
@@ -124,4 +124,4 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
     parts += build.head()
     if config.logit_cap:
         parts.append(grouped.capped("head/cap", config.logit_cap))
-    return sequential("llama", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
+    return sequential("llama", *parts, loss=build.loss())

@@ -136,11 +136,20 @@ def _freeze(layer: Layer, frozen: Params) -> Layer:
     )
 
 
+def _splits_columns(layer: Layer) -> bool:
+    """Return whether ranks split a layer's matrix between columns; else between rows, if at all."""
+    weight = layer.parameters["weight"]
+    return len(weight.part) == len(weight.full_shape or weight.shape)
+
+
 def _factors(layer: Layer, rank: int) -> dict[str, Parameter]:
     """Describe a layer's factors. As in PEFT, A begins uniform in +-1/sqrt(inputs), and B as 0."""
     weight = layer.parameters["weight"]
     *rows, columns = weight.full_shape or weight.shape
-    assert len(weight.part) <= len(rows), "ranks split matrices between rows"
+    if _splits_columns(layer):
+        left = Parameter((*rows, rank), 1 / sqrt(prod(rows)))
+        right = Parameter((rank, weight.shape[1]), 0.0, "constant", (rank, columns), weight.part)
+        return {LEFT: left, RIGHT: right}
     full_shape = weight.full_shape and (*rows, rank)
     left = Parameter((weight.shape[0], rank), 0.0, "constant", full_shape, weight.part)
     right = Parameter((rank, columns), 0.0, "constant")
@@ -155,7 +164,9 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
     A is (inputs, rank) and B is (rank, outputs). If the layer applies an activation, its backward
     must leave the gradient of the pre-activation in the cache, as "dz".
     """
-    is_split = layer.parameters["weight"].full_shape is not None
+    weight = layer.parameters["weight"]
+    splits_columns = _splits_columns(layer)
+    splits_rows = weight.full_shape is not None and not splits_columns
 
     def a_and_b(factors: Params) -> tuple[Array, Array]:
         if layer.transposed:
@@ -184,8 +195,12 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         if "lora dh" not in cache:
             cache["lora dx"] = layer.backward(frozen, cache, dy)
             _, b = a_and_b(params)
-            cache["lora dh"] = _matmul(cache.get("dz", dy), b.T, adapters.scale)
-        return cache.get("dz", dy), cache["lora dh"]
+            # Ranks that join their outputs get the gradient of all columns.
+            cache["lora dz"] = dy[weight.part] if layer.kind == "joined" else cache.get("dz", dy)
+            cache["lora dh"] = _matmul(cache["lora dz"], b.T, adapters.scale)
+            if splits_columns:
+                split.sum_into(cache["lora dh"])
+        return cache["lora dz"], cache["lora dh"]
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         """Write the gradients of both factors. h is scale * x A, and dh the gradient of x A."""
@@ -198,7 +213,7 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         else:
             ops.matmul_into(grads[LEFT], x.T, dh)
             ops.matmul_into(grads[RIGHT], h.T, dz)
-        if is_split:  # each rank has the terms of its rows of the matrix
+        if splits_rows:  # each rank has the terms of its rows of the matrix
             split.sum_into(grads[RIGHT])
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:

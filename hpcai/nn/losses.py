@@ -34,6 +34,9 @@ class Loss(NamedTuple):
         is_packed: whether samples are packed windows (see packed.py).
         teacher: the flat parameters of the teacher, if there is one.
         takes_nan: whether it leaves out targets of NaN by itself (see fields.py).
+        head: the layer from which on the model may run in chunks of rows (see chunked.py).
+        columns: the logits of a row on the rank that has most of them, if there is a `head`.
+            `evaluate` then takes y as dy too.
     """
 
     name: str
@@ -46,6 +49,8 @@ class Loss(NamedTuple):
     is_packed: bool = False
     teacher: Array | None = None
     takes_nan: bool = False
+    head: str = ""
+    columns: int = 0
 
     @property
     def is_weighted(self) -> bool:
@@ -188,6 +193,7 @@ def token_cross_entropy(split: Split = UNSPLIT, tokens: int = 256) -> Loss:
         y="S rows columns",
         target="i64 b context",
         writes="dy",
+        same="dy y",
         where={"rows == b * context": "as many targets as rows"},
     )
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from math import prod
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -262,27 +262,43 @@ def initialize(model: Model, seed: int, dtype: Any = np.float32) -> Array:
     views = arena.views(flat, model.layout)
     specs = _owned_parameters(model.layers)
     for view, parameter, number in zip(views.values(), specs.values(), model.numbers, strict=True):
-        view[...] = _initial_values(parameter, random.generator(seed, number))
+        shape = parameter.full_shape or parameter.shape
+        rng = random.generator(seed, number)
+        for values in initial_values(parameter, rng, max(1, prod(shape))):
+            view[...] = values.reshape(shape)[parameter.part].reshape(parameter.shape)
     return flat
 
 
-def _initial_values(parameter: Parameter, rng: np.random.Generator) -> Array:
-    """Return this rank's part of a parameter's initial values. Random ones are drawn in full."""
-    full_shape = parameter.full_shape or parameter.shape
+def initial_values(parameter: Parameter, rng: np.random.Generator, window: int) -> Iterator[Array]:
+    """Yield the initial values of the full parameter, flat, in windows of so many elements."""
+    shape = parameter.full_shape or parameter.shape
+    whole = None
     if parameter.initial == "given":
-        assert parameter.values is not None
-        return parameter.values
-    if parameter.initial == "constant":
-        return np.full(parameter.shape, parameter.scale)
-    if parameter.initial == "normal":
-        values = parameter.scale * rng.standard_normal(full_shape)
-    else:
-        values = rng.uniform(-parameter.scale, parameter.scale, full_shape)
-    if parameter.initial.startswith("isotropic"):
+        whole = _broadcast_flat(parameter.values, shape)
+    elif parameter.initial.startswith("isotropic"):
         side = int(parameter.initial.split()[1])
         near, far = np.sort(np.abs(np.indices((side, side)) - side // 2), 0)
-        values = values.reshape(side, side, -1)[near, far]
-    return values[parameter.part].reshape(parameter.shape)
+        kernel = rng.uniform(-parameter.scale, parameter.scale, shape)
+        whole = kernel.reshape(side, side, -1)[near, far].reshape(-1)
+    scales = _broadcast_flat(parameter.scale, shape) if np.ndim(parameter.scale) else None
+    for start in range(0, prod(shape), window):
+        count = min(window, prod(shape) - start)
+        scale = parameter.scale if scales is None else scales[start : start + count]
+        if whole is not None:
+            yield whole[start : start + count]
+        elif parameter.initial == "constant":
+            yield np.full(count, scale)
+        elif parameter.initial == "normal":
+            yield scale * rng.standard_normal(count)
+        else:
+            yield rng.uniform(-scale, scale, count)
+
+
+def _broadcast_flat(values: Any, shape: tuple[int, ...]) -> Array:
+    """Return the elements of an array of this shape to which `values` were assigned."""
+    values = np.asarray(values)
+    leading_ones = (1,) * (values.ndim - len(shape))
+    return np.broadcast_to(values, (*leading_ones, *shape)).reshape(-1)
 
 
 def parameters(model: Model) -> dict[str, Parameter]:
@@ -345,6 +361,7 @@ def forward(
     moment: BatchPosition | None = None,
     target: Array | None = None,
     spans: Array | None = None,
+    for_backward: bool = True,
 ) -> Array:
     """Return the predictions (b, outputs) for a batch x (b, ...).
 
@@ -356,15 +373,20 @@ def forward(
         target: the batch's targets, which packed windows need.
         spans: (b, context, 2), the result of `ops.spans_into` for targets on a GPU. Passing it
             saves a kernel launch.
+        for_backward: False empties each cache after its last layer, to save memory.
     """
-    x = _cast_like_parameters(x, params)
     packing = _packing(target, spans) if model.loss.is_packed and target is not None else {}
     indices = range(*span.indices(len(model.layers)))
+    if indices.start == 0:
+        x = _cast_like_parameters(x, params)
     fused = fusion.fused(model.layers, caches, indices, x)
+    last_user = {} if for_backward else {id(caches[i]): i for i in indices}
     for i in indices:
         caches[i]["moment"] = moment
         caches[i].update(packing)
         x = fused[i].forward(params[i], caches[i], x)
+        if last_user.get(id(caches[i])) == i:
+            caches[i].clear()
     return x
 
 
@@ -424,7 +446,7 @@ def backward(
         layer = model.layers[i]
         if layer.gradients is not None:
             if deferred is None:
-                _write_gradients(layer, params, grads, caches[i], i, dy)
+                layers.write_gradients(layer, params[i], grads[i], caches[i], dy)
                 filled(i)
             else:
                 deferred.append((i, dy))
@@ -459,21 +481,8 @@ def gradients(
         filled: is called with a layer's index when its gradients are written.
     """
     for i, dy in deferred:
-        _write_gradients(model.layers[i], params, grads, caches[i], i, dy)
+        layers.write_gradients(model.layers[i], params[i], grads[i], caches[i], dy)
         filled(i)
-
-
-def _write_gradients(
-    layer: Layer, params: Sequence[Params], grads: GradientViews, cache: Cache, i: int, dy: Array
-) -> None:
-    """Write the gradients of the parameters of `layer`, whose index is i."""
-    assert layer.gradients is not None
-    views = grads[i]
-    written = dict(views)
-    layer.gradients(params[i], written, cache, dy)
-    for key, view in views.items():
-        if written[key] is not view:  # a user's layer has assigned an array of its own
-            view[...] = written[key]
 
 
 def first_non_finite(

@@ -19,16 +19,19 @@ from hpcai import ops
 from hpcai.core.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
 from hpcai.nn.layers import (
+    Addends,
     Cache,
     Layer,
     Parameter,
     Params,
+    add_through_scratch,
     buffer,
     contiguous,
     dims,
     lazy,
     matmul,
     supports_16_bits,
+    takes_addends,
 )
 from hpcai.nn.split import UNSPLIT, Split
 from hpcai.ops import random
@@ -88,14 +91,32 @@ def embedding(
             y, cache["x"], params["token"], vocabulary.start, position_rows, cache.get("spans")
         )
 
-    @dims(2)
-    def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+    def write(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         if positions:
             grads["position"][context:] = 0
         position_grads = None if positions == 0 else grads["position"][:context]
         ops.embed_gradients_into(
             grads["token"], position_grads, dy, cache["x"], vocabulary.start, cache.get("spans")
         )
+
+    @takes_addends
+    @dims(2)
+    def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        """Write or add the gradients. A CPU adds only to the rows of the batch's tokens."""
+        if not isinstance(grads, Addends):
+            write(params, grads, cache, dy)
+        elif namespace(dy) is not np:
+            add_through_scratch(write, params, grads, cache, dy)
+        else:
+            used = np.unique(cache["x"])
+            used = used[(vocabulary.start <= used) & (used < vocabulary.stop)] - vocabulary.start
+            # In a table of only these rows the tokens have other numbers; -1 is in no table.
+            renumbered = np.full(tokens, -1)
+            renumbered[vocabulary.start + used] = vocabulary.start + np.arange(len(used))
+            rows = grads["token"][used]
+            few = grads | {"token": rows}
+            add_through_scratch(write, params, few, cache | {"x": renumbered[cache["x"]]}, dy)
+            grads["token"][used] = rows
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.comm import Communicator, message
 from hpcai.core.xp import Array, namespace
-from hpcai.nn import memory, models
+from hpcai.nn import chunked, memory, models
 from hpcai.nn.layers import Cache, Params, buffer, to_f32
 from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
@@ -36,9 +36,6 @@ class GradientSink(Protocol):
 
     def __getitem__(self, i: int, /) -> Params:
         """Return the arrays into which layer i's gradients are written."""
-
-    def filled(self, i: int) -> None:
-        """Note that layer i's gradients of one micro-batch are written."""
 
     def finish(self) -> None:
         """Note that all gradients of the step are written."""
@@ -84,6 +81,7 @@ class _Slot:
 
     def __init__(self, model: Model):
         self.caches = models.caches(model)
+        self.head_input: Array | None = None  # if the head runs in chunks, during backward
         self.deferred: list[tuple[int, Array]] = []  # (layer, its output's gradient), for W
         self.inputs: list[Array] = []  # of each group of layers that is recomputed
 
@@ -97,6 +95,7 @@ class Pipeline:
         self.dtype = dtype
         self.xp = xp
         self.count = len(stages.spans) * comm.size  # of stages, on all ranks
+        self.head = chunked.head_span(stages.model)
         self.timeline: list[TimedAction] = []
 
     def run(
@@ -121,7 +120,7 @@ class Pipeline:
             step: the training step; None in evaluation.
             filled: is called with a layer's index when it has its gradients of all micro-batches.
             seen: is called in evaluation, on the last stage's rank, with the predictions and the
-                targets of each micro-batch.
+                targets of each micro-batch, or of each chunk of a language model's rows.
         Returns: the sum of losses and the number of correct predictions; 0 except on the last
             stage's rank. On a GPU they may be 0-d arrays.
         """
@@ -219,7 +218,7 @@ class _Pass:
         """
         micro = self.micros[action.micro]
         stage = self.stage(action)
-        span = self.stages.spans[action.chunk]
+        span, head = self._spans(action)
         slot = _Slot(self.model)
         self.slots[action.micro, action.chunk] = slot
         x = micro.x if stage == 0 else self.inbox[ACTIVATIONS].take(stage, action.micro)
@@ -234,10 +233,18 @@ class _Pass:
                 for cache in slot.caches[group]:
                     cache.clear()
         is_last_stage = stage == self.stage_count - 1
-        if is_last_stage and self.step is None:
+        if is_last_stage and self.step is None and head is None:
             self.on_predictions(to_f32(y), micro.target)
         if not is_last_stage:
             self._send(y, stage + 1, ACTIVATIONS)
+        elif head is not None and self.step is not None:
+            slot.head_input = y
+        elif head is not None:
+            self._count(
+                *chunked.evaluate(
+                    self.model, self.params, slot.caches, y, micro.target, self.on_predictions
+                )
+            )
         elif micro.target is not None:
             dy = buffer(y.shape, y)
             self.dy[action.micro] = dy
@@ -247,8 +254,7 @@ class _Pass:
                 loss, correct = self.model.loss.in_training(
                     dy, y, micro.x, micro.target, self.scale
                 )
-            self.loss += loss
-            self.correct += correct
+            self._count(loss, correct)
         if self.grads is None:
             self.release(action)
         return begin
@@ -262,14 +268,17 @@ class _Pass:
         Returns: the time at which the output's gradient had arrived.
         """
         stage = self.stage(action)
-        span = self.stages.spans[action.chunk]
+        span, head = self._spans(action)
         slot = self.slots[action.micro, action.chunk]
-        if stage == self.stage_count - 1:
+        micro = self.micros[action.micro]
+        begin = perf_counter()
+        if head is not None:
+            dy = self._head_backward(slot, head, micro)
+        elif stage == self.stage_count - 1:
             dy = self.dy.pop(action.micro)
         else:
             dy = self.inbox[GRADIENTS].take(stage, action.micro)
-        begin = perf_counter()
-        micro = self.micros[action.micro]
+            begin = perf_counter()
         recompute = self.stages.recompute
         defers_weights = action.kind == "I" and recompute is None
         for group in [span] if recompute is None else reversed(_groups_within(recompute, span)):
@@ -304,7 +313,6 @@ class _Pass:
 
     def filled(self, i: int) -> None:
         """Count one micro-batch's gradients of layer i; report the layer after the last one."""
-        self.grads.filled(i)
         self.micros_left[i] -= 1
         if self.micros_left[i] == 0:
             self.on_layer_done(i)
@@ -318,6 +326,44 @@ class _Pass:
     def stage(self, action: Action) -> int:
         """Return the index, among all stages, of the stage that an action works on."""
         return action.chunk * self.comm.size + self.comm.rank
+
+    def _spans(self, action: Action) -> tuple[slice, slice | None]:
+        """Return the layers of an action's stage, and apart from them those that run in chunks.
+
+        That does not depend on the samples, since ZeRO's ranks must reach a layer together.
+        """
+        span = self.stages.spans[action.chunk]
+        head = self.pipeline.head
+        has_head = head is not None and self.stage(action) == self.stage_count - 1
+        if not has_head or self.micros[action.micro].target is None:
+            return span, None
+        # A teacher's term takes whole samples, and deferred gradients take all logits.
+        if self.step is not None and (self.model.loss.taught or self.on_layer_done is None):
+            return span, None
+        return slice(span.start, head.start), head
+
+    def _head_backward(self, slot: _Slot, head: slice, micro: MicroBatch) -> Array:
+        """Run the head forward and backward in chunks; return the gradient of its input."""
+        assert slot.head_input is not None
+        assert micro.target is not None
+        loss, correct, dx = chunked.backward(
+            self.model,
+            self.params,
+            self.grads,
+            slot.caches,
+            slot.head_input,
+            micro.target,
+            self.scale,
+            BatchPosition(self.step, micro.first),
+        )
+        self._count(loss, correct)
+        if self.model.layers[head.start].gradients is not None:
+            self.filled(head.start)
+        return dx
+
+    def _count(self, loss: float, correct: int) -> None:
+        self.loss += loss
+        self.correct += correct
 
     def _send(self, y: Array, stage: int, lane: int) -> None:
         """Start to send y to the rank of `stage`, and forget the sends that have completed."""
@@ -333,12 +379,22 @@ class _Pass:
         """Run the layers in `span` forward on x, and return their output."""
         position = None if self.step is None else BatchPosition(self.step, micro.first)
         return models.forward(
-            self.model, self.params, slot.caches, x, span, position, micro.target, micro.spans
+            self.model,
+            self.params,
+            slot.caches,
+            x,
+            span,
+            position,
+            micro.target,
+            micro.spans,
+            for_backward=self.grads is not None,
         )
 
 
 def _groups_within(groups: Sequence[slice], span: slice) -> list[slice]:
-    return [group for group in groups if span.start <= group.start and group.stop <= span.stop]
+    """Return the groups that begin in a span, cut off at its end."""
+    begun = [group for group in groups if span.start <= group.start < span.stop]
+    return [slice(group.start, min(group.stop, span.stop)) for group in begun]
 
 
 class _Inbox:

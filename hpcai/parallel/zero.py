@@ -23,10 +23,13 @@ from hpcai import ops
 from hpcai.comm import Communicator
 from hpcai.core import arena
 from hpcai.core.xp import Array, namespace
-from hpcai.nn.layers import Params
+from hpcai.nn.layers import Addends, Params
 from hpcai.nn.models import Model, per_layer
 from hpcai.optim.optimizers import Optimizer, State
 from hpcai.optim.scale import Scale
+
+UNIT_BYTES = 1 << 22
+"""A unit ends with the layer by which it has so many bytes, so that its buffers stay small."""
 
 
 class Piece(NamedTuple):
@@ -60,6 +63,11 @@ def pieces(units: Sequence[slice], comm: Communicator, rank: int | None = None) 
         chunk = comm.chunk(unit.stop - unit.start, rank)
         spans.append(slice(unit.start + chunk.start, unit.start + chunk.stop))
     return back_to_back(spans)
+
+
+def shard_size(owned: Sequence[Piece]) -> int:
+    """Return the elements of a shard."""
+    return owned[-1].shard.stop if owned else 0
 
 
 def scatter(flat: Array, owned: Sequence[Piece]) -> Array:
@@ -109,8 +117,6 @@ class FullGradients:
             {key: layer.slot_name(key) for key in layer.parameters} for layer in model.layers
         ]
         self.written: set[str] = set()
-        self._scratch = flat[:0]
-        self._to_accumulate: list[tuple[Array, Array]] = []
 
     def begin(self) -> None:
         """Start a step: the next write of each gradient assigns it."""
@@ -119,30 +125,16 @@ class FullGradients:
     def __getitem__(self, i: int) -> Params:
         """Return the arrays into which layer i's gradients are written.
 
-        A gradient that this step has already written gets scratch memory, which `filled` adds.
+        They are Addends if this step has already written any of them.
         """
         names = self._names[i]
-        repeated = [key for key in names if names[key] in self.written]
+        unwritten = [key for key in names if names[key] not in self.written]
         self.written.update(names.values())
-        if not repeated:
+        if len(unwritten) == len(names):
             return self.views[i]
-        targets = dict(self.views[i])
-        offset = 0
-        needed = sum(targets[key].size for key in repeated)
-        if self._scratch.size < needed:
-            self._scratch = namespace(self.flat).empty(needed, self.flat.dtype)
-        for key in repeated:
-            view = self.views[i][key]
-            targets[key] = self._scratch[offset : offset + view.size].reshape(view.shape)
-            self._to_accumulate.append((view, targets[key]))
-            offset += view.size
-        return targets
-
-    def filled(self, i: int) -> None:
-        """Note that layer i's gradients are written; accumulate those that went to scratch."""
-        for view, addend in self._to_accumulate:
-            np.add(view, addend, out=view)
-        self._to_accumulate.clear()
+        for key in unwritten:
+            self.views[i][key][...] = 0
+        return Addends(self.views[i])
 
     def finish(self) -> None:
         """Do nothing: the gradients are complete."""
@@ -177,7 +169,7 @@ class ShardedGradients:
         self.units = units
         self.comm = comm
         self.owned = pieces(units, comm)
-        self.flat = xp.zeros(self.owned[-1].shard.stop if self.owned else 0, dtype)
+        self.flat = xp.zeros(shard_size(self.owned), dtype)
         self.sent, self.working = _buffers(units, comm, dtype, sent, xp)
         self.views, self.unit_of = _unit_views(model, units, self.working)
         self.compress: Callable[[int, Array], None] | None = None
@@ -199,12 +191,9 @@ class ShardedGradients:
         if unit != self._current_unit or names & self._visited:
             self.finish()
             self._current_unit = unit
-            self.working[:] = 0
+            self.working[: self.units[unit].stop - self.units[unit].start] = 0
         self._visited |= names
         return self.views[i]
-
-    def filled(self, i: int) -> None:
-        """Do nothing: layer i's gradients are reduced with their unit."""
 
     def finish(self) -> None:
         """Reduce the unit that was written last. Collective."""
@@ -225,57 +214,90 @@ class ShardedGradients:
         self._visited = set()
 
 
-class GatheredParameters(Sequence[Params]):
-    """Parameters of which this rank keeps a shard.
+class UnitParameters(Sequence[Params]):
+    """Parameters that layers read from the buffer `working`, which holds one unit at a time."""
 
-    Access to a layer's parameters gathers the unit that contains them.
-    """
-
-    def __init__(
-        self, model: Model, units: Sequence[slice], comm: Communicator, flat: Array, sent: np.dtype
-    ):
-        """Keep this rank's shard, and allocate the buffers for one unit.
-
-        Args:
-            flat: the initial values, in the dtype of arithmetic.
-            sent: the dtype in which parameters are kept and sent.
-        """
+    def __init__(self, model: Model, units: Sequence[slice], working: Array):
         self.units = units
-        self.comm = comm
-        self.owned = pieces(units, comm)
-        self.shard = scatter(flat, self.owned).astype(sent, copy=False)
-        xp = namespace(flat)
-        compute_dtype = flat.dtype if xp is np else sent  # GPUs compute in 16 bits
-        self.sent, self.working = _buffers(units, comm, compute_dtype, sent, xp)
-        self.views, self.unit_of = _unit_views(model, units, self.working)
+        self.working = working
+        self.views, self.unit_of = _unit_views(model, units, working)
+        # Such a layer may leave its parameters in the cache, for a layer of another unit.
+        shared = {layer.shares_cache_with for layer in model.layers}
+        self._gets_copies = [
+            bool(layer.shares_cache_with) or layer.name in shared for layer in model.layers
+        ]
         self._current_unit = -1
-        self.gathered_bytes = 0
 
     def forget(self) -> None:
-        """Mark the gathered unit as out of date, since the shard has changed."""
+        """Mark the unit in the buffer as out of date, since the parameters have changed."""
         self._current_unit = -1
 
     def __len__(self) -> int:
         return len(self.views)
 
     def __getitem__(self, i):
-        """Return layer i's parameters, valid until access to another unit.
-
-        Collective if it begins another unit.
-        """
+        """Return layer i's parameters, valid until access to another unit."""
         unit = self.unit_of[i]
         if unit not in (-1, self._current_unit):  # -1: the layer has no parameters
-            where = self.units[unit]
-            piece = self.owned[unit]
-            gathered = self.sent[: where.stop - where.start]
-            local = slice(piece.flat.start - where.start, piece.flat.stop - where.start)
-            gathered[local] = self.shard[piece.shard]
-            self.comm.allgather(gathered)
-            self.gathered_bytes += gathered.nbytes
-            if self.sent is not self.working:
-                ops.cast_into(self.working[: gathered.size], gathered)
+            self._load(unit)
             self._current_unit = unit
+        if self._gets_copies[i]:
+            return {key: view.copy() for key, view in self.views[i].items()}
         return self.views[i]
+
+    def _load(self, unit: int) -> None:
+        raise NotImplementedError
+
+
+class WidenedParameters(UnitParameters):
+    """The 16-bit parameters `stored`, for a CPU, whose layers compute in f32."""
+
+    def __init__(self, model: Model, stored: Array):
+        widened_units = units(model, np.float32().itemsize, UNIT_BYTES)
+        super().__init__(model, widened_units, np.empty(longest(widened_units), np.float32))
+        self.stored = stored
+
+    def _load(self, unit: int) -> None:
+        stored = self.stored[self.units[unit]]
+        ops.cast_into(self.working[: stored.size], stored)
+
+
+class GatheredParameters(UnitParameters):
+    """Parameters of which this rank keeps a shard. Access to another unit is collective."""
+
+    def __init__(
+        self,
+        model: Model,
+        units: Sequence[slice],
+        comm: Communicator,
+        dtype: np.dtype,
+        sent: np.dtype,
+        xp: Any = np,
+    ):
+        """Allocate the shard, and the buffers for one unit. Arguments as for ShardedGradients."""
+        self.comm = comm
+        self.owned = pieces(units, comm)
+        self.shard = xp.zeros(shard_size(self.owned), sent)
+        compute_dtype = dtype if xp is np else sent  # GPUs compute in 16 bits
+        self.sent, working = _buffers(units, comm, compute_dtype, sent, xp)
+        self.gathered_bytes = 0
+        super().__init__(model, units, working)
+
+    def _load(self, unit: int) -> None:
+        where = self.units[unit]
+        piece = self.owned[unit]
+        gathered = self.sent[: where.stop - where.start]
+        local = slice(piece.flat.start - where.start, piece.flat.stop - where.start)
+        gathered[local] = self.shard[piece.shard]
+        self.comm.allgather(gathered)
+        self.gathered_bytes += gathered.nbytes
+        if self.sent is not self.working:
+            ops.cast_into(self.working[: gathered.size], gathered)
+
+
+def longest(units: Sequence[slice]) -> int:
+    """Return the elements of the longest unit."""
+    return max((unit.stop - unit.start for unit in units), default=0)
 
 
 def _buffers(
@@ -285,7 +307,7 @@ def _buffers(
 
     They are the same array if the dtypes are equal.
     """
-    size = max((unit.stop - unit.start for unit in units), default=0)
+    size = longest(units)
     sending = comm.symmetric_empty(size, wire_dtype, xp)
     return sending, sending if wire_dtype == dtype else xp.empty(size, dtype)
 
@@ -356,8 +378,7 @@ class Backup:
         self.left = (comm.rank - 1) % comm.size
         self.right = (comm.rank + 1) % comm.size
         self.owned = owned_by(self.left)
-        size = self.owned[-1].shard.stop if self.owned else 0
-        self.grads = xp.zeros(size, dtype)
+        self.grads = xp.zeros(shard_size(self.owned), dtype)
         self.state: State = optimizer.init(self.grads)
 
     def exchange(self, grads: Array, owned: Sequence[Piece], has_full_gradients: bool) -> None:

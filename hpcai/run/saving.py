@@ -1,6 +1,7 @@
 """Asynchronous checkpoints.
 
 Each rank copies its arrays, a thread on each node writes the node's shard, and training continues.
+Where that copy does not fit into memory, the steps wait until the shards are written.
 
 The votes of a step tell all ranks when every shard is written. Rank 0 then gathers the shards'
 entries for the manifest, and its thread commits the checkpoint. If the step is long, that thread
@@ -80,6 +81,11 @@ class Saver:
         return self.retention.store
 
     @property
+    def image_bytes(self) -> int:
+        """The memory for this node's shard, or for a piece of it."""
+        return 0 if self._writer.memory is None else self._writer.memory.nbytes
+
+    @property
     def in_flight(self) -> bool:
         """Whether a checkpoint is not durable yet, as far as this rank knows."""
         return not (self._copying is None and self._writing is None and self._committing is None)
@@ -90,7 +96,7 @@ class Saver:
         Raises: CheckpointError, on all ranks.
         """
         capture = state.capture(step)
-        self._prepare(capture)
+        self._prepare(capture, is_trial=True)
         self._writer.require_possible(capture.manifest, count)
 
     def save(self, state: RunState, step: int) -> None:
@@ -110,6 +116,12 @@ class Saver:
         self._manifest = capture.manifest
         self._is_sparse = capture.sparse
         self._prepare(capture)
+        if self._writer.in_pieces:
+            shard, failure = self._writer.write_in_pieces(naming.name_of(step), capture.runs)
+            self._writing = self._begin_task(functools.partial(_written, shard, failure))
+            self._looking = WriteTask.none()
+            self.finish()
+            return
         wait_for_copies = self._copy(capture)
         if self._votes_on_copies:
             self._copying = self._begin_task(wait_for_copies)
@@ -222,9 +234,9 @@ class Saver:
         self._cleaning = None
         return bool(self.comm.on_root(lambda: task.result))
 
-    def _prepare(self, capture: Capture) -> None:
+    def _prepare(self, capture: Capture, is_trial: bool = False) -> None:
         """Let the writer allocate memory for the captured runs. Collective."""
-        self._writer.prepare(capture.runs, capture.layout)
+        self._writer.prepare(capture.runs, capture.layout, is_trial)
         if capture.copier is not None:
             capture.copier.pin(self._writer.memory)
         if self._votes_on_copies is None:
@@ -314,6 +326,11 @@ def _write_shard(
     if image is None:
         return None
     return (image.sparse() if is_sparse else image).write(store, name)
+
+
+def _written(shard: Shard | None, failure: str) -> Shard | None:
+    _raise_if(failure)
+    return shard
 
 
 def _commit_when_written(

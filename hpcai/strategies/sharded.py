@@ -21,7 +21,14 @@ from hpcai.optim import clip
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.scale import Scale
 from hpcai.parallel import zero
-from hpcai.parallel.zero import FullGradients, GatheredParameters, Piece, ShardedGradients
+from hpcai.parallel.zero import (
+    FullGradients,
+    GatheredParameters,
+    Piece,
+    ShardedGradients,
+    UnitParameters,
+    WidenedParameters,
+)
 from hpcai.strategies.strategy import (
     Buffers,
     PersistentArray,
@@ -33,6 +40,9 @@ from hpcai.strategies.strategy import (
 )
 
 CACHE_LINE_BYTES = 64
+
+WIDENED_ELEMENTS = 1 << 20
+"""The norm of 16-bit gradients takes f32 copies of this length."""
 
 
 @dataclass
@@ -79,7 +89,7 @@ def sharded(
             chunk of every unit.
     """
     reduce_bucket, publish = {
-        0: (_allreduce_bucket, _nothing),
+        0: (_allreduce_bucket, _release_parameters),
         1: (_reduce_scatter_bucket, _gather_parameters),
         2: (_skip_bucket, _gather_parameters),
         3: (_skip_bucket, _release_parameters),
@@ -116,7 +126,7 @@ def _init(
     model = setup.model
     dp = setup.mesh.dp
     is_mixed = setup.storage != setup.dtype
-    xp = namespace(setup.initial)
+    xp = setup.xp
     everything = slice(0, model.layout.size)
 
     def owned_by(rank: int) -> list[Piece]:
@@ -126,16 +136,25 @@ def _init(
 
     # The parameters, which stage 3 shards.
     weights: Sequence[Params]
-    computed = None
     if stage < 3:
         stored = _flat_empty(dp, model.layout.size, setup.storage, xp)
-        stored[:] = setup.initial
-        if is_mixed and xp is np:  # layers on a CPU need f32; on a GPU they read 16 bits
-            computed = xp.empty(stored.size, setup.dtype)
-        weights = models.per_layer(model, stored if computed is None else computed)
+        stored[:] = 0
+        # Layers on a CPU need f32; on a GPU they read 16 bits.
+        is_widened = is_mixed and xp is np
+        weights = (
+            WidenedParameters(model, stored) if is_widened else models.per_layer(model, stored)
+        )
     else:
-        weights = GatheredParameters(model, setup.units, dp, setup.initial, setup.storage)
+        weights = GatheredParameters(model, setup.units, dp, setup.dtype, setup.storage, xp)
         stored = weights.shard
+
+    # The master parameters of mixed precision and the optimizer's state, which all stages shard.
+    params = xp.zeros(zero.shard_size(owned), setup.dtype) if is_mixed else stored
+    params_are_flat = stage < 3 and not is_mixed
+    held = [Piece(everything, everything)] if params_are_flat else owned
+    setup.initialize([(piece.flat.start, params[piece.shard]) for piece in held])
+    is_whole = stage > 0 and params_are_flat
+    optimizer_state = setup.optimizer.init(zero.scatter(params, owned) if is_whole else params)
 
     # The gradients, which stages 2 and 3 shard.
     gradients: FullGradients | ShardedGradients
@@ -150,10 +169,6 @@ def _init(
         gradients = ShardedGradients(model, setup.units, dp, setup.dtype, setup.storage, xp)
         grads = gradients.flat
 
-    # The master parameters of mixed precision and the optimizer's state, which all stages shard.
-    params = zero.scatter(setup.initial, owned) if is_mixed else stored
-    optimizer_state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
-    params_are_flat = stage < 3 and not is_mixed
     segments = [
         UpdateSlices(
             params=piece.flat if params_are_flat else piece.shard,
@@ -164,7 +179,7 @@ def _init(
         for piece in owned
     ]
     buffers = Buffers(
-        params, stored, computed, grads, optimizer_state, weights, gradients, segments, prefixed
+        params, stored, grads, optimizer_state, weights, gradients, segments, prefixed
     )
     counted = [rest for piece in owned for rest in piece.without(duplicated)]
     return Sharded(
@@ -230,13 +245,20 @@ def _norm(state: Sharded, values: Array, counted: list[slice]) -> float:
     Collective, unless all ranks hold all of it.
     """
     mesh = state.setup.mesh
-    local_square = sum(ops.sum_of_squares(widen(values[span])) for span in counted)
+    local_square = sum(_sum_of_squares(values[span]) for span in counted)
     square = np.array([float(local_square)], np.float64)
     if state.shards or not mesh.only_dp:
         mesh.world.allreduce(square)
         if not state.shards:  # every replica has contributed the same
             square /= mesh.dp.size
     return math.sqrt(square[0]) if square[0] >= 0 else math.nan
+
+
+def _sum_of_squares(x: Array) -> Any:
+    if x.dtype.itemsize != 2:
+        return ops.sum_of_squares(x)
+    starts = range(0, x.size, WIDENED_ELEMENTS)
+    return sum(ops.sum_of_squares(widen(x[start : start + WIDENED_ELEMENTS])) for start in starts)
 
 
 def weight_norm(state: Sharded) -> float:
@@ -272,7 +294,9 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
             segment_scale = on_device._replace(rounded=on_device.rounded[segment.flat])
             state.optimizer.update(params, grads, optimizer_state, step, lr, segment_scale)
         else:
-            state.optimizer.update(params, widen(grads), optimizer_state, step, lr, scale)
+            if grads.dtype != params.dtype:  # the f32 sums of backward are no longer needed
+                grads = ops.cast_into(buffers.gradients.flat[segment.grads], grads)
+            state.optimizer.update(params, grads, optimizer_state, step, lr, scale)
 
 
 def update_scale(state: Sharded, totals: Totals) -> Scale:
@@ -300,19 +324,16 @@ def non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
     return NonFiniteError(f"{message} in step {step + 1}")
 
 
-def _nothing(state: Sharded) -> None:
-    """Do nothing: every rank has updated all parameters."""
-
-
 def _gather_parameters(state: Sharded) -> None:
     for unit in state.setup.units:
         state.setup.mesh.dp.allgather(state.buffers.stored[unit])
+    _release_parameters(state)
 
 
 def _release_parameters(state: Sharded) -> None:
-    """Forget gathered parameters: they are gathered again when layers ask for them."""
-    assert isinstance(state.buffers.weights, GatheredParameters)
-    state.buffers.weights.forget()
+    """Forget gathered or widened parameters: they are made again when layers ask for them."""
+    if isinstance(state.buffers.weights, UnitParameters):
+        state.buffers.weights.forget()
 
 
 def _persistent(state: Sharded, stage: int) -> list[PersistentArray]:
@@ -339,18 +360,16 @@ def named_arrays(params: Array, optimizer: dict[str, Array]) -> list[tuple[str, 
 def memory_bytes(buffers: Buffers) -> dict[str, int]:
     """Return the bytes that this rank keeps between steps, by their use.
 
-    With 16-bit storage "optimizer" includes the master parameters. "buffers" are those in which
-    ZeRO gathers or reduces units.
+    With 16-bit storage "optimizer" includes the master parameters. "buffers" are those of units,
+    and the f32 sums of 16-bit gradients.
     """
-    buffer_bytes = [
-        part.sent.nbytes
-        for part in (buffers.weights, buffers.gradients)
-        if isinstance(part, (GatheredParameters, ShardedGradients))
-    ]
+    parts = (buffers.weights, buffers.gradients)
+    arrays = [getattr(part, name, None) for part in parts for name in ("sent", "working", "flat")]
+    buffer_bytes = {id(x): x.nbytes for x in arrays if x is not None and x is not buffers.grads}
     master_bytes = 0 if buffers.params is buffers.stored else buffers.params.nbytes
     return {
         "parameters": buffers.stored.nbytes,
         "gradients": buffers.grads.nbytes,
         "optimizer": sum(array.nbytes for array in buffers.optimizer.values()) + master_bytes,
-        "buffers": sum(buffer_bytes),
+        "buffers": sum(buffer_bytes.values()),
     }

@@ -117,7 +117,6 @@ class Buffers:
 
     params: the parameters that the optimizer updates, flat or a shard.
     stored: the parameters that ranks send and layers read; `params` itself, or a 16-bit copy.
-    computed: the parameters that layers compute with, if they are a third array.
     grads: the gradients as sent, flat or a shard.
     optimizer: the optimizer's state by name.
     weights, gradients: the parameters and gradients as layers access them.
@@ -127,7 +126,6 @@ class Buffers:
 
     params: Array
     stored: Array
-    computed: Array | None
     grads: Array
     optimizer: OptimizerState
     weights: Sequence[Params]
@@ -139,7 +137,9 @@ class Buffers:
 class Setup(NamedTuple):
     """The inputs of a strategy.
 
-    initial: the model's initial parameters, flat.
+    initialize: fills runs of the flat parameters, each (start, array), with their initial values.
+        Collective.
+    xp: the library of the arrays.
     dtype: the dtype of arithmetic.
     storage: the dtype in which parameters and gradients are stored and sent.
     buckets: slices of the gradient that are reduced together.
@@ -152,7 +152,8 @@ class Setup(NamedTuple):
 
     model: Model
     mesh: Mesh
-    initial: Array
+    initialize: Callable[[Sequence[tuple[int, Array]]], None]
+    xp: Any
     dtype: np.dtype
     storage: np.dtype
     optimizer: Optimizer

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import operator
 from collections.abc import Iterator
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ import numpy as np
 
 from hpcai.checkpoint import format, naming, shards
 from hpcai.comm import Communicator, votes
+from hpcai.core import memory
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
@@ -26,7 +28,8 @@ from hpcai.nn.metrics import (
     regression_metrics,
 )
 from hpcai.ops import threads
-from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
+from hpcai.ops.gpu import device
+from hpcai.parallel.predictor import Tally
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
@@ -34,6 +37,9 @@ from hpcai.train.history import Evaluation
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import field_plot, trace
 from hpcai.train.settings import TrainingSettings
+from hpcai.train.setup import activations, memory_account
+from hpcai.train.setup.activations import evaluation_batch
+from hpcai.train.setup.memory_account import ACTIVATIONS, CHECKPOINT
 from hpcai.train.training import Training
 
 MAX_MERGED_IN_ORDER = 256
@@ -181,6 +187,7 @@ def finish(training: Training) -> RunResult:
         metrics = _detailed_metrics(training)
         for callback in training.callbacks:
             metrics |= callback.summary()
+    metrics |= _memory(training)
     metrics["threads"] = sorted(votes.distinct(training.comm, threads.in_use()))
     last_checkpoint = training.saver.store.path(naming.name_of(training.progress.step))
 
@@ -201,6 +208,31 @@ def finish(training: Training) -> RunResult:
         settings=training.settings,
         comm=training.comm,
     )
+
+
+def _memory(training: Training) -> dict[str, Any]:
+    """Return the largest account of a rank and the highest peak, for the summary. Collective."""
+    settings = training.replica.settings
+    replica = training.replica
+    account = memory_account.counted(replica)
+    sample = training.comm.on_root(
+        lambda: memory_account.sample_activations(settings, training.dataset)
+    )
+    account[ACTIVATIONS] = activations.rank_bytes(settings, training.dataset, sample)
+    xp = namespace(replica.params)
+    if xp is np:
+        account[CHECKPOINT] = training.saver.image_bytes // training.comm.layout.largest
+        # Shared memory counts evenly, although a node's first rank reads all of a checkpoint.
+        shared = memory.shared()
+        mean_shared = training.comm.allreduce_object(shared, operator.add) // training.comm.size
+        peak = memory.peak() - shared + mean_shared
+    else:
+        peak = device.used_bytes(xp)
+    return {
+        "memory": training.comm.allreduce_object(account, memory_account.larger),
+        # In a private run the peak would tell how many samples a batch had.
+        "peak_memory": None if settings.private else training.comm.allreduce_object(peak, max),
+    }
 
 
 def _plot_field(training: Training) -> None:
@@ -287,8 +319,7 @@ def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, A
     """
     mesh = replica.mesh
     xp = namespace(replica.params)
-    elements = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
-    batch_size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
+    batch_size = evaluation_batch(dataset)
     start = sharding.shard_start(
         dataset.test_samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,7 +14,7 @@ from hpcai import reduce
 from hpcai.comm import Background, Communicator, Deferred, votes
 from hpcai.core import arena
 from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models, untrained
 from hpcai.nn.external import is_external
@@ -38,6 +39,7 @@ from hpcai.train import step_sums
 from hpcai.train.buckets import BUCKET_BYTES
 from hpcai.train.builders import device, parts, user_objects
 from hpcai.train.settings import TrainingSettings
+from hpcai.train.state import drawing
 from hpcai.train.state.snapshot import Snapshot, Undo
 from hpcai.train.state.untrained import UntrainedState
 
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
     from hpcai.train.optional.balance import Balance
 
 UNITS = 16
-"""With ZeRO 2 and 3, gradients and parameters are sent in about this many units."""
+"""With ZeRO 2 and 3, gradients and parameters are sent in about this many units, or more."""
 
 SMALLEST_UNIT_BYTES = 1 << 18
 """Smaller units would cost more in latency than they save in memory."""
@@ -76,6 +78,7 @@ class Replica:
     teacher_record: the checkpoint from which the model is distilled, if any.
     base: the frozen model of a LoRA run; `full_model` and `model` then have only the adapters'
         parameters.
+    is_drawn: whether the replica was built with the parameters of the seed, or else with zeros.
     undo: the state that a step changes before it is decided (see elastic/recover.py).
     local_loss: the sum of this rank's losses in the last step.
     bucket_bytes: the size by which `buckets` were cut.
@@ -107,6 +110,7 @@ class Replica:
     balance: Balance | None = None
     teacher_record: dict[str, str] | None = None
     base: BaseModel | None = None
+    is_drawn: bool = True
     undo: Undo = field(default_factory=Undo)
     local_loss: float = 0.0
     idle_ranks: set[int] = field(default_factory=set)
@@ -187,6 +191,7 @@ def new_replica(
     base: BaseModel | None = None,
     bucket_bytes: int | None = None,
     gpu: int | None = None,
+    is_filled_later: bool = False,
 ) -> Replica:
     """Build a fresh replica. Together all replicas form the same model on any mesh. Collective.
 
@@ -195,6 +200,7 @@ def new_replica(
         base: the frozen model of this rank's former replica, which is then not read again.
         bucket_bytes: the size with which the run has trained between nodes so far, if any.
         gpu: the index of this rank's GPU; None to assign a node's GPUs round-robin.
+        is_filled_later: whether the caller fills the parameters, so that they may stay undrawn.
     Raises: UsageError if model and mesh are incompatible.
     """
     mesh = meshes.mesh(comm, settings.axes)
@@ -233,6 +239,8 @@ def new_replica(
         )
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(settings, model, device.library_of(settings.device))
+    if settings.own_optimizer:
+        mesh.world.on_all(lambda: _check_user_optimizer(settings, model, xp))
 
     # The gradient's buckets, and whether their reduction overlaps backward.
     overlap = parts.overlaps(settings, mesh)
@@ -240,7 +248,7 @@ def new_replica(
         mesh.world, overlap, bucket_bytes, xp
     )
     buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
-    units = buckets if settings.zero < 2 else _units(model, storage, settings.bucket_bytes)
+    units = buckets if settings.zero < 2 else zero_units(model, storage, settings.bucket_bytes)
     if overlap and settings.overlap == "auto":
         sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
         overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
@@ -248,26 +256,18 @@ def new_replica(
         # On a GPU, backward needs no core, so the thread costs nothing.
         overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
 
-    # The initial parameters and buffers.
-    initial = models.initialize(model, settings.seed, dtype)
+    # The initial parameters and buffers. Other strategies and users' objects need them at once.
+    is_built_in = settings.is_sync and not settings.own_model and not settings.own_optimizer
+    is_drawn = not (is_filled_later and is_built_in)
+    draw = partial(
+        drawing.fill, model=model, full_model=full_model, mesh=mesh, seed=settings.seed, dtype=dtype
+    )
     if settings.own_model:
-        user_objects.synchronize_model(model, initial, mesh.dp)
-        user_objects.synchronize_given(model, initial, mesh.tp)
+        user_objects.require_same_layout(model, mesh.dp)
     untrained_state = UntrainedState(
         untrained.access_of(model), _constants(model, full_model, base), settings, mesh.dp
     )
     fixed_micro_batch = settings.exact_micro_batch
-    is_divided = mesh.dp.size * settings.micro_batches > 1 or fixed_micro_batch > 0
-    if settings.own_model and is_divided and not settings.private:
-        _check_user_model(
-            model,
-            initial,
-            dataset,
-            mesh,
-            settings.device,
-            tolerant=settings.guard or bool(settings.robust),
-        )
-    initial = to_library(initial, xp)
     activation_dtype = dtype if xp is np else storage
     if xp is not np:
         model = _for_tensor_cores(settings, model)
@@ -277,7 +277,8 @@ def new_replica(
     setup = Setup(
         model,
         mesh,
-        initial,
+        draw if is_drawn else lambda arrays: None,
+        xp,
         dtype,
         storage,
         optimizer,
@@ -309,6 +310,9 @@ def new_replica(
     if fixed_micro_batch:
         blas.limit_threads(1)  # so that every rank multiplies matrices alike
     state = strategy.init(setup)
+    is_divided = mesh.dp.size * settings.micro_batches > 1 or fixed_micro_batch > 0
+    if settings.own_model and is_divided and not settings.private:
+        _check_user_model(settings, model, state.buffers.weights, dataset, mesh)
 
     balance = None
     if settings.balance == "auto":
@@ -337,6 +341,7 @@ def new_replica(
         inputs=dataset.inputs,
         teacher_record=teacher_record,
         base=base,
+        is_drawn=is_drawn,
         bucket_bytes=bucket_bytes,
         prefix=_prefix(setup, state.buffers, sums_in_bucket),
     )
@@ -363,18 +368,36 @@ def _constants(model: Model, full_model: Model, base: BaseModel | None) -> dict[
     return {name: array for name, array in constants.items() if array is not None}
 
 
+def _check_user_optimizer(settings: TrainingSettings, model: Model, xp: Any) -> None:
+    """Raise UsageError if the result of a user's optimizer would depend on the mesh."""
+    size = model.layout.size
+    if settings.zero and settings.axes.dp > 1:
+        split_by = f"--zero {settings.zero}"
+        size = min(size, SMALLEST_UNIT_BYTES)  # it gets slices of any length
+    elif settings.axes.tp > 1:
+        split_by = f"--mesh tp={settings.axes.tp}"
+    else:
+        return
+    dtype = settings.compute_dtype
+    user_objects.require_elementwise(settings.optimizer, model, size, dtype, split_by, xp)
+
+
 def _check_user_model(
-    model: Model, initial: Array, dataset: Dataset, mesh: Mesh, on_device: str, tolerant: bool
+    settings: TrainingSettings,
+    model: Model,
+    weights: Sequence[Params],
+    dataset: Dataset,
+    mesh: Mesh,
 ) -> None:
     """Raise UsageError if the result of a user's model would depend on how ranks divide a batch.
 
     Collective.
-
-    tolerant: whether a minority of ranks may compute other losses.
     """
-    user_objects.require_sum(model, initial, dataset, mesh.dp)
-    if mesh.only_dp and mesh.dp.size > 1 and on_device == "cpu":
-        user_objects.require_same_function(model, initial, dataset, mesh.dp, tolerant)
+    dtype = settings.compute_dtype
+    user_objects.require_sum(model, weights, dataset, dtype, mesh.dp)
+    if mesh.only_dp and mesh.dp.size > 1 and settings.device == "cpu":
+        tolerant = settings.guard or bool(settings.robust)
+        user_objects.require_same_function(model, weights, dataset, dtype, mesh.dp, tolerant)
 
 
 def _can_have_prefix(setup: Setup) -> bool:
@@ -386,7 +409,7 @@ def _can_have_prefix(setup: Setup) -> bool:
     world = setup.mesh.world
     if len(world.layout.nodes) == 1 or world.size > step_sums.MAX_RANKS or not setup.mesh.only_dp:
         return False
-    return bool(setup.buckets) and setup.storage == setup.dtype and namespace(setup.initial) is np
+    return bool(setup.buckets) and setup.storage == setup.dtype and setup.xp is np
 
 
 def _prefix(setup: Setup, buffers: Buffers, in_bucket: bool) -> step_sums.Prefix | None:
@@ -421,11 +444,11 @@ def _balance(settings: TrainingSettings, dataset: Dataset, mesh: Mesh) -> Balanc
     )
 
 
-def _units(model: Model, storage: np.dtype, bucket_bytes: int | None) -> list[slice]:
+def zero_units(model: Model, storage: np.dtype, bucket_bytes: int | None) -> list[slice]:
     """Return the slices of the flat layout in which shards are sent; --bucket-bytes sizes them."""
     model_bytes = storage.itemsize * model.layout.size
-    unit_bytes = bucket_bytes or max(SMALLEST_UNIT_BYTES, model_bytes // UNITS)
-    return zero.units(model, storage.itemsize, unit_bytes)
+    unit_bytes = min(max(SMALLEST_UNIT_BYTES, model_bytes // UNITS), zero.UNIT_BYTES)
+    return zero.units(model, storage.itemsize, bucket_bytes or unit_bytes)
 
 
 def _strategy(

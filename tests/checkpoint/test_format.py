@@ -23,6 +23,7 @@ from hpcai.checkpoint import (
     naming,
     retention,
     storage,
+    streams,
     weights,
     writer,
 )
@@ -195,8 +196,9 @@ def test_only_the_intersection_of_two_layouts_is_copied(seed):
     for run in merge_slices(one.run for one in shared):
         needed[run] = True
     into = np.full(mine.size, np.nan)
-    for one in shared:
-        one.copy(np.where(needed, source, np.nan), into)
+    destinations = streams.Destinations(mine, [(int(begin), into[begin:end])])
+    for block in streams.blocks_of(theirs.parts, 0, np.where(needed, source, np.nan)):
+        destinations.put(block)
     for part in mine.parts:
         known = np.zeros(part.shape, bool)
         for other in theirs.parts:

@@ -448,7 +448,7 @@ def test_the_command_ends_in_one_line_for_a_manifest_that_is_a_fifo(twice, tmp_p
 
 def test_every_change_is_synced_and_leaves_nothing_open_or_hidden(tmp_path, monkeypatch):
     system = mock.Mock(wraps=os)
-    for name in (name for name in dir(os) if name.startswith("O_")):
+    for name in (name for name in dir(os) if name.startswith(("O_", "SEEK_"))):
         setattr(system, name, getattr(os, name))
     monkeypatch.setattr(local, "os", system)
     store = LocalStore(tmp_path)

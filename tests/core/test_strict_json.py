@@ -93,7 +93,7 @@ def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regr
     assert written == actual
     assert written["test_loss"] is None
     assert written["not_finite"]["test_loss"] == "inf"
-    assert "test loss      not finite" in capsys.readouterr().out
+    assert re.search("test loss +not finite", capsys.readouterr().out)
     assert read_summary(tmp_path / "run/summary.json") == actual
     json.loads((tmp_path / "t.json").read_text(), **STRICT)
     for line in (tmp_path / "run/metrics.jsonl").read_text().splitlines():

@@ -3,24 +3,28 @@
 import contextlib
 import signal
 import sys
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import parallel
+from torch.distributed.tensor import DTensor, parallel
 
 import hpcai
 import hpcai.torch
+from hpcai.run.tracked.reading import SavedState
 
 dist.init_process_group("hpcai")
 mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))
+replicas = dist.init_device_mesh("cpu", (mesh.size(), 1), mesh_dim_names=("replicas", "shards"))
 STYLES = {"0": parallel.ColwiseParallel(), "2": parallel.RowwiseParallel()}
 WRAPPERS = {
     "bare": lambda model: model,
     "ddp": nn.parallel.DistributedDataParallel,
     "fsdp": lambda model: fully_shard(model, mesh=mesh),
+    "hsdp": lambda model: fully_shard(model, mesh=replicas),
     "tp": lambda model: parallel.parallelize_module(model, mesh, STYLES),
 }
 
@@ -32,7 +36,13 @@ def train(wrapper, folder, leave_at):
     net.register_buffer("seen", torch.zeros(()))
     model = WRAPPERS[wrapper](net)
     optimizer = torch.optim.Adam(model.parameters(), 0.05)
-    with hpcai.Run(folder, quiet=True) as run:
+    # FSDP2's shards are saved as they are, and read as they are unless they have replicas.
+    unused = {"fsdp": [(DTensor, "full_tensor"), (SavedState, "whole")]}
+    unused["hsdp"] = unused["fsdp"][:1]
+    with contextlib.ExitStack() as contexts:
+        for owner, name in unused.get(wrapper, []):
+            contexts.enter_context(mock.patch.object(owner, name, None))
+        run = contexts.enter_context(hpcai.Run(folder, quiet=True))
         run.track(state={"model": model, "optimizer": optimizer})
         for x in run.batches(loader, epochs=3):
             if wrapper == "tp":

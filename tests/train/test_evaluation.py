@@ -44,7 +44,7 @@ def peak(call):
 
 @pytest.mark.slow
 def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
-    monkeypatch.setattr(epoch, "MAX_ELEMENTS", CLASSES * BATCH)
+    monkeypatch.setattr("hpcai.train.setup.activations.MAX_ELEMENTS", CLASSES * BATCH)
     monkeypatch.setattr(work, "MAX_ELEMENTS", CLASSES * BATCH)
     monkeypatch.setattr(predictor, "BATCH_SIZE", BATCH)
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
@@ -90,7 +90,7 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
 def test_figures_of_several_batches_are_those_of_one(tmp_path, monkeypatch, mesh):
     summaries = []
     for batch in 1 << 20, 70:
-        monkeypatch.setattr(epoch, "BATCH_SIZE", batch)
+        monkeypatch.setattr("hpcai.train.setup.activations.BATCH_SIZE", batch)
         chosen = {
             "mesh": mesh,
             "hidden": (16,),

@@ -7,8 +7,7 @@ import pytest
 
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models
-from hpcai.parallel.zero import FullGradients
-from tests.support.train.loop import final, options, train
+from tests.support.train.loop import after_gradients, final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -159,10 +158,10 @@ def test_gradients_that_jump_are_computed_again_and_not_cut_off(tmp_path, monkey
 
 
 def test_a_gradient_that_is_not_finite_is_named(tmp_path, monkeypatch):
-    def spoilt(gradients, layer):
-        if layer == 3:
-            gradients.views[3]["weight"][0, 0] = np.nan
+    def spoilt(name, grads):
+        if name == "linear2":
+            grads["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(FullGradients, "filled", spoilt)
+    after_gradients(monkeypatch, spoilt)
     with pytest.raises(NonFiniteError, match="gradient of linear2"):
         train(3, options(tmp_path, *FLAGS, "--hidden", "16"))

@@ -16,7 +16,6 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes, mesh
-from hpcai.parallel.zero import FullGradients
 from hpcai.run import signals
 from hpcai.run.saving import Saver
 from hpcai.train.builders.parts import overlaps
@@ -28,7 +27,7 @@ from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
 from tests.support.train import planned
-from tests.support.train.loop import final, options, train
+from tests.support.train.loop import after_gradients, final, options, train
 from tests.support.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -290,11 +289,11 @@ def test_until_the_warmup_is_over_nothing_is_compressed(tmp_path):
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("compress", COMPRESSIONS)
 def test_a_gradient_that_is_not_finite_is_named_through_any_codec(tmp_path, compress, monkeypatch):
-    def spoilt(gradients, layer):
-        if layer == 3:
-            gradients.views[3]["weight"][0, 0] = np.nan
+    def spoilt(name, grads):
+        if name == "linear2":
+            grads["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(FullGradients, "filled", spoilt)
+    after_gradients(monkeypatch, spoilt)
     with pytest.raises(NonFiniteError, match="gradient of linear2"):
         flags = [
             "--compress",
@@ -331,12 +330,12 @@ def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again
 
     begun = set()  # of ranks, which are threads
 
-    def broken(gradients, layer):
-        if layer == 1 and threading.current_thread() not in begun:
+    def broken(name, grads):
+        if name == "linear1" and threading.current_thread() not in begun:
             begun.add(threading.current_thread())
             raise error
 
-    monkeypatch.setattr(FullGradients, "filled", broken)
+    after_gradients(monkeypatch, broken)
 
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))

@@ -19,7 +19,7 @@ from hpcai.train.optional import fixed_micro_batches
 from hpcai.train.options import parser
 from hpcai.train.reporting import rank_stats, trace
 from hpcai.train.setup import memory_check
-from hpcai.train.setup.memory_check import MemoryNeed, MemoryPool
+from hpcai.train.setup.memory_check import MemoryPool
 from tests.support.train import planned
 
 
@@ -116,7 +116,7 @@ def test_one_machine_without_a_measurement_is_all_that_is_kept():
     "rank_bytes, named",
     [
         (3 * 10**9, ""),
-        (3 * 10**9 + 1, "3 ranks need at least 9.0 GB, and 9.0 GB are free in node b"),
+        (3 * 10**9 + 1, "3 ranks, 9,000,000,000 in node b"),
         (5 * 10**9, "in node b"),
     ],
 )
@@ -137,7 +137,8 @@ def test_memory_is_counted_by_pool_and_by_the_least_that_a_rank_saw_free(
             is_shared=False,
         )
         own.pools = [MemoryPool(f"node {node}", node, free_gb[comm.rank] * 10**9), process]
-        return memory_check.shortage(plan, MemoryNeed(1, 0, {"parameters": rank_bytes}), comm)
+        short = memory_check.shortage(plan, rank_bytes, comm)
+        return f"{short.ranks} ranks, {short.pool.free:,} in {short.pool.name}" if short else ""
 
     (message,) = set(threads.run(5, problem))
     assert named in message

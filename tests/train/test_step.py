@@ -149,10 +149,10 @@ def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(
     seen = []
     inner = models.forward
 
-    def forward(model, params, caches, x, span=models.ALL, moment=None, target=None, spans=None):
+    def forward(model, params, caches, x, span=models.ALL, moment=None, *more, **named):
         if moment is not None and len(x):
             seen.append((moment.step, moment.first, round(float(x[0, 0])), len(x)))
-        return inner(model, params, caches, x, span, moment, target, spans)
+        return inner(model, params, caches, x, span, moment, *more, **named)
 
     monkeypatch.setattr(models, "forward", forward)
 

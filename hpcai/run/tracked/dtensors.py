@@ -1,22 +1,29 @@
 """The DTensors in the state dicts of FSDP2 and tensor parallelism.
 
-A checkpoint holds each as a full array, of which every rank writes a chunk. So it fits any mesh,
-and a plain model too. A rank has only one full array in memory at a time.
+A checkpoint holds each as a full array, so it fits any mesh, and a plain model too. Shards of whole
+rows, as FSDP2 has, are runs of that array, which ranks write and read as they are. Any other
+DTensor is gathered, one at a time.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Mapping
+from math import prod
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcai.checkpoint.shards import checksum
+from hpcai.comm import schedule
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.encoding import ArrayAddress
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.tree import StateNode, bare_path, nodes, unwrapped, with_arrays
+
+if TYPE_CHECKING:
+    from hpcai.run.tracked.reading import SavedState
 
 
 def within(tree: StateNode, name: str) -> dict[str, Any]:
@@ -25,23 +32,95 @@ def within(tree: StateNode, name: str) -> dict[str, Any]:
     return dict(sorted(found.items()))
 
 
-def chunks(tensors: Mapping[str, Any], ranks: StateRanks) -> dict[str, Array]:
-    """Return this rank's chunk of the elements of each full tensor. Collective.
+class Rows(NamedTuple):
+    """A rank's shard of a DTensor: its number, the number of shards, and its flat elements."""
 
+    number: int
+    shards: int
+    elements: slice
+
+
+def own_rows(tensor: Any) -> Rows | None:
+    """Return this rank's shard; None on all ranks unless shards consist of whole rows."""
+    library = sys.modules["torch.distributed.tensor"]
+    mesh = tensor.device_mesh
+    if not tensor.ndim or not all(
+        one.is_replicate() or (type(one) is library.Shard and one.dim == 0)
+        for one in tensor.placements
+    ):
+        return None
+    number = start = 0
+    shards = 1
+    rows = tensor.shape[0]
+    for placement, size, place in zip(
+        tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True
+    ):
+        if not placement.is_replicate():  # as torch.chunk cuts
+            step = ceil_div(rows, size)
+            skipped = min(rows, place * step)
+            start += skipped
+            rows = min(step, rows - skipped)
+            number = number * size + place
+            shards *= size
+    row_size = prod(tensor.shape[1:])
+    return Rows(number, shards, slice(start * row_size, (start + rows) * row_size))
+
+
+def chunks(
+    tensors: Mapping[str, Any], local: Mapping[str, Array], ranks: StateRanks
+) -> dict[str, tuple[int, Array]]:
+    """Return the run of each full tensor that this rank writes: its start and values. Collective.
+
+    local: this rank's shards, on the host.
     Raises: UsageError if the ranks have different full tensors.
     """
-    found = {}
+    found = _own_chunks(tensors, local, ranks)
     checksums = {}
     for path, tensor in tensors.items():
+        if path in found:
+            continue
         values = arrays.host(tensor.detach().full_tensor()).reshape(-1)
         checksums[path] = checksum(arrays.as_bytes(values))
-        found[path] = values[ranks.comm.chunk(values.size)].copy()
+        chunk = ranks.comm.chunk(values.size)
+        found[path] = chunk.start, values[chunk].copy()
     if difference := ranks.difference(checksums):
         raise UsageError(
             f"{difference}; no checkpoint was written; seed all ranks alike, and average the "
             "gradients of a DTensor's replicas"
         )
     return found
+
+
+def _own_chunks(
+    tensors: Mapping[str, Any], local: Mapping[str, Array], ranks: StateRanks
+) -> dict[str, tuple[int, Array]]:
+    """Return `chunks` for the tensors whose shards are rows, as views. Collective.
+
+    The replicas of a shard divide it. Tensors whose replicas differ are left out.
+    """
+    alike: dict[tuple[Any, Any], dict[str, Rows]] = {}
+    for path, tensor in tensors.items():
+        if (rows := own_rows(tensor)) is not None:
+            alike.setdefault((tensor.device_mesh, tensor.placements), {})[path] = rows
+    found = {}
+    for group in alike.values():
+        number, shards, _ = next(iter(group.values()))
+        has_replicas = shards < ranks.size
+        digests = [checksum(arrays.as_bytes(local[path])) for path in group if has_replicas]
+        fits = all(local[path].size == _length(rows.elements) for path, rows in group.items())
+        held = ranks.comm.allgather_object((number, checksum("".join(digests).encode()), fits))
+        if len(set(held)) != shards or not all(fits for _, _, fits in held):
+            continue
+        replicas = [rank for rank, (other, _, _) in enumerate(held) if other == number]
+        for path, rows in group.items():
+            values = local[path].reshape(-1)
+            chunk = schedule.split(values.size, len(replicas), replicas.index(ranks.rank))
+            found[path] = rows.elements.start + chunk.start, values[chunk]
+    return found
+
+
+def _length(span: slice) -> int:
+    return span.stop - span.start
 
 
 def templates(tree: StateNode, name: str) -> dict[str, Any]:
@@ -54,22 +133,25 @@ def templates(tree: StateNode, name: str) -> dict[str, Any]:
     return found
 
 
-def placed(
-    saved: StateNode, name: str, likes: Mapping[str, Any], read: Callable[[ArrayAddress], Array]
-) -> StateNode:
+def placed(saved: StateNode, name: str, likes: Mapping[str, Any], source: SavedState) -> StateNode:
     """Return a saved tree with its arrays distributed as the program's are. Collective.
 
     Args:
         likes: the program's tensors by path. One also stands for the members at its path.
-        read: returns a full array on all ranks.
+        source: has the arrays that were DTensors.
     """
     likes = unwrapped(likes)
 
     def place(path: str, stored: Any) -> Any:
         was_distributed = isinstance(stored, ArrayAddress)
-        values = read(stored) if was_distributed else stored
         path = bare_path(path)
         like: Any = likes.get(path, likes.get(path.rpartition("[")[0]))
+        if was_distributed and arrays.is_dtensor(like) and tuple(stored.shape) == like.shape:
+            rows = own_rows(like)
+            # Many replicas would each ask the rank that has read their shard.
+            if rows is not None and rows.shards == source.present_ranks:
+                return _from_rows(source.elements(stored, rows.elements), like)
+        values = source.whole(stored) if was_distributed else stored
         if not arrays.is_dtensor(like) or not (was_distributed or values.ndim or path in likes):
             return values
         library = sys.modules["torch.distributed.tensor"]
@@ -80,3 +162,13 @@ def placed(
         return replica.redistribute(placements=like.placements).clone()
 
     return with_arrays(saved, name, place)
+
+
+def _from_rows(values: Array, like: Any) -> Any:
+    """Return the DTensor of which this rank has these elements, placed like another."""
+    library = sys.modules["torch.distributed.tensor"]
+    local = arrays.LIBRARIES["torch"].make(values.reshape(like.to_local().shape), (), like)
+    strides = tuple(prod(like.shape[dim + 1 :]) for dim in range(like.ndim))
+    return library.DTensor.from_local(
+        local, like.device_mesh, like.placements, shape=like.shape, stride=strides
+    )

@@ -142,7 +142,7 @@ class ImplicitState:
             members["gradients"] = merging.allreduce_trees(
                 ranks, "mean", gradients, like, NAME, distributed
             )
-        members["gradients"] = dtensors.placed(members["gradients"], NAME, likes, saved.whole)
+        members["gradients"] = dtensors.placed(members["gradients"], NAME, likes, saved)
 
         streams = dict(members.pop("generators").members)
         self.streams = reference.tree.members["generators"]

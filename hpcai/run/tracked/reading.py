@@ -2,7 +2,8 @@
 
 The ranks read and check all of it when the first name is tracked, and hold it in portions until the
 steps begin. So a damaged checkpoint is skipped before anything is restored, however many calls of
-`track` follow. These get their bytes by messages.
+`track` follow. These get their bytes by messages. Where memory is short, a rank holds only a piece,
+and reads its portion a second time when it is asked.
 """
 
 from __future__ import annotations
@@ -17,11 +18,12 @@ import numpy as np
 
 from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
+from hpcai.checkpoint.pieces import image_fits
 from hpcai.comm import WorkGroup
+from hpcai.core import memory
 from hpcai.core.integers import ceil_div
-from hpcai.core.text import format_bytes, one_line
+from hpcai.core.text import one_line
 from hpcai.core.xp import Array
-from hpcai.errors import CheckpointError
 from hpcai.run.tracked import encoding
 from hpcai.run.tracked.encoding import (
     PARTS,
@@ -41,6 +43,9 @@ Wanted = dict[int, list[tuple[ByteRange, Array]]]
 
 PIECE_BYTES = 1 << 26
 """Bytes travel in such pieces, so that copies stay small and no wait counts as a stall."""
+
+HELD_BYTES = 1 << 24
+"""What a rank holds of its portion where memory is short."""
 
 
 class DistributedBytes:
@@ -62,16 +67,15 @@ class DistributedBytes:
         length = 0
         if self._holder(portion) == ranks.rank:
             length = min(self._portion_bytes, self.nbytes - self._start)
-        try:
-            self._held = np.empty(length, np.int8)
-        except MemoryError:
-            raise CheckpointError(
-                f"expected {format_bytes(length)} of memory on each rank for {reader.path}; take "
-                "more"
-            ) from None
-        if length:
-            held = slice(self._start, self._start + length)
-            reader.read_into(self._held, array, 0, [held], offset=self._start)
+        self._reader = reader
+        self._array = array
+        self._stop = self._start + length
+        self._held: Array = np.empty(0, np.int8)
+        self._held_start = 0
+        fits = image_fits(length * ranks.comm.layout.largest, memory.available())
+        self._held_bytes = max(1, length) if fits else HELD_BYTES
+        for start in range(self._start, self._stop, self._held_bytes):
+            self._local_bytes(start, start + 1)  # reads and checks
 
     def broadcast(self, start: int, stop: int) -> Array:
         """Return the same bytes on all ranks. Collective."""
@@ -127,7 +131,13 @@ class DistributedBytes:
         return portion * self._ranks.size // self._holders
 
     def _local_bytes(self, start: int, stop: int) -> Array:
-        return self._held[start - self._start : stop - self._start]
+        """Return bytes of this rank's portion; read on from them, unless they are held."""
+        if not self._held_start <= start <= stop <= self._held_start + self._held.size:
+            span = slice(start, max(stop, min(start + self._held_bytes, self._stop)))
+            self._held = np.empty(span.stop - start, np.int8)
+            self._held_start = start
+            self._reader.read_into(self._held, self._array, 0, [span], offset=start)
+        return self._held[start - self._held_start : stop - self._held_start]
 
     def _pieces(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
         """Cut a byte range into pieces that one rank holds; yield that rank, start and stop."""
@@ -203,6 +213,18 @@ class SavedState:
     def parts(self, ranges: Sequence[ByteRange]) -> list[Array]:
         """Return the bytes of sharded arrays in these ranges, which differ between the ranks."""
         return self._parts.fetch(ranges)
+
+    @property
+    def present_ranks(self) -> int:
+        """The number of ranks that resume."""
+        return self._group.size
+
+    def elements(self, address: ArrayAddress, span: slice) -> Array:
+        """Return flat elements of a DTensor, which differ between the ranks."""
+        one = address._replace(at=0, shape=(1,))
+        start, stop = (address.at + i * one.nbytes for i in (span.start, span.stop))
+        (content,) = self._parts.fetch([(start, stop)])
+        return one._replace(shape=(span.stop - span.start,)).view(content)
 
     def whole(self, address: ArrayAddress) -> Array:
         """Return all values of a DTensor, on all ranks."""

@@ -162,7 +162,7 @@ class Resumption:
 
     def _placed(self, name: str, current: StateNode, saved: SavedTree) -> SavedTree:
         likes = dtensors.templates(current, name)
-        return saved._replace(tree=dtensors.placed(saved.tree, name, likes, self.saved.whole))
+        return saved._replace(tree=dtensors.placed(saved.tree, name, likes, self.saved))
 
     def _prepare_reducer(self, name: str, reducer: Any) -> Restoration:
         """Read a GradientReducer's saved state, and return how to load it into `reducer`."""

@@ -126,8 +126,14 @@ class StateLayout:
         leaves = array_leaves(tree, name)
         addresses = {}
         if tensors := dtensors.within(tree, name):
-            for path, flat in self._add_sharded(dtensors.chunks(tensors, self._ranks), 0).items():
-                addresses[path] = flat._replace(shape=tuple(tensors[path].shape))
+            chunks = dtensors.chunks(tensors, leaves, self._ranks)
+            for path, tensor in tensors.items():
+                start, values = chunks[path]
+                dtype = arrays.dtype_name(values.dtype)
+                addresses[path] = ArrayAddress(PARTS, self._parts_bytes, dtype, tuple(tensor.shape))
+                offset = self._parts_bytes + start * values.itemsize
+                self._parts.append(ArrayRun(PARTS, offset, arrays.as_bytes(values)))
+                self._parts_bytes += addresses[path].nbytes
                 del leaves[path]
         return leaves, addresses
 

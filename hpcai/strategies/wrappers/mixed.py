@@ -1,7 +1,7 @@
 """Mixed precision: 16-bit storage, with arithmetic and master parameters in f32.
 
-A GPU computes with the 16-bit arrays (nn/half.py). A CPU computes with f32 copies, rounded where a
-GPU keeps 16 bits (nn/rounding.py). Gradients and gathered parameters are sent in 16 bits.
+A GPU computes with the 16-bit arrays (nn/half.py). A CPU widens them to f32 a layer at a time, and
+rounds where a GPU keeps 16 bits (nn/rounding.py). Gradients and parameters are sent in 16 bits.
 Source: Micikevicius et al., arXiv:1710.03740.
 """
 
@@ -120,8 +120,6 @@ def mixed(inner: Strategy) -> Strategy:
                 stored = buffers.stored[segment.state if is_shard else segment.flat]
                 ops.cast_into(stored, buffers.params[segment.params])
         exchange(state.inner)
-        if buffers.computed is not None:
-            ops.cast_into(buffers.computed, buffers.stored)
 
     def restored(state: Mixed) -> None:
         state.is_rounded = False

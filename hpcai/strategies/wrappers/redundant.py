@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array
 from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.sharded import Sharded, named_arrays, update_scale
 from hpcai.strategies.strategy import (
@@ -39,9 +39,7 @@ def redundant(inner: Strategy, has_full_gradients: bool) -> Strategy:
 
     def init(inner_state: State, setup: Setup) -> Redundant:
         base = get_state(inner_state, Sharded)
-        backup = Backup(
-            base.owned_by, setup.mesh.dp, setup.optimizer, setup.dtype, namespace(setup.initial)
-        )
+        backup = Backup(base.owned_by, setup.mesh.dp, setup.optimizer, setup.dtype, setup.xp)
         return Redundant(inner_state, backup, base)
 
     def finalize(state: Redundant, totals: Totals) -> Totals:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcai import ops
 from hpcai.parallel.stages import TiedParameter
 from hpcai.strategies.strategy import Setup, State, Strategy, Totals, Wrapped, wrap_strategy
 
@@ -45,9 +44,6 @@ def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
     def publish(state: Tied) -> None:
         inner.publish(state.inner)
         if shards:
-            buffers = state.buffers
-            parameter.comm.broadcast(buffers.stored[parameter.where])
-            if buffers.computed is not None:
-                ops.cast_into(buffers.computed[parameter.where], buffers.stored[parameter.where])
+            parameter.comm.broadcast(state.buffers.stored[parameter.where])
 
     return wrap_strategy(inner, init)._replace(filled=filled, finalize=finalize, publish=publish)

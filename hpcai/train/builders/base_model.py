@@ -8,8 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, boxes
-from hpcai.checkpoint.contents import FlatLayout
+from hpcai.checkpoint import adapters
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import broadcast_to_nodes, votes
 from hpcai.comm.launch.launcher import launch
@@ -28,6 +27,7 @@ from hpcai.train.builders import new_tokens
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.checkpoints import source_model
 from hpcai.train.settings import TrainingSettings
+from hpcai.train.state import drawing
 
 
 class BaseModel(NamedTuple):
@@ -93,8 +93,7 @@ def load(
     place, running_identity = from_root or (path, None)
     source = mesh.world.on_root(lambda: source_model.open_for(place, full_model))
     identity = mesh.world.on_root(lambda: _identity(settings, dataset, source, running_identity))
-    parts = tuple(boxes.part(*piece) for piece in models.pieces(model, full_model))
-    layout = FlatLayout(model.layout.size, parts)
+    layout = drawing.flat_layout(model, full_model)
     node = None  # the data-parallel ranks of this node, if they share one copy
     if not settings.is_elastic:
         node = mesh.dp if len(mesh.dp.layout.nodes) == 1 else mesh.dp.split_by_node()

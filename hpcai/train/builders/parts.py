@@ -143,7 +143,9 @@ def _build_model(settings: TrainingSettings, dataset: Dataset, split: Split) -> 
         )
     if settings.private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
-    return models.with_seed(user_objects.model(settings.model, dataset), settings.seed)
+    model = models.with_seed(user_objects.model(settings.model, dataset), settings.seed)
+    # A user may have changed a gpt's head or loss, which then need not work row by row.
+    return model._replace(loss=model.loss._replace(head=""))
 
 
 def full_shapes(model: Model) -> dict[str, tuple[int, ...]]:

@@ -7,6 +7,7 @@ function that can be found by its name.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import importlib.util
@@ -14,7 +15,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import zip_longest
 from pathlib import Path
 from types import ModuleType
@@ -22,6 +23,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.checkpoint.shards import checksum
 from hpcai.comm import Communicator, votes
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array, namespace, to_host, to_library
@@ -31,7 +33,8 @@ from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation, split
 from hpcai.errors import UsageError
 from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, is_module, of_object
-from hpcai.nn.models import Model, caches, forward, parameters, per_layer
+from hpcai.nn.layers import Params
+from hpcai.nn.models import Model, caches, forward
 from hpcai.ops.signature import is_array
 from hpcai.optim.optimizers import Optimizer
 from hpcai.train.options.own_name import NAME, short_name, value_of
@@ -182,12 +185,14 @@ def _call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> 
 
 
 def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
-    """Give a user's own model the same start on all ranks. Collective.
+    """Do `require_same_layout`, and give an external model rank 0's flat parameters."""
+    require_same_layout(model, comm)
+    if is_external(model):
+        comm.broadcast(initial)
 
-    A model that computes its own gradients gets rank 0's parameters.
 
-    Raises: UsageError, on all ranks, if names or shapes of parameters differ between ranks.
-    """
+def require_same_layout(model: Model, comm: Communicator) -> None:
+    """Raise UsageError, on all ranks, if names or shapes of parameters differ. Collective."""
     slots = [(slot.name, slot.shape) for slot in model.layout.slots]
     local_mismatch = None
     for expected, actual in zip_longest(comm.broadcast_object(slots), slots):
@@ -201,22 +206,15 @@ def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
             f"the model is not the same on all ranks: rank 0 has {_describe_slot(expected)} "
             f"where rank {rank} has {_describe_slot(actual)}"
         )
-    if is_external(model):
-        comm.broadcast(initial)
-
-
-def synchronize_given(model: Model, initial: Array, tp: Communicator) -> None:
-    """Give tensor-parallel ranks the first one's "given" parameters, which are never split."""
-    for slot, parameter in zip(model.layout.slots, parameters(model).values(), strict=True):
-        if parameter.initial == "given" and tp.size > 1:
-            tp.broadcast(initial[slot.start : slot.stop])
 
 
 LOSS_CHECK_SAMPLES = 32
 """The number of samples on which a model's loss is checked."""
 
 
-def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicator) -> None:
+def require_sum(
+    model: Model, weights: Sequence[Params], dataset: Dataset, dtype: np.dtype, comm: Communicator
+) -> None:
     """Raise UsageError, on all ranks, if an external model's loss is not a sum over samples.
 
     All ranks try the same samples, since the model may call collectives. Collective.
@@ -225,8 +223,8 @@ def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicat
     if trial is None or dataset.train_samples < 2:
         return
     index = _spread_over_targets(dataset)
-    (params,) = per_layer(model, initial)
-    comm.on_all(lambda: trial(params, *dataset.source().gather(index, initial.dtype)))
+    params = weights[0]
+    comm.on_all(lambda: trial(params, *dataset.source().gather(index, dtype)))
 
 
 COMPARED_SAMPLES = 8
@@ -237,7 +235,12 @@ REPETITIONS = 16
 
 
 def require_same_function(
-    model: Model, initial: Array, dataset: Dataset, comm: Communicator, tolerant: bool
+    model: Model,
+    weights: Sequence[Params],
+    dataset: Dataset,
+    dtype: np.dtype,
+    comm: Communicator,
+    tolerant: bool,
 ) -> None:
     """Raise UsageError if ranks get different losses from the same inputs. Collective.
 
@@ -249,17 +252,13 @@ def require_same_function(
         # the loss of a batch may depend on the rank
         return
     index = _evenly_spaced(dataset.train_samples, COMPARED_SAMPLES)
-    samples = comm.on_all(lambda: dataset.source().gather(index, initial.dtype))
+    samples = comm.on_all(lambda: dataset.source().gather(index, dtype))
     x, target = comm.on_root(lambda: samples)  # a user's samples may be random
-    params = initial.copy()
-    zeros = params == 0  # they would hide the values that they multiply
-    params[zeros] = np.random.default_rng(0).random(np.count_nonzero(zeros), np.float32)
 
     def losses() -> Array:
         """Return this rank's losses of pairs of samples; a single number could agree by chance."""
-        return np.array(
-            [_loss_of(model, params, x[i : i + 2], target[i : i + 2]) for i in range(0, len(x), 2)]
-        )
+        pairs = [(x[i : i + 2], target[i : i + 2]) for i in range(0, len(x), 2)]
+        return np.array(_losses_of(model, weights, pairs))
 
     local_losses = losses()
     if votes.all_true(
@@ -289,15 +288,34 @@ def require_same_function(
         )
 
 
-def _loss_of(model: Model, params: Array, x: Array, target: Array) -> float:
-    """Return the loss of these samples in evaluation; NaN if the model does not take them."""
-    try:
-        with np.errstate(all="ignore"):
-            y = forward(model, per_layer(model, params), caches(model), x.copy(), target=target)
-            return float(model.loss.evaluate(np.empty(y.shape, y.dtype), y, target, 1.0)[0])
-    except Exception:
-        # the model may reject a batch of this size; training will hit and report any other error
-        return math.nan
+def _losses_of(
+    model: Model, weights: Sequence[Params], batches: Sequence[tuple[Array, Array]]
+) -> list[float]:
+    """Return the loss of each batch in evaluation; NaN if the model does not take them.
+
+    Collective with ZeRO, which gathers each layer once, whatever fails.
+    """
+    outputs: list[Any] = [x.copy() for x, _ in batches]
+    all_caches = [caches(model) for _ in batches]
+    rng = np.random.default_rng(0)
+    losses = [math.nan] * len(batches)
+    for i, layer_params in enumerate(weights):
+        params = {key: array.copy() for key, array in layer_params.items()}
+        for array in params.values():
+            zeros = array == 0  # they would hide the values that they multiply
+            array[zeros] = rng.random(np.count_nonzero(zeros), np.float32)
+        for b, (_, target) in enumerate(batches):
+            x, outputs[b] = outputs[b], None
+            # The model may reject a batch of this size; training will report any other error.
+            with contextlib.suppress(Exception), np.errstate(all="ignore"):
+                if x is not None:
+                    alone = [params] * len(weights)
+                    y = forward(model, alone, all_caches[b], x, slice(i, i + 1), target=target)
+                    if i == len(weights) - 1:
+                        dy = np.empty(y.shape, y.dtype)
+                        losses[b] = float(model.loss.evaluate(dy, y, target, 1.0)[0])
+                    outputs[b] = y
+    return losses
 
 
 def _spread_over_targets(dataset: Dataset) -> Array:
@@ -340,6 +358,39 @@ def optimizer(name: str, model: Model, xp: Any = np) -> Optimizer:
     state = _call_or_refuse(problem, built.init, xp.zeros(PROBE_SIZE, np.float32))
     _require_state(name, state, xp)
     return built
+
+
+def require_elementwise(
+    name: str, model: Model, size: int, dtype: np.dtype, split_by: str, xp: Any
+) -> None:
+    """Raise UsageError if a user's optimizer would see that ranks split its arrays.
+
+    It makes two updates of `size` elements; then again, with other values in every second element.
+    The elements between those must end the same. Only a fresh `update` is tried, which may know the
+    layout: one that all runs share may count its calls.
+
+    split_by: the option that splits them.
+    """
+
+    def updated(factor: float) -> str:
+        built = optimizer(name, model, xp)
+        values = np.resize(np.linspace(0.5, 1.5, 101, dtype=dtype), size)
+        values[1::2] *= factor
+        params = to_library(values, xp)
+        state = built.init(params)
+        for step in range(2):
+            built.update(params, params * params, state, step, 1e-2, 1.0)
+        return checksum(to_host(params)[::2].copy().data)
+
+    if optimizer(name, model, xp).update == optimizer(name, model, xp).update:
+        return
+    problem = f"--optimizer {name} does not work with {split_by}, which splits arrays among ranks"
+    first, again, changed = (_call_or_refuse(problem, updated, factor) for factor in (1, 1, -3))
+    if first == again != changed:  # of a random optimizer nothing is known
+        raise UsageError(
+            f"{problem}: expected an update of each element by itself, got one that depends on "
+            "other elements, as through a norm; take dp or pp without --zero"
+        )
 
 
 def _require_state(name: str, state: Any, xp: Any) -> None:

@@ -6,15 +6,27 @@ from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator
 from hpcai.train.replica import Replica
+from hpcai.train.state import arrays, drawing
 
 
 def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
-    """Load a fresh replica's parameters from --weights, if given. Collective.
+    """Give a fresh replica the parameters of --weights, if given, or else of the seed. Collective.
 
     Returns: the records of the run's parents.
     Raises: CheckpointError, on all ranks alike, if the checkpoint does not exist or its parameters
         do not match this run's model.
     """
+    if not replica.is_drawn and (path is None or replica.base is not None):
+        settings = replica.settings
+        params = arrays.destinations(one for one in replica.persistent() if one.name == "params")
+        drawing.fill(
+            params,
+            replica.model,
+            replica.full_model,
+            replica.mesh,
+            settings.seed,
+            settings.compute_dtype,
+        )
     if path is None:
         replica.strategy.restored(replica.state)
         return []

@@ -61,9 +61,17 @@ def changed(settings: TrainingSettings, step: int) -> str:
 
 
 def replica_for(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> Replica:
-    """Return a fresh replica, with the resumed checkpoint's cut and buckets. Collective."""
+    """Return a replica for `restored` or `initial_weights.initialize` to fill. Collective.
+
+    It has the resumed checkpoint's cut and buckets.
+    """
     return new_replica(
-        settings, dataset, comm, cut(settings, comm), bucket_bytes=bucket_bytes(settings, comm)
+        settings,
+        dataset,
+        comm,
+        cut(settings, comm),
+        bucket_bytes=bucket_bytes(settings, comm),
+        is_filled_later=True,
     )
 
 

@@ -176,12 +176,5 @@ def _micro_batch_losses(
             dy = np.empty_like(y)
             loss, _ = replica.model.loss.in_training(dy, y, x[samples], target[samples], scale)
             replica.gradients.begin()
-            models.backward(
-                replica.model,
-                replica.weights,
-                replica.gradients,
-                caches,
-                dy,
-                replica.gradients.filled,
-            )
+            models.backward(replica.model, replica.weights, replica.gradients, caches, dy)
         yield loss

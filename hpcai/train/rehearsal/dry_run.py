@@ -9,24 +9,20 @@ import itertools
 import statistics
 from collections.abc import Iterator
 from time import perf_counter
-from typing import NamedTuple
 
 import numpy as np
 
 from hpcai.comm import Background, Communicator
-from hpcai.core import log
-from hpcai.core.integers import ceil_div
+from hpcai.core import log, memory
 from hpcai.core.text import counted, duration
 from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.nn import models
-from hpcai.nn.models import Model
-from hpcai.nn.shapes import forward_with_zeros
-from hpcai.nn.table import LANGUAGE
+from hpcai.nn.gpt import gpt
+from hpcai.nn.llama import llama
+from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.ops.gpu import device
 from hpcai.strategies.named import synchronous_equivalent
-from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.builders import device as placement
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import initial_weights, resume
@@ -37,7 +33,9 @@ from hpcai.train.replica import Replica
 from hpcai.train.reporting import outputs
 from hpcai.train.reporting.reporter import remarks_on
 from hpcai.train.settings import TrainingSettings
-from hpcai.train.setup import memory_check
+from hpcai.train.setup import memory_account, memory_check
+from hpcai.train.setup.activations import LayerSummary, layer_summaries
+from hpcai.train.setup.memory_account import CHECKPOINT, PROCESS, Account
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
 
@@ -52,19 +50,6 @@ MAX_LISTED_LAYERS = 60
 
 TIMING_LR = 1e-9
 """The learning rate of the timed steps: so small that they cannot diverge."""
-
-COMPRESSION_STATE = ("memory", "residual", "owed", "reducer.")
-"""How the names of compression's persistent arrays begin (see strategies/wrappers/compressed.py).
-
-The first three are the error-feedback residuals of a rank, of a node, and of a chunk's owner. The
-last is a reducer's own state.
-"""
-
-OUTER_STATE = "outer."
-"""How the names of the persistent arrays of local SGD's outer step and of --robust begin."""
-
-GOSSIP_STATE = "replica.public"
-"""The name of the persistent array with the public copy of the parameters in compressed gossip."""
 
 
 def run(options: Options, comm: Communicator) -> None:
@@ -90,68 +75,44 @@ def _rehearse(settings: TrainingSettings, comm: Communicator) -> None:
     if finds_lr:
         comm.on_root(lambda: outputs.require_writable(settings))
     settings = resolve.with_kept_zeros(settings, comm)
-    layers = list[LayerSummary]()
-    activation_bytes = 0
+    account = {}
     if finds_lr:
         memory_check.require(settings, dataset, comm)
     else:
-        layers, activation_bytes = _layers_if_memory_suffices(settings, dataset, comm)
+        account = _account_if_memory_suffices(settings, dataset, comm)
     settings = resolve.with_codec(settings, dataset, comm)
     # Ranks must be synchronous to have one step time.
     settings = settings.replace(strategy=synchronous_equivalent(settings.strategy), pulls="exact")
     replica = resume.replica_for(settings, dataset, comm)
     if finds_lr:
-        if settings.weights:
-            initial_weights.initialize(settings.weights, replica, comm)
+        initial_weights.initialize(settings.weights, replica, comm)
         tried = _range_test(replica)
         comm.on_root(lambda: lr_finder.report(tried, settings))
     else:
-        _describe(replica, layers, activation_bytes)
+        _describe(replica, account)
 
 
-def _layers_if_memory_suffices(
+def _account_if_memory_suffices(
     settings: TrainingSettings, dataset: Dataset, comm: Communicator
-) -> tuple[list[LayerSummary], int]:
-    """Return the model's layers and the estimated bytes of a rank's activations.
+) -> Account:
+    """Return a rank's predicted memory. Allocates no replica. Collective.
 
-    Allocates no replica. Collective.
-
-    Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints
-        the prediction first.
+    Raises: UsageError, on all ranks, if it exceeds the free memory. Rank 0 prints it first.
     """
-    need = memory_check.predict_with_samples(settings, dataset, comm)
-    problem = memory_check.shortage(settings, need, comm)
-    if not problem:
-        # Listing the layers allocates one layer's parameters, so check first that they fit.
-        layers = comm.on_root(
-            lambda: layer_summaries(parts.build_model(settings, dataset), dataset)
+    need = memory_check.predict(settings, dataset, comm)
+    account = need.by_use
+    if settings.device == "cpu":
+        node_ranks = comm.layout.largest
+        image_bytes = memory_account.checkpoint_bytes(
+            settings, need.sizes, account, node_ranks, memory.available()
         )
-        activation_bytes = estimate_activation_bytes(settings, dataset, layers)
-        need = need._replace(by_use=need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
-        problem = memory_check.shortage(settings, need, comm)
-        if not problem:
-            return layers, activation_bytes
-    comm.on_root(lambda: _print_prediction(settings.model, settings.dtype, need))
-    raise UsageError(problem)
-
-
-def estimate_activation_bytes(
-    settings: TrainingSettings, dataset: Dataset, layers: list[LayerSummary]
-) -> int:
-    """Return an estimate of the activations that a rank holds at once.
-
-    It errs on the low side, since it can refuse a run.
-    """
-    axes = settings.axes
-    batch = settings.full_batch
-    samples = ceil_div(batch, axes.dp * settings.micro_batches)
-    if settings.exact_micro_batch:
-        samples = min(samples, settings.exact_micro_batch)
-    layer_elements = [layer.elements for layer in layers]
-    elements = max(layer_elements) if settings.recompute else sum(layer_elements) // axes.pp
-    splits_rows = settings.model in LANGUAGE
-    nbytes = samples * elements * settings.compute_dtype.itemsize
-    return nbytes // axes.tp if splits_rows else nbytes
+        process_bytes = memory.resident() + memory_account.KERNEL_BYTES
+        account |= {CHECKPOINT: image_bytes, PROCESS: process_bytes}
+    if need.problem:
+        elements = need.sizes.trained + need.sizes.frozen
+        comm.on_root(lambda: _print_prediction(settings, elements, account))
+        raise UsageError(need.problem)
+    return account
 
 
 def _steps(replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
@@ -179,21 +140,23 @@ def _range_test(replica: Replica) -> list[lr_finder.RateTrial]:
     return finder.tried
 
 
-def _describe(replica: Replica, layers: list[LayerSummary], activation_bytes: int) -> None:
+def _describe(replica: Replica, predicted: Account) -> None:
     """Print what would be trained, then time some steps. Collective.
 
     Raises: the errors of a run before its first step.
     """
     settings = replica.settings
     comm = replica.mesh.world
+    layers = comm.on_root(lambda: _layers(settings, replica.dataset), slow=True)
     progress = resume.restored(replica)
     if progress is None:
         comm.on_root(settings.origins.folder.require_free)
-        replica.strategy.restored(replica.state)
+        initial_weights.initialize(None, replica, comm)
     steps_done = 0 if progress is None else progress.step
-    bytes_by_use = comm.allreduce_object(persistent_bytes(replica), _max_by_use)
-    bytes_by_use[memory_check.ACTIVATIONS] = activation_bytes
-    comm.on_root(lambda: _print_plan(replica, layers, bytes_by_use, steps_done))
+    account = comm.allreduce_object(
+        predicted | memory_account.counted(replica), memory_account.larger
+    )
+    comm.on_root(lambda: _print_plan(replica, layers, account, steps_done))
     step_times_s = [
         _step_seconds(replica, *inputs) for inputs in itertools.islice(_steps(replica), TIMED_STEPS)
     ]
@@ -202,47 +165,15 @@ def _describe(replica: Replica, layers: list[LayerSummary], activation_bytes: in
         comm.on_root(lambda: _print_time(step_s, max(0, settings.total_steps - steps_done)))
 
 
-def _max_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
-    return {use: max(a[use], b[use]) for use in a}
-
-
-def persistent_bytes(replica: Replica) -> dict[str, int]:
-    """Return the bytes that this rank keeps from step to step, by their use."""
-    compression_bytes = 0
-    strategy_bytes = 0
-    mirror_bytes = 0  # backup copies of other ranks' shards
-    for entry in replica.persistent():
-        if entry.array is None:  # a counter
-            continue
-        # An entry's name tells which part of training owns it.
-        if entry.name.startswith(COMPRESSION_STATE):
-            compression_bytes += entry.array.nbytes
-        if entry.name.startswith(OUTER_STATE) or entry.name == GOSSIP_STATE:
-            strategy_bytes += entry.array.nbytes
-        if entry.placement == "mirror":
-            mirror_bytes += entry.array.nbytes
-    frozen_bytes = {}  # by address, so that tied parameters count once
-    if replica.base:  # the frozen model of a LoRA run
-        for layer in replica.base.params:
-            for array in layer.values():
-                frozen_bytes[device.address(array)] = array.nbytes
-    return memory_bytes(replica.buffers) | {
-        "frozen parameters": sum(frozen_bytes.values()),
-        "compression": compression_bytes,
-        "strategy": strategy_bytes,
-        "copies of shards": mirror_bytes,
-    }
-
-
 def _print_plan(
-    replica: Replica, layers: list[LayerSummary], bytes_by_use: dict[str, int], steps_done: int
+    replica: Replica, layers: list[LayerSummary], account: Account, steps_done: int
 ) -> None:
     """Print the remarks on options, the layers, the memory and the steps. Call it on rank 0."""
     settings = replica.settings
     for remark in remarks_on(replica):
         log.notice(remark)
     print("\n".join(_table(layers)))
-    for name, text in _facts(replica, bytes_by_use):
+    for name, text in _facts(replica, account):
         _print_fact(name, text)
     folder = settings.origins.folder
     resumed = ""
@@ -252,9 +183,9 @@ def _print_plan(
     _print_fact("steps", f"{settings.total_steps:,} ({settings.per_epoch:,} an epoch{resumed})")
 
 
-def _print_prediction(model: str, dtype: str, need: memory_check.MemoryNeed) -> None:
-    _print_fact("model", f"{model}, {need.elements:,} parameters, {dtype}")
-    _print_fact("memory of a rank", _memory_text(need.by_use))
+def _print_prediction(settings: TrainingSettings, elements: int, account: Account) -> None:
+    _print_fact("model", f"{settings.model}, {elements:,} parameters, {settings.dtype}")
+    _print_fact("memory of a rank", memory_account.describe(account))
     print("no step was made: this is more than the free memory", flush=True)
 
 
@@ -274,11 +205,6 @@ def _print_fact(name: str, text: str) -> None:
     print(f"  {name:<16}  {text}", flush=True)
 
 
-def _memory_text(by_use: dict[str, int]) -> str:
-    uses = ", ".join(f"{use} {nbytes / 2**20:,.1f}" for use, nbytes in by_use.items() if nbytes)
-    return f"{sum(by_use.values()) / 2**20:,.1f} MiB: {uses}"
-
-
 def _step_seconds(replica: Replica, x: Array, target: Array, batch: int, step: int) -> float:
     """Make a training step, and return its seconds. Collective."""
     started = perf_counter()
@@ -286,31 +212,13 @@ def _step_seconds(replica: Replica, x: Array, target: Array, batch: int, step: i
     return perf_counter() - started
 
 
-class LayerSummary(NamedTuple):
-    """A row of the table of layers. `shape` and `elements` describe its output for one sample."""
-
-    name: str
-    shape: tuple[int, ...]
-    elements: int
-    parameters: int
-
-
-def layer_summaries(model: Model, dataset: Dataset) -> list[LayerSummary]:
-    """Return the model's layers, from a forward pass on one sample of zeros.
-
-    Only one layer's parameters are in memory at a time, since the full model may not fit into a
-    rank's memory.
-    """
-    summaries = []
-    x = np.zeros((1, *dataset.shape), np.int64 if dataset.context else np.float32)
-    for layer, cache in zip(model.layers, models.caches(model), strict=True):
-        cache["moment"] = None  # no position in a training batch: the layer runs as in evaluation
-        x = forward_with_zeros(layer, cache, x)
-        count = sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values())
-        if layer.shares_parameters_with:  # they are counted there
-            count = 0
-        summaries.append(LayerSummary(layer.name, x.shape[1:], int(np.prod(x.shape)), count))
-    return summaries
+def _layers(settings: TrainingSettings, dataset: Dataset) -> list[LayerSummary]:
+    """Return the full model's layers. A language model computes a single token for that."""
+    if settings.model not in LANGUAGE:
+        return layer_summaries(parts.build_model(settings, dataset), dataset)
+    shape = ModelSpec.from_options(settings).transformer(dataset.classes).with_context(1)
+    model = gpt(shape) if shape.family == "gpt" else llama(shape)
+    return layer_summaries(model, dataset._replace(shape=(1,)))
 
 
 def _table(layers: list[LayerSummary]) -> list[str]:
@@ -332,7 +240,7 @@ def _table(layers: list[LayerSummary]) -> list[str]:
     ]
 
 
-def _facts(replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]]:
+def _facts(replica: Replica, account: Account) -> Iterator[tuple[str, str]]:
     """Yield the names and texts of the facts about model, data and ranks."""
     settings = replica.settings
     dataset = replica.dataset
@@ -340,7 +248,7 @@ def _facts(replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]
     if replica.base is not None:
         model += f" in adapters and {replica.base.elements:,} frozen ones"
     yield "model", f"{model}, {settings.dtype}"
-    yield "memory of a rank", _memory_text(by_use)
+    yield "memory of a rank", memory_account.describe(account)
 
     shape = " x ".join(map(str, dataset.shape))
     data = f"{dataset.name}: {counted(dataset.train_samples, 'training sample')} of {shape}"

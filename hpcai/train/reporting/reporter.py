@@ -26,7 +26,6 @@ from hpcai.nn import metrics
 from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.step_log import common_fields, read_summary, write_summary
-from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.history import Progress
@@ -313,7 +312,6 @@ class Reporter:
             **common_fields(self.comm, self.progress.step),
             "seed": self.settings.seed,
             "mesh": self.replica.mesh.sizes._asdict(),
-            "memory": memory_bytes(self.replica.buffers),
             "parameters": count_parameters(self.replica.full_model),
             "epoch_losses": [record["loss"] for record in self.progress.history],
             "epoch_test_accuracies": [record["test_accuracy"] for record in self.progress.history],

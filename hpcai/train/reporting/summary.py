@@ -17,12 +17,16 @@ from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
 from hpcai.train.settings import TrainingSettings
+from hpcai.train.setup import memory_account
 
 if TYPE_CHECKING:
     from hpcai.reduce import Sent
 
 SHOWN_BUCKETS = 8
 """The table lists the compression of at most this many buckets."""
+
+LARGE_BYTES = 1 << 27
+"""With more memory than this, the table says what it is used for."""
 
 Row = tuple[str, str]
 """A row of the final table: its name, and its text."""
@@ -51,6 +55,7 @@ def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str
         *_speed_rows(summary),
         *_fault_rows(summary),
         *_parallelism_rows(summary),
+        *_memory_rows(summary),
         *_compression_rows(summary),
     ]
     rows += [("written" if i == 0 else "", str(path)) for i, path in enumerate(written)]
@@ -103,7 +108,7 @@ def _fault_rows(summary: dict[str, Any]) -> list[Row]:
 
 
 def _parallelism_rows(summary: dict[str, Any]) -> list[Row]:
-    """Return the rows about load balance, stragglers, pipeline bubbles and sharded memory."""
+    """Return the rows about load balance, stragglers and pipeline bubbles."""
     rows = []
     shares = summary.get("shares", ())
     if len(shares) > 1:
@@ -120,9 +125,6 @@ def _parallelism_rows(summary: dict[str, Any]) -> list[Row]:
         theory = summary["bubble_in_theory"]
         text = f"{summary['bubble']:.1%} idle in the last step, {theory:.1%} in theory"
         rows.append(("pipeline", text))
-    if summary["ranks"] > 1 and (summary["options"]["zero"] or not _only_dp(summary["mesh"])):
-        uses = [f"{name} {_format_bytes(size)}" for name, size in summary["memory"].items() if size]
-        rows.append(("memory of a rank", ", ".join(uses)))
     return rows
 
 
@@ -135,10 +137,18 @@ def _privacy_row(privacy: dict[str, Any]) -> Row:
     return "privacy", f"epsilon {epsilon:g} at delta {privacy['delta']:g}   ({spent})"
 
 
-def _format_bytes(nbytes: int) -> str:
-    if nbytes >= 2**20 / 10:  # 0.1 MiB
-        return f"{nbytes / 2**20:,.1f} MiB"
-    return f"{nbytes / 2**10:.1f} KiB"
+def _memory_rows(summary: dict[str, Any]) -> list[Row]:
+    """Return the measured peak; for a split or large model also the account."""
+    if "memory" not in summary:
+        return []
+    peak = summary["peak_memory"]
+    rows = [("memory of a rank", f"{peak / 2**20:,.0f} MiB at its peak" if peak else "-")]
+    is_split = summary["ranks"] > 1 and (
+        summary["options"]["zero"] or not _only_dp(summary["mesh"])
+    )
+    if is_split or sum(summary["memory"].values()) > LARGE_BYTES:
+        rows.append(("", f"without Python and data {memory_account.describe(summary['memory'])}"))
+    return rows
 
 
 def _quality_rows(summary: dict[str, Any], target: str) -> list[Row]:

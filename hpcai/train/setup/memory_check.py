@@ -1,44 +1,39 @@
 """Check that a model fits into free memory before any of it is allocated.
 
 Without the check, the operating system would kill a process that runs out of memory, without a
-message. A run does not predict its activations: their lack shows as a MemoryError in a step, mostly
-on a GPU (see `out_of_memory`). A dry run adds an estimate of them.
+message. A run is refused if the certain minimum of its account (memory_account.py) does not fit,
+and gets a warning if the estimate does not.
 """
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai import reduce
 from hpcai.comm import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import memory
-from hpcai.core.choices import unmet_requirements
+from hpcai.core import log, memory
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE
 from hpcai.ops.gpu import device
-from hpcai.optim.optimizers import OPTIMIZERS
-from hpcai.parallel import mesh as meshes
-from hpcai.strategies import named as strategies
+from hpcai.parallel.mesh import Sizes
 from hpcai.train.builders import device as placement
-from hpcai.train.builders import parts
+from hpcai.train.options import compatibility
 from hpcai.train.settings import TrainingSettings
+from hpcai.train.setup import memory_account
+from hpcai.train.setup.memory_account import SAMPLES, Account, ModelSizes
 
-ACTIVATIONS = "activations, about"
-"""The key of `MemoryNeed.by_use` under which a dry run adds its estimate."""
-
-SAMPLES = "cached samples"
-
-F32_BYTES = 4
-F64_BYTES = 8
-INT64_BYTES = 8
+MAX_ADVISED_RANKS = 1 << 17
 
 
 class MemoryPool(NamedTuple):
@@ -59,98 +54,77 @@ class _PoolUse(NamedTuple):
     """The use of a pool by several ranks.
 
     first: the lowest rank that uses it, and its index among that rank's pools.
-    ranks: how many ranks use it.
+    ranks, nbytes: how many ranks use it, and what they need together.
     pool: the pool, as seen by the rank that found the least free memory.
     """
 
     first: tuple[int, int]
     ranks: int
+    nbytes: int
     pool: MemoryPool
 
 
-class MemoryNeed(NamedTuple):
-    """A lower bound on the memory that a rank holds between steps, or at the start.
+class Shortage(NamedTuple):
+    """A pool that is too small for the ranks that use it."""
 
-    elements: the parameters of the full model.
-    states: the number of arrays of optimizer state.
-    by_use: bytes by their use.
+    pool: MemoryPool
+    ranks: int
+
+
+class MemoryNeed(NamedTuple):
+    """A run's account, and the message if it does not fit.
+
+    is_refused: whether even the certain minimum does not fit.
     """
 
-    elements: int
-    states: int
-    by_use: dict[str, int]
+    sizes: ModelSizes
+    by_use: Account
+    problem: str = ""
+    is_refused: bool = False
 
 
 def require(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> None:
-    """Raise UsageError, on all ranks, if a node's ranks need more than is free. Collective."""
-    problem = shortage(settings, predict_with_samples(settings, dataset, comm), comm)
-    if problem:
-        raise UsageError(problem)
+    """Raise UsageError, on all ranks, or warn, if ranks need more than is free. Collective."""
+    need = predict(settings, dataset, comm)
+    if need.is_refused:
+        raise UsageError(need.problem)
+    if need.problem and comm.rank == 0:
+        log.warn(need.problem)
 
 
 def predict(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> MemoryNeed:
-    """Return a rank's memory without activations. Allocates no parameters. Collective."""
-    elements, largest, states = comm.on_root(lambda: _count_parameters(settings, dataset))
-    axes = settings.axes
-    # initial values are drawn on the host, so a GPU does not hold them
-    on_host = placement.library(settings, comm) is np
-    by_use = _bytes_by_use(settings, elements, largest if on_host else 0, axes, states)
-    if settings.lora_rank:
-        frozen_elements = comm.on_root(lambda: parts.build_model(settings, dataset).layout.size)
-        by_use["frozen parameters"] = _frozen_bytes(
-            settings, frozen_elements, axes, on_host and not settings.is_elastic
-        )
-        elements += frozen_elements
-    return MemoryNeed(elements, states, by_use)
+    """Return a rank's account, held against the free memory. Collective."""
+    sizes = comm.on_root(lambda: memory_account.model_sizes(settings, dataset))
+    account = memory_account.predicted(settings, dataset, sizes)
+    short = shortage(settings, memory_account.minimum(account), comm)
+    is_refused = short is not None
+    if not is_refused or settings.model in LANGUAGE:  # else even one layer may not fit
+        sample = comm.on_root(lambda: memory_account.sample_activations(settings, dataset))
+        sizes = sizes._replace(sample=sample)
+        account = memory_account.predicted(settings, dataset, sizes)
+    short = short or shortage(settings, sum(account.values()), comm)
+    if short is None:
+        return MemoryNeed(sizes, account)
+    problem = comm.on_root(lambda: _problem(settings, dataset, sizes, short, is_refused))
+    return MemoryNeed(sizes, account, problem, is_refused)
 
 
-def predict_with_samples(
-    settings: TrainingSettings, dataset: Dataset, comm: Communicator
-) -> MemoryNeed:
-    """As `predict`, with the samples that the first step will load beside a model on the host.
-
-    Collective.
-    """
-    need = predict(settings, dataset, comm)
-    pending = dataset.source().pending_bytes()
-    if pending and placement.library(settings, comm) is np:
-        need.by_use[SAMPLES] = pending
-    return need
-
-
-def _frozen_bytes(
-    settings: TrainingSettings, elements: int, axes: meshes.Sizes, shared: bool
-) -> int:
-    """Return a rank's share of the frozen parameters of a LoRA run.
-
-    shared: whether a node holds one copy.
-    """
-    sharing_ranks = axes.tp * axes.pp
-    if shared:
-        sharing_ranks *= axes.dp
-    return elements * settings.storage_dtype.itemsize // sharing_ranks
-
-
-def shortage(settings: TrainingSettings, need: MemoryNeed, comm: Communicator) -> str:
-    """Return an error message if a pool is too small for its ranks; else "". Collective."""
+def shortage(settings: TrainingSettings, rank_bytes: int, comm: Communicator) -> Shortage | None:
+    """Return the first pool in which its ranks cannot each have so many bytes. Collective."""
     xp = placement.library(settings, comm)
-    rank_bytes = sum(need.by_use.values())
     local_pools = pools() if xp is np else [_device_pool(xp)]
     # A process's own limit matters only if it is too low. Leaving it out keeps the table as short
     # as the list of nodes.
     local_pools = [pool for pool in local_pools if pool.is_shared or rank_bytes > pool.free]
-    local_uses = {pool.key: _PoolUse((comm.rank, i), 1, pool) for i, pool in enumerate(local_pools)}
+    local_uses = {
+        pool.key: _PoolUse((comm.rank, i), 1, rank_bytes, pool)
+        for i, pool in enumerate(local_pools)
+    }
     uses = comm.allreduce_object(local_uses, _merge_uses)
-    for _, ranks, pool in sorted(uses.values()):
-        if ranks * rank_bytes > pool.free:
-            activations = " and their activations" if ACTIVATIONS in need.by_use else ""
-            return (
-                f"{need.elements:,} parameters{activations} do not fit into memory: "
-                f"{counted(ranks, 'rank needs', 'ranks need')} at least {_gb(ranks * rank_bytes)} "
-                f"GB, and {_gb(pool.free)} GB are free in {pool.name}. "
-                f"{_advice(settings, ranks, need)}"
-            )
-    return ""
+    for _, ranks, nbytes, pool in sorted(uses.values()):
+        if nbytes > pool.free:
+            return Shortage(pool, ranks)
+    return None
 
 
 def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _PoolUse]:
@@ -159,95 +133,28 @@ def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _Po
     for key in a.keys() & b.keys():
         tightest = min(a[key].pool, b[key].pool, key=lambda pool: (pool.free, pool.name))
         merged[key] = _PoolUse(
-            min(a[key].first, b[key].first), a[key].ranks + b[key].ranks, tightest
+            min(a[key].first, b[key].first),
+            a[key].ranks + b[key].ranks,
+            a[key].nbytes + b[key].nbytes,
+            tightest,
         )
     return merged
 
 
 def full_model_fits(settings: TrainingSettings, dataset: Dataset) -> bool:
     """Return whether each rank of this node could hold the full model in the free memory."""
-    elements, largest, states = _count_parameters(settings, dataset)
-    frozen_elements = parts.build_model(settings, dataset).layout.size if settings.lora_rank else 0
-    rank_bytes = needed(settings, elements, largest, meshes.Sizes(), states)
-    rank_bytes += _frozen_bytes(settings, frozen_elements, meshes.Sizes(), shared=False)
-    node_bytes = launch().local_size * rank_bytes
+    sizes = memory_account.model_sizes(settings, dataset)
+    account = memory_account.of_state(settings.replace(device="cpu"), Sizes(), sizes)
+    node_bytes = launch().local_size * memory_account.minimum(account)
     return all(node_bytes <= pool.free for pool in pools())
 
 
 def needed(
-    settings: TrainingSettings, elements: int, largest: int, axes: meshes.Sizes, states: int
+    settings: TrainingSettings, elements: int, largest: int, axes: Sizes, states: int
 ) -> int:
-    """Return the bytes that a rank needs at least.
-
-    Args:
-        elements, largest: the sizes of the full model and of its largest array.
-        states: the number of arrays of optimizer state.
-    """
-    return sum(_bytes_by_use(settings, elements, largest, axes, states).values())
-
-
-def _bytes_by_use(
-    settings: TrainingSettings, elements: int, largest: int, axes: meshes.Sizes, states: int
-) -> dict[str, int]:
-    """Return a lower bound of a rank's bytes, by their use.
-
-    elements, largest: the elements of the full model and of its largest array.
-    states: the number of arrays of optimizer state.
-    """
-    local_elements = elements / (axes.tp * axes.pp)
-    shard_elements = local_elements / axes.dp
-    zero = settings.zero
-    codec = settings.compress
-    storage_itemsize = settings.storage_dtype.itemsize
-    compute_itemsize = settings.compute_dtype.itemsize
-    strategy_arrays = strategies.extra_arrays(
-        settings.strategy, settings.strategy_values, codec, settings.dtype
-    )
-
-    # Mixed precision adds f32 master parameters, and f32 copies of unsharded 16-bit arrays.
-    optimizer_itemsize = states * compute_itemsize
-    f32_copies = 0
-    if settings.is_half:
-        optimizer_itemsize += F32_BYTES
-        if zero < 3 and settings.device == "cpu":
-            f32_copies += 1  # of the parameters
-        if zero < 2:
-            f32_copies += 1  # of the gradients
-
-    if codec == "reproducible":
-        compression_itemsize = INT64_BYTES  # the fixed-point sums
-    elif (
-        codec not in ("none", "auto")
-        and codec not in reduce.WITHOUT_RESIDUAL
-        and not settings.no_error_feedback
-        and zero < 2
-    ):
-        compression_itemsize = F32_BYTES  # the residuals
-    else:
-        compression_itemsize = 0
-
-    robust_arrays = 0
-    if settings.robust:  # a center, and a running mean
-        robust_arrays = settings.robust.startswith("centered") + bool(settings.robust_momentum)
-    has_mirrors = settings.redundancy and zero and axes.dp > 1
-    initial_bytes = min(largest, local_elements) * F64_BYTES  # drawn in f64, an array at a time
-    if zero == 3:
-        initial_bytes += local_elements * compute_itemsize
-
-    by_use = {
-        "parameters": (shard_elements if zero >= 3 else local_elements) * storage_itemsize,
-        "gradients": shard_elements * compute_itemsize
-        if zero >= 2
-        else local_elements * storage_itemsize,
-        "optimizer": (shard_elements if zero >= 1 else local_elements) * optimizer_itemsize,
-        "buffers": local_elements * F32_BYTES * f32_copies,
-        "compression": local_elements * compression_itemsize,
-        "strategy": local_elements * compute_itemsize * strategy_arrays,
-        "robust rule": local_elements * compute_itemsize * robust_arrays,
-        "copies of shards": shard_elements * (states + 1) * compute_itemsize if has_mirrors else 0,
-        "initial values": initial_bytes,
-    }
-    return {use: int(size) for use, size in by_use.items()}
+    """Return a rank's certain minimum, for a model and its largest array of so many elements."""
+    sizes = ModelSizes(elements, frozen=0, teacher=0, unit=largest, states=states)
+    return memory_account.minimum(memory_account.of_state(settings, axes, sizes))
 
 
 def out_of_memory(settings: TrainingSettings, steps: int, error: MemoryError) -> UsageError:
@@ -303,42 +210,98 @@ def _group_key(group: Path) -> str:
     return f"{status.st_dev} {status.st_ino}"
 
 
-def _count_parameters(settings: TrainingSettings, dataset: Dataset) -> tuple[int, int, int]:
-    """Return three counts: trained parameters, the largest array's elements, optimizer arrays."""
-    model = parts.build_model(settings, dataset)
-    if settings.lora_rank:
-        from hpcai.nn import lora
+def _problem(
+    settings: TrainingSettings,
+    dataset: Dataset,
+    sizes: ModelSizes,
+    short: Shortage,
+    is_certain: bool,
+) -> str:
+    """Return the message of a shortage."""
+    account = memory_account.predicted(settings, dataset, sizes)
+    ranks = counted(short.ranks, "rank needs", "ranks need")
+    if is_certain:
+        needed = _size(short.ranks * memory_account.minimum(account))
+        claim = f"do not fit into memory: {ranks} at least {needed}"
+    else:
+        needed = _size(short.ranks * sum(account.values()))
+        claim = f"and their activations do not fit into memory: {ranks} about {needed}"
+    advice = _fitting_options(settings, dataset, sizes, short) or _what_helps(
+        settings, sizes, account, short.ranks, is_certain
+    )
+    return (
+        f"{sizes.trained + sizes.frozen:,} parameters {claim}, and {_size(short.pool.free)} "
+        f"are free in {short.pool.name}. {advice}"
+    )
 
-        model = lora.adapted(model, settings.adapters)
-    largest = max((slot.stop - slot.start for slot in model.layout.slots), default=0)
-    xp = placement.library_of(settings.device)
-    # The state of a single parameter shows how many arrays the optimizer keeps.
-    state = parts.build_optimizer(settings, model, xp).init(xp.zeros(1, np.float32))
-    return model.layout.size, largest, len(state)
+
+def _fitting_options(
+    settings: TrainingSettings, dataset: Dataset, sizes: ModelSizes, short: Shortage
+) -> str:
+    """Name options with which the same model fits, on these ranks or on more; "" if none do."""
+
+    def fits(changed: TrainingSettings) -> bool:
+        account = memory_account.predicted(changed, dataset, sizes)
+        return short.ranks * sum(account.values()) <= short.pool.free
+
+    for changes in _economies(settings):
+        if fits(changed := settings.replace(**changes)) and _is_allowed(changed):
+            options = itertools.starmap(compatibility.format_option, changes.items())
+            return f"They would fit with {' '.join(options)}"
+
+    _, tp, pp = settings.axes
+    sharded = settings.replace(zero=3, mesh=f"tp={tp},pp={pp}")
+    counts = range(2 * settings.ranks, MAX_ADVISED_RANKS, settings.ranks)
+    i = bisect.bisect_left(counts, True, key=lambda ranks: fits(sharded.replace(ranks=ranks)))
+    if i == len(counts) or not _is_allowed(sharded):
+        return ""
+    samples = counts[i] // (tp * pp) * settings.micro_batches
+    batch = f" --batch {round_up(settings.batch, samples)}" if settings.batch < samples else ""
+    return (
+        f"They would fit with --zero 3{batch} on {counted(counts[i], 'rank')}, if each has the "
+        f"{_size(short.pool.free / short.ranks)} that a rank has here"
+    )
 
 
-def _advice(settings: TrainingSettings, ranks: int, need: MemoryNeed) -> str:
-    """Return the advice after a shortage. `ranks` is the number of ranks that share the pool."""
-    remedies = _fewer_activations(settings) if ACTIVATIONS in need.by_use else []
+def _is_allowed(settings: TrainingSettings) -> bool:
+    try:
+        compatibility.check(settings)
+        compatibility.check_mesh(settings, *settings.axes)
+    except UsageError:
+        return False
+    return True
+
+
+def _economies(settings: TrainingSettings) -> Iterator[dict[str, Any]]:
+    """Yield changes of options that save memory, those that cost least time first."""
+    samples = ceil_div(settings.full_batch, settings.axes.dp)
+    divisors = [n for n in range(settings.micro_batches, samples + 1) if samples % n == 0]
+    for recompute in dict.fromkeys([settings.recompute, True]):
+        for micro_batches in divisors or [settings.micro_batches]:
+            for stage in range(settings.zero, 4):
+                values = {"zero": stage, "micro_batches": micro_batches, "recompute": recompute}
+                yield {name: new for name, new in values.items() if new != getattr(settings, name)}
+
+
+def _what_helps(
+    settings: TrainingSettings, sizes: ModelSizes, account: Account, ranks: int, is_certain: bool
+) -> str:
+    """Return the advice if no options are enough. `ranks` share the pool."""
+    remedies = [] if is_certain else _fewer_activations(settings)
     remedies.append("a smaller model")
-    if SAMPLES in need.by_use:
+    if account[SAMPLES]:
         remedies.append(
-            f"a smaller --data-memory (a rank caches {_gb(need.by_use[SAMPLES])} GB of samples)"
+            f"a smaller --data-memory (a rank caches {_size(account[SAMPLES])} of samples)"
         )
     if settings.weights and not settings.lora_rank:
         remedies.append("--lora-rank 8")
-    zero = settings.zero
-    row = OPTIMIZERS.get(settings.optimizer)
-    forbids_zero = row is not None and unmet_requirements(row.requires, {"zero": 3})
-    if settings.axes.dp > 1 and zero < 3 and not forbids_zero and settings.is_sync:
-        remedies.append("--zero 3" if zero == 2 else f"--zero {zero + 1} to 3")
-    if need.states:
+    if sizes.states:
         remedies.append("--optimizer sgd")
     if settings.model in LANGUAGE:
-        remedies.append("a --mesh with more tp or pp")
+        remedies.append("a --mesh with more tp or pp on more nodes")
     remedies.append("more memory" if ranks == 1 else "fewer ranks on a node")
     return f"What helps: {', '.join(remedies)}"
 
 
-def _gb(count: float) -> str:
-    return f"{count / 1e9:,.1f}"
+def _size(nbytes: float) -> str:
+    return f"{nbytes / 1e9:,.1f} GB" if nbytes >= 1e9 else f"{nbytes / 1e6:,.1f} MB"

@@ -8,19 +8,20 @@ writing is one loop. restoring.py reads the state again.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
-from hpcai.checkpoint import boxes
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.shards import ArrayRun
+from hpcai.checkpoint.streams import Destination
 from hpcai.comm import schedule
 from hpcai.core import arena
 from hpcai.core.arena import Layout
-from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.builders.parts import full_shapes
 from hpcai.train.replica import Replica
+from hpcai.train.state import drawing
 
 SMALLEST_SHARD_BYTES = 1 << 20
 """Each data-parallel rank writes a chunk of the replicated arrays.
@@ -36,8 +37,18 @@ def full_layout(model: Model) -> Layout:
 
 def flat_layout(replica: Replica) -> FlatLayout:
     """Return the layout of this rank's flat arrays."""
-    pieces = models.pieces(replica.model, replica.full_model)
-    return FlatLayout(replica.model.layout.size, tuple(boxes.part(*piece) for piece in pieces))
+    return drawing.flat_layout(replica.model, replica.full_model)
+
+
+def destinations(entries: Iterable[PersistentArray]) -> list[Destination]:
+    """Return the entries' arrays, or their pieces, with their places in the flat layout."""
+    found = []
+    for entry in entries:
+        if entry.array is not None and entry.placement in ("shard", "mirror"):
+            found += [Destination(flat.start, entry.array[shard]) for flat, shard in entry.pieces]
+        elif entry.array is not None:
+            found.append(Destination(entry.start, entry.array))
+    return found
 
 
 def layout_index(replica: Replica) -> int:

@@ -1,7 +1,8 @@
 """Restore a rank's persistent state from a checkpoint of any mesh and number of ranks.
 
-`read` takes this rank's share of each array from the files, and leaves the replica as it is, so
-that an older checkpoint can be tried after an error. `restore` then exchanges the shares among the
+`read` streams the parameters and the optimizer's state into the replica. After an error an older
+checkpoint can still be tried, since it has these arrays too. Other arrays may be in only one of the
+two, so `read` keeps this rank's share of them, and `restore` exchanges the shares among the
 data-parallel ranks (see checkpoint/assembly.py).
 """
 
@@ -14,10 +15,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, assembly, consistency
-from hpcai.checkpoint.assembly import ALONE, Destination, Readers
+from hpcai.checkpoint import adapters, assembly, consistency, streams
+from hpcai.checkpoint.assembly import ALONE, Readers
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
+from hpcai.checkpoint.streams import Destination, Destinations
 from hpcai.comm import Communicator, votes
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.reduce import ResidualSpan, residuals
@@ -47,9 +49,9 @@ def stored_name(source: CheckpointReader, entry: PersistentArray) -> str:
 
 
 def read(replica: Replica, source: CheckpointReader, only_parameters: bool = False) -> LoadedState:
-    """Read this rank's share of a checkpoint.
+    """Load the parameters and the optimizer's state, and read this rank's share of the rest.
 
-    Collective among data-parallel ranks, before it reads anything.
+    Collective among data-parallel ranks.
 
     Args:
         only_parameters: take only the parameters, with LoRA's adapters merged into them.
@@ -117,14 +119,19 @@ class _StateReader:
         has_residuals = votes.any_true(self.dp, residual_spans(entries, self.dp.size))
         levels = self.dp.levels() if _with_placement(entries, "per_node") else None
 
+        streamed = {name for name in names if name == "params" or name.startswith("optimizer.")}
+        for name in sorted(streamed):
+            self._load(name, arrays.destinations(entries_by_name.get(name, [])))
+
+        # No collective follows, so an error need not reach all ranks.
         fillings: list[Filling] = []
-        for name in sorted(names):
-            share = self._merged_share() if self.merges else self._share(name, _readers(self.dp))
-            places = _destinations(entries_by_name.get(name, []))
+        for name in sorted(names - streamed):
+            share = self._share(name, _readers(self.dp))
+            places = arrays.destinations(entries_by_name.get(name, []))
             fillings.append(partial(assembly.assemble, self.dp, share, places, self._copies(name)))
         for name, entry in own_copies:
             share = self._share(f"{name}.{self.dp.rank}", ALONE)
-            fillings.append(partial(_put, share, _destinations([entry])))
+            fillings.append(partial(_put, share, arrays.destinations([entry])))
         fillings.append(self._read_globals(_with_placement(entries, "global")))
         if has_residuals:
             fillings.append(self._read_residuals(entries, levels and levels.node))
@@ -192,14 +199,14 @@ class _StateReader:
     def _share(self, name: str, readers: Readers) -> Array:
         return assembly.read_share(self.source, name, self.layout, readers, self.index)
 
-    def _merged_share(self) -> Array:
-        """Return zeros with this rank's chunk of the converted or LoRA-merged parameters."""
-        chunk = self.dp.chunk(self.layout.size)
-        flat = np.zeros(self.layout.size, self.dtype)
-        adapters.fill_merged(flat, self.layout, [chunk], self.source)
-        share = np.zeros(self.layout.size, self.dtype)
-        share[chunk] = flat[chunk]  # whole rows were filled
-        return share
+    def _load(self, name: str, places: Sequence[Destination]) -> None:
+        """Fill runs of a stored array, or of converted or LoRA-merged parameters. Collective."""
+        if self.merges:
+            chunk = self.dp.chunk(self.layout.size)
+            blocks = adapters.merged_blocks(self.source, self.layout, chunk, self.dtype)
+            streams.distribute(self.dp, blocks, Destinations(self.layout, places))
+        else:
+            assembly.load(self.dp, self.source, name, self.layout, places, self.index)
 
     def _copies(self, name: str) -> int:
         """Return how many ranks or nodes have written an array of their own under this name."""
@@ -215,19 +222,6 @@ def _readers(comm: Communicator) -> Readers:
 
 def _with_placement(entries: Sequence[PersistentArray], placement: str) -> list[PersistentArray]:
     return [entry for entry in entries if entry.placement == placement]
-
-
-def _destinations(entries: Sequence[PersistentArray]) -> list[Destination]:
-    """Return the entries' arrays, or their pieces, with their places in the flat layout."""
-    destinations = []
-    for entry in entries:
-        if entry.array is not None and entry.placement == "shard":
-            destinations += [
-                Destination(piece.flat.start, entry.array[piece.shard]) for piece in entry.pieces
-            ]
-        elif entry.array is not None:
-            destinations.append(Destination(entry.start, entry.array))
-    return destinations
 
 
 def _put(flat: Array, destinations: Sequence[Destination]) -> None:

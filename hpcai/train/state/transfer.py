@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.checkpoint import streams
 from hpcai.comm import Communicator, votes
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.reduce import residuals
 from hpcai.strategies.strategy import PersistentArray
@@ -16,6 +17,7 @@ from hpcai.strategies.wrappers.compressed import residual_spans
 from hpcai.train.builders import device
 from hpcai.train.replica import Decided, Replica, new_replica
 from hpcai.train.settings import TrainingSettings
+from hpcai.train.state import arrays
 
 
 def rebuild_replica(
@@ -40,7 +42,13 @@ def rebuild_replica(
     gpu = device.gpu_after_failure(settings, comm, joins=old is None)
     bucket_bytes = _bucket_bytes(old, comm)
     fresh = new_replica(
-        settings.for_ranks(comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu
+        settings.for_ranks(comm.size),
+        dataset,
+        comm,
+        base=base,
+        bucket_bytes=bucket_bytes,
+        gpu=gpu,
+        is_filled_later=True,
     )
     carry_over(old, fresh, alive)
     if joined:
@@ -93,10 +101,10 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
             if source is not None and entry.put is not None:
                 entry.put(source.counter)
         elif entry.placement == "shard":
-            _take_shard(entry, _assemble(entry, size, old_entries, alive, dp))
+            _reshard(entry, size, old_entries, alive, dp)
         elif entry.placement == "replicated" and source is not None:
             if source.placement == "shard":
-                array[:] = _assemble(entry, size, old_entries, alive, dp)
+                _reshard(entry, size, old_entries, alive, dp)
             else:
                 array[:] = source.array
         elif _is_replica_state(entry):
@@ -138,39 +146,29 @@ def _start_newcomers_at_mean(fresh: Replica, is_new: bool) -> None:
             entry.array[...] = total / survivor_count
 
 
-def _assemble(
+def _reshard(
     entry: PersistentArray,
     size: int,
     old_entries: list[PersistentArray],
     alive: set[int],
     comm: Communicator,
-) -> Array:
-    """Return the full flat array of an entry. Collective.
+) -> None:
+    """Fill an entry from the survivors' shards and their mirrors of lost shards. Collective.
 
-    It comes from the survivors' shards and their mirrors of lost shards, or from the one rank that
-    held all of it. The arrays are summed as integers, which keeps every bit: each element is zero
-    on all ranks but one.
+    One rank may have held all of it instead.
     """
-    assert entry.array is not None
-    full = namespace(entry.array).zeros(size, entry.array.dtype)
-    for old_entry in old_entries:
-        if old_entry.name != entry.name:
-            continue
-        if old_entry.placement == "replicated" and old_entry.array is not None:
-            full[:] = old_entry.array
-        mirrors_lost_rank = old_entry.placement == "mirror" and old_entry.source_rank not in alive
-        if old_entry.placement == "shard" or mirrors_lost_rank:
-            for piece in old_entry.pieces:
-                assert old_entry.array is not None
-                full[piece.flat] = old_entry.array[piece.shard]
-    comm.allreduce(full.view(np.int32 if full.itemsize == 4 else np.int64))
-    return full
-
-
-def _take_shard(entry: PersistentArray, full: Array) -> None:
-    assert entry.array is not None
-    for piece in entry.pieces:
-        entry.array[piece.shard] = full[piece.flat]
+    sources = [
+        old
+        for old in old_entries
+        if old.name == entry.name and (old.placement != "mirror" or old.source_rank not in alive)
+    ]
+    layout = streams.as_one_part(size)
+    blocks = (
+        block
+        for start, array in arrays.destinations(sources)
+        for block in streams.windows_of(layout.parts, start, array)
+    )
+    streams.distribute(comm, blocks, streams.Destinations(layout, arrays.destinations([entry])))
 
 
 def broadcast_state(replica: Replica, root: int = 0) -> None:

@@ -13,7 +13,6 @@ from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.optim.optimizers import Optimizer
-from hpcai.parallel.zero import FullGradients
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralized import push_sum
 from hpcai.strategies.decentralized.messages import GossipChannel
@@ -24,7 +23,7 @@ from hpcai.train.options import parser
 from hpcai.train.planning import checks
 from hpcai.train.settings import TrainingSettings
 from tests.support.strategies.replicas import assert_refused, own
-from tests.support.train.loop import final, options, train
+from tests.support.train.loop import after_gradients, final, options, train
 from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -192,20 +191,19 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
 @pytest.mark.slow
 def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkeypatch):
     """No message of the first run may be left for the second."""
-    inner = FullGradients.filled
     counts = Counter()
 
-    def filled(gradients, layer):
-        inner(gradients, layer)
-        counts[id(gradients)] += layer == 1
-        if counts[id(gradients)] >= 9 and layer == 1 and len(counts) == 4:
-            gradients.views[1]["weight"][0, 0] = np.nan
+    def spoilt(name, grads):
+        if name == "linear1":
+            counts[id(grads)] += 1
+            if counts[id(grads)] >= 9 and len(counts) == 4:
+                grads["weight"][0, 0] = np.nan
 
     def program(comm):
         with monkeypatch.context() as faulty:
             comm.barrier()
             if comm.rank == 0:
-                faulty.setattr(FullGradients, "filled", filled)
+                after_gradients(faulty, spoilt)
             comm.barrier()
             with pytest.raises(
                 NonFiniteError, match="the gradient of linear1.weight became nan in step"

@@ -10,11 +10,10 @@ import pytest
 
 import hpcai
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.decentralized.topology import TOPOLOGIES
 from hpcai.train.options import compatibility, parser
 from tests.support.strategies.replicas import assert_refused, opened, own
-from tests.support.train.loop import final, options, train
+from tests.support.train.loop import after_gradients, final, options, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
@@ -130,13 +129,13 @@ def test_a_replica_that_is_not_finite_ends_all_with_its_message(tmp_path, monkey
     """
     steps = []
 
-    def spoilt(gradients, layer):
-        if layer == 1 and threading.current_thread().name == "rank 1":
-            steps.append(gradients)
+    def spoilt(name, grads):
+        if name == "linear1" and threading.current_thread().name == "rank 1":
+            steps.append(name)
             if len(steps) == 6:
-                gradients.views[1]["weight"][0, 0] = np.nan
+                grads["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(FullGradients, "filled", spoilt)
+    after_gradients(monkeypatch, spoilt)
     with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step 6"):
         train(
             3, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", *strategy.split())

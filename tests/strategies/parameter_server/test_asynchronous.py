@@ -14,7 +14,6 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import NonFiniteError
 from hpcai.optim.optimizers import Optimizer
-from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.train import training
 from hpcai.train.builders import parts as build
@@ -22,7 +21,7 @@ from hpcai.train.loop import fit
 from tests.support.command import wait_for
 from tests.support.strategies.local_sgd import EXACT, assert_alike
 from tests.support.strategies.synchronous import way
-from tests.support.train.loop import final, options, train
+from tests.support.train.loop import after_gradients, final, options, train
 from tests.support.train.planned import load, new_replica
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
@@ -218,16 +217,15 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
 
 
 def not_finite(monkeypatch):
-    inner = FullGradients.filled
     counts = Counter()
 
-    def filled(gradients, layer):
-        inner(gradients, layer)
-        counts[id(gradients)] += layer == 1
-        if counts[id(gradients)] >= 9 and layer == 1 and len(counts) == 3:
-            gradients.views[1]["weight"][0, 0] = np.nan
+    def spoilt(name, grads):
+        if name == "linear1":
+            counts[id(grads)] += 1
+            if counts[id(grads)] >= 9 and len(counts) == 3:
+                grads["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(FullGradients, "filled", filled)
+    after_gradients(monkeypatch, spoilt)
 
 
 def unreadable(monkeypatch):

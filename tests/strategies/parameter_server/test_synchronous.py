@@ -9,7 +9,6 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.parameter_server.pushes import divide_buckets
 from hpcai.train.planning import checks
 from hpcai.train.settings import TrainingSettings
@@ -17,7 +16,7 @@ from tests.support.strategies.local_sgd import EXACT, assert_alike
 from tests.support.strategies.replicas import assert_refused, opened
 from tests.support.strategies.synchronous import way as way
 from tests.support.train import planned
-from tests.support.train.loop import final, options, train
+from tests.support.train.loop import after_gradients, final, options, train
 from tests.support.train.planned import load, new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -150,12 +149,12 @@ def test_residuals_outlive_a_change_of_servers(tmp_path):
 def test_a_gradient_that_is_not_finite_is_named_on_all_ranks(tmp_path, monkeypatch):
     steps = Counter()
 
-    def spoilt(gradients, layer):
-        steps[id(gradients)] += layer == 1
-        if layer == 1 and steps[id(gradients)] == 6:
-            gradients.views[1]["weight"][0, 0] = np.nan
+    def spoilt(name, grads):
+        steps[id(grads)] += 1
+        if name == "linear1" and steps[id(grads)] == 6:
+            grads["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(FullGradients, "filled", spoilt)
+    after_gradients(monkeypatch, spoilt)
     with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step 6"):
         train(3, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps"))
 

@@ -41,7 +41,7 @@ def one_by_one(model, flat, x, target):
     rows = np.zeros((len(x), flat.size), flat.dtype)
     for i, row in enumerate(rows):
         sink = FullGradients(model, row)
-        backward(model, flat, x[i : i + 1], target[i : i + 1], i, sink, sink.filled)
+        backward(model, flat, x[i : i + 1], target[i : i + 1], i, sink, lambda layer: None)
     return rows.astype(np.float64)
 
 

@@ -2,6 +2,7 @@
 
 from hpcai.checkpoint import format
 from hpcai.comm import threads
+from hpcai.nn import layers
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
@@ -17,3 +18,14 @@ def train(ranks, chosen):
 
 def final(tmp_path, run="run"):
     return format.read(resume.newest(tmp_path / run))[1].arrays
+
+
+def after_gradients(monkeypatch, hook):
+    """Call hook(a layer's name, its gradients) whenever backward has written them."""
+    write = layers.write_gradients
+
+    def write_and_call(layer, params, grads, cache, dy):
+        write(layer, params, grads, cache, dy)
+        hook(layer.name, grads)
+
+    monkeypatch.setattr(layers, "write_gradients", write_and_call)

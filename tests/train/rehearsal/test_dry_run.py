@@ -260,14 +260,14 @@ def test_the_memory_table_is_printed_before_the_first_step(tmp_path, monkeypatch
         (
             10**6,
             "",
-            r"parameters 0\.6, gradients 0\.6, optimizer 1\.3, initial values 1\.0\n",
+            r"parameters 0\.6, gradients 0\.6, optimizer 1\.3, ",
             "parameters do not fit",
         ),
         (
             10**7,
             "--hidden 4000 --batch 1438",
             r"activations, about \d\d",
-            "activations do not fit.*a smaller --batch",
+            r"activations do not fit.*MB are free.*would fit with --zero 3 on \d+ ranks",
         ),
     ],
 )

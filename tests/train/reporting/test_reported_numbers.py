@@ -34,6 +34,7 @@ def run_and_report(**more):
         "wall_s": 98.76,
         "options": {"zero": 0, "compress_smallest": 100, "strategy": "sync"},
         "memory": {"parameters": 3 * MIB, "gradients": 51200, "optimizer": 0},
+        "peak_memory": 70 * MIB,
     }
     lines = summary.table(defaults | more, [], "price").splitlines()
     return [tuple(re.split(r"\s{2,}", line.strip(), maxsplit=1)) for line in lines]
@@ -88,7 +89,7 @@ ROWS = {
         [
             ("ranks", "6 (dp=1, tp=2, pp=3) (an MPI)"),
             ("pipeline", "25.0% idle in the last step, 12.5% in theory"),
-            ("memory of a rank", "parameters 3.0 MiB, gradients 50.0 KiB"),
+            ("without Python and data 3.0 MiB: parameters 3.0, gradients 0.0",),
         ],
     ),
     "compression": (

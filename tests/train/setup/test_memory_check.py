@@ -1,20 +1,20 @@
 """A model that does not fit into memory is refused before any of it is allocated."""
 
 import os
+import re
 import subprocess
 import sys
 import time
+from functools import partial
 
 import pytest
 
 from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.errors import UsageError
-from hpcai.parallel.mesh import sizes
-from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.setup import memory_check
+from hpcai.train.setup import memory_account, memory_check
 from hpcai.train.setup.data import broadcast_dataset
 from tests.support.train import planned
 from tests.support.train.planned import new_replica
@@ -41,12 +41,16 @@ def refusal(ranks, *flags):
         (
             1,
             "--hidden 16777216,16777216",
-            "281,476,251,779,088 parameters do not fit into memory: 1 rank needs at least 6,755,",
+            "281,476,251,779,088 parameters do not fit into memory: 1 rank needs at least 4,503,",
         ),
         (2, "--hidden 1000000,1000000 --optimizer sgd", "2 ranks need at least"),
         (4, "--hidden 1000000,1000000 --zero 3", "4 ranks need at least"),
         (4, "--hidden 1000000,1000000 --mesh pp=2 --micro-batches 4", "4 ranks need at least"),
-        (3, "--hidden 1000000,1000000 --dtype bf16 --compress none --zero 1", "--zero 2 to 3"),
+        (
+            3,
+            "--hidden 1000000,1000000 --dtype bf16 --compress none --zero 1",
+            "--optimizer sgd",
+        ),
         (2, "--model cnn --channels 16777216,16777216", "a smaller model"),
     ],
 )
@@ -90,41 +94,75 @@ def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
             "--zero 2",
             "--zero 3 --optimizer sgd",
             "--dtype f64",
+            "--dtype bf16",
             "--dtype bf16 --zero 2",
+            "--dtype f16 --zero 3",
         ):
             chosen = parser.parse(
                 [*text, "--layers", "2", "--width", "64", "--mesh", mesh, *flags.split()]
             )
-            axes = sizes(mesh, ranks)
 
-            def program(comm, chosen=chosen, axes=axes):
+            def program(comm, chosen=chosen):
                 dataset = broadcast_dataset(
                     comm, lambda: sources.load(chosen.data, None, None, (), chosen.context)
                 )
-                replica = new_replica(chosen, dataset, comm)
-                kept = memory_bytes(replica.buffers)
-                computed = (
-                    0 if replica.buffers.computed is None else replica.buffers.computed.nbytes
-                )
+                kept = memory_account.counted(new_replica(chosen, dataset, comm))
                 plan = planned.plan_of(chosen, dataset, comm.size)
-                elements, _, states = memory_check._count_parameters(plan, dataset)
-                initial = elements / (axes.tp * axes.pp) * 4 if chosen.zero == 3 else 0
-                predicted = memory_check.needed(plan, elements, 0, axes, states) - initial
-                return predicted, kept["parameters"] + kept["gradients"] + kept[
-                    "optimizer"
-                ] + computed
+                sizes = memory_account.model_sizes(plan, dataset)
+                return memory_account.minimum(memory_account.predicted(plan, dataset, sizes)), kept
 
             for predicted, kept in threads.run(ranks, program):
-                assert predicted == pytest.approx(kept, rel=0.1), (ranks, mesh, flags)
+                least = 0.7 if mesh else 0.95  # a small model's units do not shrink with tp
+                assert least < predicted / sum(kept.values()) < 1.02, (mesh, flags)
+
+
+def with_free_bytes(monkeypatch, free):
+    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("here", "", free)])
+
+
+@pytest.mark.parametrize(
+    "free_mb, flags, advice",
+    [
+        (60, "", "--zero 1"),
+        (45, "", "--zero 2"),
+        (30, "--zero 1", "--zero 3"),
+        (30, "--zero 3 --batch 1024", "--micro-batches 4"),
+    ],
+)
+def test_the_options_that_a_message_names_make_the_job_fit(
+    tmp_path, monkeypatch, capsys, free_mb, flags, advice
+):
+    with_free_bytes(monkeypatch, free_mb * 10**6)
+    hidden = ",".join(["256"] * 18)
+    flags = f"--hidden {hidden} --batch 4 --validation 0.1 --steps 1 --run-dir {tmp_path} {flags}"
+    try:
+        threads.run(4, partial(fit, parser.parse(flags.split())))
+        message = capsys.readouterr().err
+        assert "warning: 1,137,680 parameters and their activations do not fit" in message
+    except UsageError as error:
+        message = str(error)
+    assert f"They would fit with {advice}" in message
+    threads.run(4, partial(fit, parser.parse(f"{flags} {advice}".split())))
+    assert "do not fit" not in capsys.readouterr().err
+
+
+def test_a_message_names_the_ranks_that_are_enough(tmp_path, monkeypatch):
+    flags = ["--hidden", ",".join(["256"] * 18), "--batch", "2", "--steps", "1"]
+    with_free_bytes(monkeypatch, 11 * 10**6)
+    message = refusal(1, *flags, "--run-dir", tmp_path)
+    advice, ranks = re.search(r"would fit with (--zero 3.*) on (\d+) ranks", message).groups()
+    with_free_bytes(monkeypatch, int(ranks) * 11 * 10**6)
+    options = parser.parse([*flags, *advice.split(), "--run-dir", str(tmp_path)])
+    assert threads.run(int(ranks), partial(fit, options))[0]["ranks"] == int(ranks)
 
 
 def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
     """Each of four ranks fits alone, in pairs they fit, all four on one node do not."""
     options = parser.parse(["--hidden", "64", "--run-dir", str(tmp_path / "run"), "--steps", "1"])
     plan = planned.plan_of(options, sources.digits(), 4)
-    elements, largest, states = memory_check._count_parameters(plan, sources.digits())
-    assert states == 2
-    rank_bytes = memory_check.needed(plan, elements, largest, sizes("", 4), states)
+    sizes = memory_account.model_sizes(plan, sources.digits())
+    assert sizes.states == 2
+    rank_bytes = memory_account.minimum(memory_account.predicted(plan, sources.digits(), sizes))
 
     def where(nodes):
         """threads.run gives ranks no place of their own: they take turns."""

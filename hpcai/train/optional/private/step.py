@@ -6,8 +6,9 @@ Source: Abadi et al., arXiv:1607.00133.
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from time import perf_counter
 from typing import NamedTuple
 
@@ -18,6 +19,7 @@ from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.nn import clipping, memory, models, per_sample
 from hpcai.nn.clipping import PerSample
+from hpcai.nn.layers import Addends, Params
 from hpcai.parallel import tensor
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.strategies.strategy import StepReport, Totals
@@ -110,22 +112,20 @@ def _add_clipped(
         std: the standard deviation of the noise.
     """
     model = replica.model
-    sink = replica.gradients
     external = per_sample.external(model)
     if external is not None:  # a user's model, which clips its per-sample gradients itself
         (micro_batch,) = micro_batches
         params = replica.weights[0]
-        grads = sink[0]
-        external.sum_into(
-            grads,
-            params,
-            micro_batch.x,
-            micro_batch.target,
-            mechanism.clip,
-            1 / mechanism.batch,
-            randomness.secret_number(),
-        )
-        _finish_layer(replica, 0, grads, std)
+        with _adding(replica, 0, std) as grads:
+            external.sum_into(
+                grads,
+                params,
+                micro_batch.x,
+                micro_batch.target,
+                mechanism.clip,
+                1 / mechanism.batch,
+                randomness.secret_number(),
+            )
         return
     for micro_batch_index, gradients in enumerate(
         _per_sample_gradients(replica, micro_batches, targets)
@@ -136,11 +136,10 @@ def _add_clipped(
         weights = factors / mechanism.batch
         for i, layer in reversed(list(enumerate(model.layers))):
             if layer.parameters and layer.shares_parameters_with is None:
-                grads = sink[i]
-                for key, out in grads.items():
-                    clipping.sum_into(out, gradients.pop(f"{layer.name}.{key}", []), weights)
                 layer_std = std if micro_batch_index == 0 else 0.0  # noise is added once
-                _finish_layer(replica, i, grads, layer_std)
+                with _adding(replica, i, layer_std) as grads:
+                    for key, out in grads.items():
+                        clipping.sum_into(out, gradients.pop(f"{layer.name}.{key}", []), weights)
 
 
 def _per_sample_gradients(
@@ -189,14 +188,19 @@ def clip_factors(
     return clipping.factors(squares, limit)
 
 
-def _finish_layer(replica: Replica, i: int, grads: dict[str, Array], std: float) -> None:
-    """Add noise to this rank's chunk of layer i's gradients, and mark the layer as filled.
+@contextlib.contextmanager
+def _adding(replica: Replica, i: int, std: float) -> Iterator[Params]:
+    """Yield arrays for a term of layer i's gradients; then add noise, and add it to the step's.
 
-    So each element of the sum over ranks has noise once.
+    A rank adds noise to its chunk, so each element of the sum over ranks has noise once.
 
     std: the standard deviation of the noise; 0 to add none.
     """
     mesh = replica.mesh
+    grads = sums = replica.gradients[i]
+    if isinstance(sums, Addends):
+        grads = {key: memory.empty(view.shape, view.dtype) for key, view in sums.items()}
+    yield grads
     if std:
         for key, out in grads.items():
             chunk = out.reshape(-1)[mesh.dp.chunk(out.size)]
@@ -205,4 +209,6 @@ def _finish_layer(replica: Replica, i: int, grads: dict[str, Array], std: float)
                 chunk += mesh.tp.broadcast(randomness.add_noise_into(np.zeros_like(chunk), std))
             else:
                 randomness.add_noise_into(chunk, std)
-    replica.gradients.filled(i)
+    if grads is not sums:
+        for key, view in sums.items():
+            view += grads[key]
