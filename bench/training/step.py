@@ -6,6 +6,8 @@
     mpirun -n 2 python -m bench.training.step --model gpt
     # or resnet: 28 x 28, batch 128 a rank, SGD
     mpirun -n 2 python -m bench.training.step --model cnn
+    # GPT-2 124M on 2 threads, with each side's peak memory
+    python -m bench.training.step --model gpt2 --threads 2 --memory --against torch,compile
     # hpcai alone, by operation
     mpirun -n 1 python -m bench.training.step --against '' --profile
     # against PyTorch on the same GPU
@@ -14,8 +16,9 @@
 All sides train the same layers on the same batch from the same initial parameters, and the losses
 of the first steps are compared before anything is timed. Then blocks of steps alternate; a block's
 time is the slowest rank's; medians are reported. PyTorch runs eagerly, on images in both memory
-formats, and compiled (torch.compile). Libraries that are not installed are skipped. Each rank binds
-itself to a core. The arithmetic limit is the time of the step's products at the speed that numpy's
+formats, and compiled (torch.compile). Libraries that are not installed are skipped. A rank of one
+thread binds itself to a core.
+ The arithmetic limit is the time of the step's products at the speed that numpy's
 BLAS reaches on large matrices in the same run.
 """
 
@@ -25,6 +28,8 @@ import argparse
 import copy
 import os
 import statistics
+import subprocess
+import sys
 from collections.abc import Callable
 from time import perf_counter
 from typing import Any
@@ -51,10 +56,13 @@ from bench.training.torch_gpt import torch_gpt
 from bench.training.torch_images import torch_images
 from hpcai.bench.step import random_samples
 from hpcai.comm.communicator import Communicator
+from hpcai.core import memory
 from hpcai.core.arena import views
+from hpcai.core.text import counted
 from hpcai.core.xp import namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models
+from hpcai.ops import blas
 from hpcai.ops.gpu import device
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state
@@ -68,30 +76,83 @@ MOMENTUM = 0.9
 ADAM_LR = 1e-3
 CHANNELS = {"cnn": "32,64", "resnet": "32,64,128"}
 """The models of images."""
+LARGE = {"batch": 1, "steps": 1, "blocks": 7}
+PRESETS = {
+    "gpt2": LARGE
+    | {"layers": 12, "width": 768, "heads": 12, "context": 1024, "tokens": 50257, "tied": True},
+    "long": LARGE | {"layers": 2, "width": 512, "heads": 4, "context": 8192},
+}
+"""Sizes of a gpt: GPT-2 124M, and a long context."""
 RIVALS = ("torch", "compile", "jax")
 LIMIT = "arithmetic limit"
 
 
 def main() -> None:
     """Compare, and print the table."""
-    arguments = parser().parse_args()
+    options = parser()
+    options.set_defaults(**PRESETS.get(options.parse_args().model, {}))
+    arguments = options.parse_args()
+    arguments.model = "gpt" if arguments.model in PRESETS else arguments.model
+    if arguments.peak_of:
+        print(own_peak(arguments))
+        return
+    sides = ["hpcai", *(side for side in ("torch", "compile") if side in arguments.against)]
+    peaks = {side: peak_of(side) for side in sides if arguments.memory}
     comm = hpcai.init()
-    if arguments.device == "cpu":
+    if arguments.threads > 1:
+        blas.limit_threads(arguments.threads)
+    elif arguments.device == "cpu":
         bind_to_core(comm)
     times, parts = compared(arguments, comm)
     if comm.rank == 0:
         report(arguments, comm, times, parts)
+        for side, peak in peaks.items():
+            print(
+                f"Peak memory of {side}: {peak / 1e9:.2f} GB; hpcai has {peaks['hpcai'] / peak:.2f}"
+            )
+
+
+def peak_of(side: str) -> int:
+    """Return the peak memory of a new process in which one side makes steps."""
+    command = [sys.executable, "-m", "bench.training.step", *sys.argv[1:], "--peak-of", side]
+    return int(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout.split()[-1])
+
+
+def own_peak(arguments: argparse.Namespace) -> int:
+    """Make two steps of a gpt on one side alone; return this process's peak memory."""
+    comm = hpcai.init()
+    options = chosen(arguments)
+    x, y, dataset = random_batch(comm, arguments.batch or 8, arguments.context, arguments.tokens)
+    if arguments.peak_of == "hpcai":
+        blas.limit_threads(arguments.threads)
+        step, _ = hpcai_side(options, comm, x, y, dataset)
+    else:
+        import torch
+
+        torch.set_num_threads(arguments.threads)
+        compiled = torch.compile if arguments.peak_of == "compile" else lambda net: net
+        net = torch_gpt(options, {}, arguments.tokens)
+        step = torch_step(torch, net, comm, x, y, adamw, "cpu", compiled)
+    step()
+    step()
+    return memory.peak()
 
 
 def parser() -> argparse.ArgumentParser:
     """Return the parser of the benchmark's options."""
     parser = new_parser("training.step", __doc__)
-    parser.add_argument("--model", choices=("mlp", "gpt", *CHANNELS), default="mlp")
+    parser.add_argument("--model", choices=("mlp", "gpt", *PRESETS, *CHANNELS), default="mlp")
     parser.add_argument("--hidden", default="1024,1024")
     parser.add_argument("--layers", type=int, default=4)
     parser.add_argument("--width", type=int, default=128)
     parser.add_argument("--heads", type=int, default=4)
     parser.add_argument("--context", type=int, default=128)
+    parser.add_argument("--tokens", type=int, default=256, help="of a gpt's vocabulary")
+    parser.add_argument("--tied", action="store_true", help="a gpt's head is its embedding")
+    parser.add_argument("--dtype", default="f32", help="of hpcai; the rivals have f32")
+    parser.add_argument("--threads", type=int, default=1, help="of a rank")
+    parser.add_argument("--memory", action="store_true", help="a gpt's peaks too, on one rank")
+    parser.add_argument("--peak-of", help=argparse.SUPPRESS)
     parser.add_argument("--batch", type=int, help="samples a rank (gpt 8, else 128)")
     parser.add_argument("--steps", type=int, help="steps in a block (mlp 10, else 4)")
     parser.add_argument("--blocks", type=int, default=30, help="blocks of each side")
@@ -119,7 +180,7 @@ def compared(
     """
     arguments.batch = arguments.batch or (8 if arguments.model == "gpt" else 128)
     arguments.steps = arguments.steps or (10 if arguments.model == "mlp" else 4)
-    sides, parts = checked_sides(arguments, comm)
+    sides, parts = checked_sides(arguments, comm, arguments.threads)
     if arguments.profile:
         arguments.seconds = step_limit.profile(sides["hpcai"], arguments.blocks * arguments.steps)
     parts.clear()
@@ -137,7 +198,10 @@ def checked_sides(
     """Return each side's step, and the list of hpcai's times by phase; see `compared`."""
     options = chosen(arguments)
     x, y, dataset = random_batch(
-        comm, arguments.batch, arguments.context if arguments.model == "gpt" else 0
+        comm,
+        arguments.batch,
+        arguments.context if arguments.model == "gpt" else 0,
+        arguments.tokens,
     )
     if arguments.model in CHANNELS:
         x = x.reshape(-1, 28, 28)
@@ -151,7 +215,10 @@ def checked_sides(
     if "jax" in arguments.against and arguments.device == "cpu":
         sides |= jax_side(options, comm, x, y, dataset)
 
-    losses = {name: [step() for _ in range(5)] for name, step in sides.items()}
+    losses = {
+        name: [step() for _ in range(5 if arguments.steps != 1 else 2)]
+        for name, step in sides.items()
+    }
     for name, values in losses.items():
         if not np.allclose(values, losses["hpcai"], rtol=1e-4):
             raise SystemExit(
@@ -177,12 +244,15 @@ def chosen(arguments: argparse.Namespace) -> Options:
     shape = [
         f"--{name}={getattr(arguments, name)}" for name in ("layers", "width", "heads", "context")
     ]
+    shape += ["--dtype", arguments.dtype, *["--tied"] * arguments.tied]
     return parse(
         [*where, "--data", "text:random", *shape, "--optimizer", "adamw", "--lr", str(ADAM_LR)]
     )
 
 
-def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any, Any, Dataset]:
+def random_batch(
+    comm: Communicator, batch: int, context: int = 0, tokens: int = 256
+) -> tuple[Any, Any, Dataset]:
     """Return this rank's random samples and targets, and an empty dataset of their kind.
 
     With a context, the samples are windows of text.
@@ -193,9 +263,10 @@ def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any,
     none = np.zeros(0, np.int64)
     content = np.zeros(0, np.uint8)
     dataset = Dataset(
-        "random", content, none, content, none, shape=(context,), classes=256, context=context
+        "random", content, none, content, none, shape=(context,), classes=tokens, context=context
     )
-    return rng.integers(0, 256, (batch, context)), rng.integers(0, 256, (batch, context)), dataset
+    x, y = rng.integers(0, tokens, (2, batch, context))
+    return x, y, dataset
 
 
 def hpcai_side(
@@ -261,7 +332,7 @@ def torch_sides(
         net = torch_mlp(torch, options, initial)
         optimize = momentum
     else:
-        net = torch_gpt(options, initial)
+        net = torch_gpt(options, initial, dataset.classes)
         optimize = adamw
     where = "cpu" if options.device == "cpu" else "cuda"
     name = "torch DDP over Gloo" if comm.size > 1 else "torch"
@@ -372,7 +443,10 @@ def report(
         )
     if arguments.model in CHANNELS:
         name = f"{arguments.model} with channels {CHANNELS[arguments.model]} on 28 x 28 pixels"
-    print(f"{name}, batch {arguments.batch} a rank, {comm.size} ranks, f32, one thread")
+    threads = counted(arguments.threads, "thread")
+    print(
+        f"{name}, batch {arguments.batch} a rank, {comm.size} ranks, {arguments.dtype}, {threads}"
+    )
     print(
         f"a rank, {arguments.blocks} interleaved blocks of {arguments.steps} steps. "
         f"{machine(comm)}.\n"

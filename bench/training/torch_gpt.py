@@ -7,8 +7,8 @@ from typing import Any
 from hpcai.train.options.options import Options
 
 
-def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
-    """Return the network with hpcai's initial parameters."""
+def torch_gpt(options: Options, initial: dict[str, Any], tokens: int = 256) -> Any:
+    """Return the network with hpcai's initial parameters; with PyTorch's if there are none."""
     import torch
     from torch import nn
     from torch.nn import functional
@@ -40,11 +40,13 @@ def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
     class Gpt(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.token = nn.Embedding(256, width)
+            self.token = nn.Embedding(tokens, width)
             self.position = nn.Parameter(torch.zeros(options.context, width))
             self.blocks = nn.ModuleList([Block() for _ in range(options.layers)])
             self.norm = nn.LayerNorm(width)
-            self.head = nn.Linear(width, 256, bias=False)
+            self.head = nn.Linear(width, tokens, bias=False)
+            if options.tied:
+                self.token.weight = self.head.weight
 
         def forward(self, x: Any) -> Any:
             hidden = self.token(x) + self.position
@@ -53,6 +55,8 @@ def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
             return self.head(self.norm(hidden))
 
     net = Gpt()
+    if not initial:
+        return net
     with torch.no_grad():
         net.token.weight.copy_(initial["embedding.token"])
         net.position.copy_(initial["embedding.position"])
@@ -70,5 +74,6 @@ def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
                 layer.bias.copy_(initial[f"block{i}/{name}.bias"])
         net.norm.weight.copy_(initial["head/norm.weight"])
         net.norm.bias.copy_(initial["head/norm.bias"])
-        net.head.weight.copy_(initial["head.token"])
+        if not options.tied:
+            net.head.weight.copy_(initial["head.token"])
     return net
