@@ -291,7 +291,7 @@ def _what_helps(
     remedies.append("a smaller model")
     if account[SAMPLES]:
         remedies.append(
-            f"a smaller --data-memory (a rank caches {_size(account[SAMPLES])} of samples)"
+            f"a smaller --data-memory (the cache of a rank takes {_size(account[SAMPLES])})"
         )
     if settings.weights and not settings.lora_rank:
         remedies.append("--lora-rank 8")
