@@ -297,8 +297,11 @@ def initial_values(parameter: Parameter, rng: np.random.Generator, window: int) 
 def _broadcast_flat(values: Any, shape: tuple[int, ...]) -> Array:
     """Return the elements of an array of this shape to which `values` were assigned."""
     values = np.asarray(values)
-    leading_ones = (1,) * (values.ndim - len(shape))
-    return np.broadcast_to(values, (*leading_ones, *shape)).reshape(-1)
+    if values.shape == shape:  # no copy of a large array
+        return values.reshape(-1)
+    array = np.empty(shape, values.dtype)
+    array[...] = values
+    return array.reshape(-1)
 
 
 def parameters(model: Model) -> dict[str, Parameter]:

@@ -14,6 +14,7 @@ Cost: stages 1 and 2 send the bytes of an all-reduce; stage 3 sends 1.5 times as
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -245,8 +246,9 @@ class UnitParameters(Sequence[Params]):
             return {key: view.copy() for key, view in self.views[i].items()}
         return self.views[i]
 
+    @abstractmethod
     def _load(self, unit: int) -> None:
-        raise NotImplementedError
+        """Put a unit's parameters into `working`."""
 
 
 class WidenedParameters(UnitParameters):

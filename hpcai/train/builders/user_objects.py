@@ -385,8 +385,10 @@ def require_elementwise(
     if optimizer(name, model, xp).update == optimizer(name, model, xp).update:
         return
     problem = f"--optimizer {name} does not work with {split_by}, which splits arrays among ranks"
-    first, again, changed = (_call_or_refuse(problem, updated, factor) for factor in (1, 1, -3))
-    if first == again != changed:  # of a random optimizer nothing is known
+    plain = _call_or_refuse(problem, updated, 1)
+    is_deterministic = _call_or_refuse(problem, updated, 1) == plain
+    sees_neighbors = _call_or_refuse(problem, updated, -3) != plain
+    if is_deterministic and sees_neighbors:
         raise UsageError(
             f"{problem}: expected an update of each element by itself, got one that depends on "
             "other elements, as through a norm; take dp or pp without --zero"
