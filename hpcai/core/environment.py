@@ -85,6 +85,7 @@ VARIABLES: dict[str, Variable] = {
     "GPU_MPI": _one_of("auto", "0", "1"),
     "IDENTITY": _TEXT,
     "INTERFACE": _TEXT,
+    "JOB_FILE": _TEXT,
     "JOB_KEY_FILE": _TEXT,
     "KERNELS": _one_of("required"),
     "LANES": _one_of(*LANES),

@@ -69,6 +69,10 @@ class _MeanCall(NamedTuple):
         )
 
 
+has_made_reducer = False
+"""Whether this process has ever made a GradientReducer."""
+
+
 @eager.methods()
 class GradientReducer:
     """Averages gradients over the ranks in few collectives, optionally with compression.
@@ -124,6 +128,8 @@ class GradientReducer:
         self._started: list[tuple[_MeanCall, background.Request]] = []
         self._memory = StartedMemory()
         self._remembered: SavedReducer | None = None
+        global has_made_reducer
+        has_made_reducer = True
 
     def __repr__(self) -> str:
         return f"GradientReducer({self.comm!r}, compress={self._engine.settings['compress']!r})"

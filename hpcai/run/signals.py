@@ -66,18 +66,34 @@ def recording(names: Sequence[str]) -> Iterator[None]:
         return
     if not _recorders:
         _early.clear()
-        _early.update(_unanswered.intersection(_signal_numbers(names)))
-        _unanswered.clear()
+    _early.update(_unanswered.intersection(_signal_numbers(names)))
+    _unanswered.clear()
     _recorders.append(names)
-
-    def record(number: int, frame: object) -> None:
-        _early.add(number)
-
     try:
         with handling(dict.fromkeys(_signal_numbers(names), record)), sparing_children():
             yield
     finally:
         _recorders.pop()
+
+
+def record(number: int, frame: object) -> None:
+    """The signal handler of `recording`."""
+    _early.add(number)
+
+
+def was_recorded() -> bool:
+    """Return whether `recording` has got a signal."""
+    return bool(_early)
+
+
+def forget_recorded() -> None:
+    """Drop the recorded signals, which have been answered."""
+    _early.clear()
+
+
+def is_only_recorded(number: int) -> bool:
+    """Return whether only the outermost `recording` handles a signal, and no run within it."""
+    return signal.getsignal(number) is record and len(_recorders) == 1
 
 
 @contextlib.contextmanager

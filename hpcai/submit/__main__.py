@@ -10,7 +10,7 @@ the job is queued. The job goes on from its newest checkpoint, and asks for anot
 its time is up, it is pre-empted, or a node fails.
 
 Your own program (FILE.py, -m MODULE or an executable) gets USR1 before the time is up, and is
-requeued when it exits with 85.
+requeued when it exits with 85. Lightning and Trainer do so under `-- hpcai torch train.py`.
 """
 
 from __future__ import annotations
@@ -172,7 +172,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
         command = ["-m", *command]
     name = checks.program_name(command)
     folder = Path(args.log_dir or f"runs/{name}").absolute()
-    notes = []
+    notes = checks.program_warnings(command, args.nodes * args.ranks_per_node)
     if name == "hpcai.train" and not any(word.partition("=")[0] == "--resume" for word in command):
         command = [*command, "--resume", "auto"]  # or each allocation would begin afresh
         notes.append(

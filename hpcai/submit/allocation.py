@@ -15,7 +15,7 @@ WHOLE_NODE = 0.75
 
 OF_OUTER_JOB = (
     *launcher.JOB_VARIABLES,
-    *("PBS_", "NCPUS", "HPCAI_FIRST_JOB", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX"),
+    *("PBS_", "NCPUS", "HPCAI_FIRST_JOB", "HPCAI_JOB_FILE", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX"),
     *("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"),
 )
 """Prefixes of the variables that a job must not inherit from the job in which it is submitted."""

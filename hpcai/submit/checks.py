@@ -172,6 +172,35 @@ def program_name(command: Sequence[str]) -> str:
     return module or Path(first_word).stem
 
 
+def program_warnings(command: Sequence[str], ranks: int) -> list[str]:
+    """Return what the text of a Python program suggests will go wrong in its job."""
+    module, _ = module_of(command)
+    if module.partition(".")[0] == "hpcai":
+        return []
+    scripts = [word for word in command[:2] if word.endswith(".py")]
+    if module:
+        stem = module.replace(".", "/")
+        scripts = [f"{stem}.py", f"{stem}/__main__.py"]
+    script = next(filter(os.path.isfile, scripts), None)
+    text = Path(script).read_text(errors="replace") if script else ""
+    if "import" not in text or "hpcai.torch" in text:
+        return []
+    advice = f"write -- hpcai torch {f'-m {module}' if module else script}"
+    has_framework = re.search(r"(import|from) +(accelerate|transformers|(pytorch_)?lightning)", text)
+    found = []
+    if ranks > 1 and (has_framework or not re.search("hpcai|mpi4py|horovod", text)):
+        found.append(
+            f"warning: unless {script} connects its {ranks:,} ranks itself, each is a world of one "
+            f"and trains alone; for PyTorch, Lightning, Trainer and accelerate {advice}"
+        )
+    if not re.search("hpcai|USR1", text):
+        found.append(
+            f"warning: {script} names neither hpcai nor USR1; unless it answers that signal, it "
+            f"is not requeued at the time limit. Use hpcai.Run, or for Lightning and Trainer {advice}"
+        )
+    return found
+
+
 def check_program(folder: Path, time: str, lead_s: int) -> None:
     """Raise UsageError if the logs cannot be written, or the signal would precede the start."""
     _require_writable(folder)

@@ -5,8 +5,9 @@
 # Decisions that need no such command are made in Python (plan.py, finished.py).
 #
 # The script sets scheduler, python, launcher, elastic, max_restarts and signals; for PBS also
-# walltime_s, signal_seconds, first_job, task and log. Bash runs the commands in a text that it
-# evaluates as a number, so numbers from the environment are checked first.
+# walltime_s, signal_seconds, first_job, task and log; for a user's program also log_dir. Bash runs
+# the commands in a text that it evaluates as a number, so numbers from the environment are checked
+# first.
 
 set +eu # site.sh may have set them
 
@@ -202,7 +203,7 @@ prepare() { # WORK COMMAND: set launch, the launcher with its options, and what 
     shift
     restarts=0
     facts=()
-    child= timer= next_job= record= has_gpu_nodes=
+    child= timer= next_job= record= has_gpu_nodes= tells_when_ready=
     if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # others end all ranks when one fails
     if [[ $launcher == auto ]]; then launcher=${HPCAI_LAUNCHER:-auto}; fi
     unset PMIX_NAMESPACE PMIX_RANK PMI_FD PMI_RANK PMI_SIZE # of a step that has submitted this job by hand
@@ -261,13 +262,19 @@ signal_launcher() { # PID: signal it, or the first processes below it, that take
     return "$missed"
 }
 
+# USR1 would kill the ranks of hpcai torch, or be lost, until they have started MPI and left a file.
+is_starting() { # PAUSES: how often the signal was held back; after a minute it is sent anyway
+    [[ -n $tells_when_ready && ! -e $HPCAI_JOB_FILE.ready ]] && (($1 < 600))
+}
+
 # Bash's wait loses the exit code of a child that ends just as a signal arrives, and then waits for
 # any other child. So look for the end first, and pause by a builtin, which lets traps run.
 await_child() { # pass signals on to child, and set code to its exit code
-    local silent forwarded=
+    local silent forwarded= pauses=0
     exec {silent}<> <(:)
     while kill -0 "$child" 2>/dev/null; do
-        if [[ $signals != "$forwarded" ]]; then # TERM as USR1 too: launchers take TERM as an order to kill
+        # TERM as USR1 too: launchers take TERM as an order to kill.
+        if [[ $signals != "$forwarded" ]] && ! is_starting $((pauses++)); then
             forwarded=$signals
             signal_launcher "$child" || kill -USR1 "$child"
         fi 2>/dev/null
@@ -350,7 +357,11 @@ run_training() { # OPTIONS of hpcai.train
 run_program() { # COMMAND; the job's Python runs one that begins with FILE.py or -m
     prepare "the program" "$@"
     if [[ $1 == -m || $1 == *.py ]]; then set -- "${rank_python[@]}" "$@"; fi
+    export HPCAI_JOB_FILE=${log_dir:-$PWD}/.$scheduler-${first_job:-$job}${task:+_$task} # see torch/preemption.py
+    if ((restarts == 0)); then shielded rm -f -- "$HPCAI_JOB_FILE"; fi
+    shielded rm -f -- "$HPCAI_JOB_FILE.ready"
     run_ranks "$@" "${device[@]}"
+    shielded rm -f -- "$HPCAI_JOB_FILE.ready"
     if [[ $code == 85 ]]; then
         requeue "the program ended with 85"
     elif [[ -n $signals && $code != 0 ]]; then # without checkpoints it would repeat its work for ever
@@ -358,6 +369,7 @@ run_program() { # COMMAND; the job's Python runs one that begins with FILE.py or
     elif may_hide_a_loss && [[ $library == *"Open MPI"* ]]; then
         check_nodes
     fi
+    if ((code == 0)); then rm -f -- "$HPCAI_JOB_FILE"; fi
     say "the program ended with exit code $code"
     exit "$code"
 }

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from hpcai.core.arguments import Parser, split_at_dashes
+from hpcai.core.commands import module_of
 from hpcai.core.options import option
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError
@@ -84,6 +85,8 @@ def statements(
     yield f"nodes={job_allocation.nodes}"
     if has_gpus and job_allocation.nodes > 1:
         yield "has_gpu_nodes=1"
+    if module_of(command)[0] == "hpcai.torch":
+        yield "tells_when_ready=1"
     for name, value in planned.variables.items():
         yield f"unset {name}" if value is None else f"export {name}={shlex.quote(value)}"
     if timeout := variables.get("OPENBLAS_THREAD_TIMEOUT"):

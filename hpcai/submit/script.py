@@ -108,6 +108,7 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         f"launcher={quote(job.launcher)}",
         f"max_restarts={job.max_restarts}",
         f"elastic={elastic}",
+        *([f"log_dir={quote(job.folder or '.')}"] if function == "run_program" else []),
         f"options=({join(job.arguments)})",
         *_tasks(job, scheduler.task_index),
         "",

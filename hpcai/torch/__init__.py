@@ -9,11 +9,11 @@ program that does not import it.
 """
 
 # Importing `availability` checks for PyTorch, so it comes first.
-from hpcai.torch import availability, batch_norm, encryption, shortcut  # noqa: F401
+from hpcai.torch import availability, batch_norm, encryption, preemption, shortcut  # noqa: F401
 from hpcai.torch.backends import install
 from hpcai.torch.hooks import Hook, hook
 from hpcai.torch.modules import load, model
-from hpcai.torch.start import keep_freed_memory, register
+from hpcai.torch.start import is_mpi_rank, keep_freed_memory, register
 from hpcai.torch.symmetric import symmetric_empty
 
 __all__ = ["Hook", "hook", "load", "model", "symmetric_empty"]
@@ -24,3 +24,5 @@ install()
 shortcut.install()
 batch_norm.install()
 keep_freed_memory()
+if is_mpi_rank():
+    preemption.install()

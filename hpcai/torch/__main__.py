@@ -27,6 +27,7 @@ from hpcai.torch import (
     compare,
     cuda_as_cpu,
     ending,
+    preemption,
     program,
     spawn,
     start,
@@ -205,10 +206,12 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
             f"FSDP2 and DDP models compress gradients with {options.compress}; the program's "
             "checkpoints do not hold the residuals"
         )
+    preemption.install()
+    preemption.hold_signal(world)
     with ending.supervised():
         spawn.install(world)
         user_program.run()
-    if not backends.has_made_group():
+    if not backends.has_made_group() and not program.has_reducer():
         say(
             "warning: the program never used the hpcai backend: the ranks made no process group, "
             "and processes that they start use Gloo"

@@ -32,7 +32,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
-from hpcai.torch import background, debugging, ended_groups, ended_peers, versions
+from hpcai.torch import background, debugging, ended_groups, ended_peers, signal_handlers, versions
 from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.group import GroupMessages, ProcessGroupHpcai, ready_for_call, waits_limited
 from hpcai.torch.work import seconds
@@ -187,6 +187,7 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
 
     torch.distributed calls this function only on the group's members.
     """
+    signal_handlers.install()
     world = all_ranks()
     members = options.global_ranks_in_group
     if members:
