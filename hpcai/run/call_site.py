@@ -1,19 +1,22 @@
 """The one look at a program's frames on which a resume depends.
 
-It serves programs that take another way to their checkpoint than their first start did: they leave
-out finished epochs and batches themselves, or pass an early stop. Order and arguments cannot tell
-where such a program is. docs/reference/run.md describes the rule.
+It only serves programs that were written before `Run.epochs`, and that leave out finished epochs
+and batches themselves, or pass an early stop. Teach it nothing more. docs/reference/run.md
+describes the rule.
 """
 
 from __future__ import annotations
 
-import ast
+import dis
 import functools
 import inspect
-import linecache
+import itertools
+import os
 import sys
 import traceback
 import zlib
+from collections.abc import Sequence
+from pathlib import PurePath
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -33,15 +36,15 @@ class LoopSite(NamedTuple):
             operations, which comments, names and the values of constants leave unchanged.
         former_place: the same, as the checkpoints of version 0.3 have it.
         outer: the integer variables of the `for` statements around it, such as the epoch.
-        labels: those that are numpy's integers or words. Paths may change between two starts.
+        labels: those that are numpy's integers, words or paths. A path has a slash.
         sliced_epochs: the lengths of the shuffled DataLoaders of a function that uses `islice`.
     """
 
-    place: str
-    former_place: str
-    outer: list[int]
-    labels: list[str]
-    sliced_epochs: list[int]
+    place: str = ""
+    former_place: str = ""
+    outer: Sequence[int] = ()
+    labels: Sequence[str] = ()
+    sliced_epochs: Sequence[int] = ()
 
 
 def stack_of(caller: FrameType) -> CallStack:
@@ -61,13 +64,13 @@ def of_loop(caller: FrameType, entered: CallStack) -> LoopSite:
         former_checksum = zlib.crc32(code.co_code + code.co_linetable, former_checksum)
         former_lines.append(line - code.co_firstlineno)
         with_line = entered.get((id(frame), code))
-        names = _for_variables(code, with_line or code.co_firstlineno, line)
+        names = _for_variables(code, with_line or code.co_firstlineno, frame.f_lasti, line)
         values += map(variables_of(frame).get, names)
         if with_line:
             break
     outer = [value for value in values if type(value) is int]
-    texts = [str(value) for value in values if isinstance(value, str | np.integer)]
-    labels = [text for text in texts if "/" not in text]
+    labels = [str(value) for value in values if isinstance(value, str | np.integer)]
+    labels += [os.path.join(".", value) for value in values if isinstance(value, PurePath)]
     variables = variables_of(caller) if "islice" in caller.f_code.co_names else {}
     sliced_epochs = [len(value) for value in variables.values() if _is_shuffled(value)]
     return LoopSite(place, f"{former_checksum}@{former_lines}/", outer, labels, sliced_epochs)
@@ -85,19 +88,24 @@ def variables_of(frame: FrameType) -> dict[str, Any]:
 
 
 @functools.lru_cache(64)
-def _for_variables(code: CodeType, first_line: int, line: int) -> list[str]:
-    """Return the first variable of each `for` around a line; none if the source is missing."""
-    linecache.checkcache(code.co_filename)
-    try:
-        tree = ast.parse("".join(linecache.getlines(code.co_filename)))
-    except SyntaxError:  # the file is being edited
-        return []
-    return [
-        ast.unparse(node.target).lstrip("([").partition(",")[0]
-        for node in ast.walk(tree)
-        if isinstance(node, ast.For)
-        and first_line <= node.lineno < node.body[0].lineno <= line <= (node.end_lineno or 0)
-    ]
+def _for_variables(code: CodeType, first_line: int, offset: int, line: int) -> list[str]:
+    """Return the first variable of each `for` from `first_line` on that is around a call."""
+    skipped = ("UNPACK_SEQUENCE", "EXTENDED_ARG")
+    instructions = [one for one in dis.get_instructions(code) if one.opname not in skipped]
+    names = []
+    for head, store in itertools.pairwise(instructions):
+        if head.opname != "FOR_ITER" or _line_of(head) < first_line:
+            continue
+        body = range(head.offset, head.argval)
+        # From Python 3.12 on, the body's handlers of exceptions lie behind the function's end.
+        last_line = max(_line_of(one) for one in instructions if one.offset in body)
+        if offset in body or (offset > body.stop and _line_of(head) < line < last_line):
+            names.append(store.argrepr.partition(",")[0] if "STORE" in store.opname else "")
+    return names
+
+
+def _line_of(instruction: dis.Instruction) -> int:
+    return (instruction.positions and instruction.positions.lineno) or 0
 
 
 def _is_shuffled(value: Any) -> bool:

@@ -10,9 +10,11 @@ import collections
 import copy
 import io
 import itertools
+import os
 import pickle
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sized
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,9 +26,10 @@ from hpcai.core.arguments import one_of, require
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted
 from hpcai.errors import DataError, UsageError
-from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, ReplayFeed
+from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, PreparedFeed, ReplayFeed
 from hpcai.run.job import Job
 from hpcai.run.tracked import arrays, generators
+from hpcai.run.tracked.implicit import digest_of
 from hpcai.run.tracked.recovering import loader_within
 from hpcai.run.tracked.tree import digest_of_text
 
@@ -40,19 +43,26 @@ COMPARED_SAMPLES = 9
 """The samples, from all over a data set, by which the ranks compare their data."""
 
 TORCH_DATA = "torch.utils.data"
+PREPARED_LOADER = ("accelerate.data_loader", "DataLoaderStateMixin")
 
+_ITEMS = (int, float, str, os.PathLike, np.generic)
 _PLAIN_LOOPS = ("DataLoader.__iter__", "StatefulDataLoader.__iter__")
 _DISTRIBUTED_LOOPS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
 _WORKER_OPTIONS = (
     *("num_workers", "persistent_workers", "prefetch_factor"),
-    *("pin_memory", "timeout", "multiprocessing_context"),
+    *("pin_memory", "pin_memory_device", "timeout", "multiprocessing_context"),
 )
 
 
-def feed_of(loader: Any, job: Job, data: str | None, start: tuple[int, int]) -> BatchFeed:
+def feed_of(
+    loader: Any, job: Job, data: str | None, start: tuple[int, int], before: Any = None
+) -> BatchFeed:
     """Return a loader's feed. Collective.
 
-    `data` is that of `Run.batches`. `start` has the steps and the epochs of the run so far.
+    Args:
+        data: as for `Run.batches`.
+        start: the steps and the epochs of the run so far.
+        before: an earlier state of this loop's feed, which tells whose the data are.
     """
     job.comm.require_same(data=data)
     require(data=(data, one_of(None, "shared", "own")))
@@ -67,13 +77,16 @@ def feed_of(loader: Any, job: Job, data: str | None, start: tuple[int, int]) -> 
         return LoaderFeed(loader, job, inner)
     if not isinstance(loader, Iterable) or isinstance(loader, (str, bytes, Mapping)):
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
+    if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
+        return PreparedFeed(loader, job, start)
     if data == "own":
         return ReplayFeed(loader, job, start, "")
     reason = "which is no plain DataLoader with batches of a map-style data set"
     if _is_map_style(loader):
-        feed = SampledFeed(loader, job, start)
-        if feed.is_shared(job.comm, compares_samples=data is None):
-            return feed
+        if data or before is None or "seed" in before:
+            feed = SampledFeed(loader, job, start)
+            if feed.is_shared(job.comm, compares_samples=not data, was_shared=before is not None):
+                return feed
         reason = "whose samples or order differ between the ranks"
     if data:
         raise UsageError(
@@ -100,15 +113,18 @@ class SampledFeed(BatchFeed):
         self._sampler: Any = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
         # hpcai's StatefulDataLoader has an order and a position, which its users read.
         self._is_stateful = hasattr(loader.batch_sampler, "whole_epoch")
-        cuts_evenly = self._is_stateful or (
+        self._cuts_evenly = self._is_stateful or (
             type(loader.batch_sampler).__iter__.__qualname__ == "BatchSampler.__iter__"
         )
         loop = getattr(type(self._sampler), "__iter__", object).__qualname__
-        self._is_distributed = cuts_evenly and loop in _DISTRIBUTED_LOOPS
+        self._is_distributed = self.is_per_rank = self._cuts_evenly and loop in _DISTRIBUTED_LOOPS
         self._rank = self._sampler.rank if self._is_distributed else comm.rank
         self.size = self._sampler.num_replicas if self._is_distributed else comm.size
-        seed = (loader.generator or torch.default_generator).initial_seed()
-        seed = generators.mixed(seed, start[0])
+        self._comm = comm
+        self._first_step = start[0]
+        attributes = [*_attributes(loader.batch_sampler), *_attributes(self._sampler)]
+        self._own_generators = list(filter(generators.type_of, attributes))
+        seed = self._seed()
         self._at: Any = (
             loader.batch_sampler
             if self._is_stateful
@@ -149,7 +165,13 @@ class SampledFeed(BatchFeed):
         self._at.epoch = state["epoch"]
         self._at.position = state["position"]
 
-    def is_shared(self, comm: Communicator, compares_samples: bool) -> bool:
+    def begin_epoch(self, epoch: int) -> None:
+        """Also take the seed that the program has now."""
+        if not self._is_stateful:
+            self._at.seed = self._comm.broadcast_object(self._seed())
+        super().begin_epoch(epoch)
+
+    def is_shared(self, comm: Communicator, compares_samples: bool, was_shared: bool) -> bool:
         """Return whether the ranks' data look alike, with a warning if that is in doubt."""
         count = len(self.loader.dataset)
         if _differs(comm, (count, self._first_batches)):
@@ -170,6 +192,8 @@ class SampledFeed(BatchFeed):
             return False
         is_in_doubt = len(everywhere) < len(fields) or len(set(loaded)) < 2
         if votes.any_true(comm, is_in_doubt) and not self._is_distributed:
+            if not was_shared and _differs(comm, _first_items(self.loader.dataset)):
+                return False
             self._warn(
                 "some samples of the loader do not show whether all ranks have the same data, "
                 "which they now divide; give data='shared' if they have, else data='own'"
@@ -177,7 +201,7 @@ class SampledFeed(BatchFeed):
         return True
 
     def check_resumable(self, is_tracked: bool) -> None:
-        """Warn of a data set with a state, and of batches that are joined."""
+        """Warn of a data set with a state, and of arguments that are not obeyed."""
         if _has_state(dataset := self.loader.dataset):
             self._warn(
                 f"the loader's {type(dataset).__name__} has a state or a generator of its own, "
@@ -189,11 +213,22 @@ class SampledFeed(BatchFeed):
                 "batches make one step, and an epoch has fewer steps than len(loader); write "
                 f"DataLoader(..., batch_size={self.batch}) or more"
             )
+        if not getattr(self.loader, "in_order", True):
+            self._warn("the loader's in_order=False is ignored, since a resume needs the order")
+        if self._drops_last and len(self.loader.dataset) < self.batch:
+            self._warn(
+                "the loader's drop_last=True is ignored, since the data are less than a batch of "
+                f"{self.batch:,}; give a smaller batch_size"
+            )
 
     def whole_epoch(self) -> Iterable[tuple[Any, bool]]:
         """Deal out whole batches. A rank that lacks one repeats the first, as FSDP needs."""
+        if self._is_distributed and self._sampler.drop_last:
+            self._warn("evaluate ignores the sampler's drop_last=True, and takes each sample once")
         parts = self.size if self._is_distributed else 1
-        dealt = (batch[part::parts] for batch in self._drawn(0) for part in range(parts))
+        dealt = (
+            batch[part::parts] for batch in self._drawn(0, drops=False) for part in range(parts)
+        )
         tasks = [((number,), batch) for number, batch in enumerate(dealt) if batch]
         own = tasks[self._rank :: self.size]
         self._tasks.pending = iter((own + tasks[:1])[: ceil_div(len(tasks), self.size)])
@@ -205,15 +240,35 @@ class SampledFeed(BatchFeed):
         self._joined = ceil_div(self.size, first)
         self.batch = self._joined * first
         samples = len(self.loader) * first
-        if self._is_distributed or self._is_stateful:
+        if self._is_stateful:
             samples = len(self.loader.dataset)
-        elif self.loader.batch_size:
-            samples = len(self.loader.sampler)
+        elif self._is_distributed:
+            samples = len(self._sampler.dataset)
+        elif self._cuts_evenly and isinstance(self._sampler, Sized):
+            samples = len(self._sampler)
         self.steps, rest = divmod(samples, self.batch)
-        self.steps += not self.steps or (rest >= self.size and not self.loader.drop_last)
+        self.steps += not self.steps or (rest >= self.size and not self._drops_last)
 
-    def _drawn(self, position: int) -> Iterator[list[Any]]:
-        """Return the indices of this epoch's global batches, from a position on."""
+    @property
+    def _drops_last(self) -> bool:
+        return self.loader.drop_last or getattr(self.loader.batch_sampler, "drop_last", False)
+
+    def _seed(self) -> int:
+        """Return a seed from the sampler's, if it has one, else from the loader's or PyTorch's."""
+        own = self._own_generators
+        if self._is_distributed and self._sampler.seed:
+            seeds = [self._sampler.seed]
+        elif own:
+            seeds = [getattr(one, "initial_seed", partial(digest_of, one))() for one in own]
+        else:
+            seeds = [(self.loader.generator or generators.global_ones()["torch"]).initial_seed()]
+        return generators.mixed(*seeds, self._first_step)
+
+    def _drawn(self, position: int, drops: bool = True) -> Iterator[list[Any]]:
+        """Return the indices of this epoch's global batches, from a position on.
+
+        drops: whether a DistributedSampler's `drop_last` is obeyed.
+        """
         self._set_epoch(self._at.epoch)
         batch_sampler = self.loader.batch_sampler
         if self._is_stateful:
@@ -224,10 +279,11 @@ class SampledFeed(BatchFeed):
             order = np.arange(len(self._sampler.dataset))
             if self._sampler.shuffle:
                 np.random.default_rng([seed, abs(self._sampler.seed)]).shuffle(order)
-            batch = batch_sampler.batch_size * self.size
-            return _cut(order[position:], batch, batch_sampler.drop_last)
-        attributes = [*_attributes(batch_sampler), *_attributes(self._sampler)]
-        return _sampled(batch_sampler, list(filter(generators.type_of, attributes)), seed, position)
+            rest = order[position:]
+            if drops and self._sampler.drop_last and len(rest) > self.size:
+                rest = rest[: len(rest) - len(rest) % self.size]
+            return _cut(rest, batch_sampler.batch_size * self.size, batch_sampler.drop_last)
+        return _sampled(batch_sampler, self._own_generators, seed, position)
 
     def _rest_of_epoch(self) -> EpochBatches:
         at = self._at
@@ -324,6 +380,24 @@ def _has_state(dataset: Any) -> bool:
 def _differs(comm: Communicator, value: Any) -> bool:
     digest = digest_of_text(repr(value))
     return votes.any_true(comm, comm.broadcast_object(digest) != digest)
+
+
+def _first_items(value: Any, depth: int = 5) -> Any:
+    """Return the first items of a data set's lists and arrays, before any random transform."""
+    if isinstance(value, _ITEMS):
+        return value
+    if arrays.library_of(value.__class__):
+        items = value[:1].reshape(-1)[:1000].tolist() if value.ndim else []
+        return [item for item in items if isinstance(item, _ITEMS)]
+    if isinstance(value, (list, tuple, range, dict)):
+        members = [*itertools.islice(value.values() if isinstance(value, dict) else value, 4)]
+    elif arrays.is_subclass(type(value), "pandas", "DataFrame"):
+        members = [value.head(1).to_numpy()]
+    elif hasattr(type(value), "__getitem__"):  # a data set, whose plain settings may differ
+        members = [member for member in _attributes(value) if not isinstance(member, _ITEMS)]
+    else:
+        return None
+    return [_first_items(member, depth - 1) for member in members] if depth else None
 
 
 def _values_in(batch: Any) -> tuple[str, ...]:

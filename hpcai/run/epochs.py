@@ -10,39 +10,76 @@ import numpy as np
 from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.data_loaders import feed_of
+from hpcai.run.epoch_loop import EpochLoop
 from hpcai.run.exchange import STOP
-from hpcai.run.feeds import BatchFeed
+from hpcai.run.feeds import BatchFeed, ReplayFeed
 from hpcai.run.job import Job
 from hpcai.run.loops import LoopRecord
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import arrays
 
 
+class SizedBatches(Iterator[Any]):
+    """A loop's batches that are left. Its length counts all of them, also after a resume."""
+
+    def __init__(self, batches: Iterator[Any], length: int):
+        self._batches = batches
+        self._length = length
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __len__(self) -> int:
+        return self._length
+
+
 class Epochs:
     """The feed of the latest loop over batches. `Run` describes the attributes."""
 
     def __init__(self, job: Job):
-        self.epoch = 0
         self.batch_index = 0
         self.ends_epoch = False
+        self.outer_epoch: int | None = None  # that of `Run.epochs`, unless a loop counts its own
+        self.plans: dict[str, list[int]] = {}  # by a loop's place, as in a checkpoint
+        self._saved_plans: dict[str, list[int]] = {}
+        self._epoch = 0
         self._job = job
         self._feed: Any = None
         self._loop: Any = None
+        self._outer: EpochLoop | None = None
         self._plan = ""
 
+    @property
+    def epoch(self) -> int:
+        """As `Run.epoch`."""
+        return self._epoch if self.outer_epoch is None else self.outer_epoch
+
+    def resume(self, plans: dict[str, list[int]]) -> None:
+        """Take the plans of a checkpoint."""
+        self.plans = dict(plans)
+        self._saved_plans = dict(plans)
+
     def begin(
-        self, loop: LoopRecord, loader: Any, data: str | None, is_new: bool, is_tracked: bool
+        self,
+        loop: LoopRecord,
+        outer: EpochLoop | None,
+        loader: Any,
+        data: str | None,
+        is_new: bool,
+        is_tracked: bool,
     ) -> int | None:
         """Give a loop its feed, at its position. Return the step that it ends at. Collective."""
-        feed: BatchFeed = self._feed
-        if feed and feed.loader is loader:
-            self._loop.data = None  # this loop goes on from there
+        goes_on = outer is None and self._feed and self._feed.loader is loader
+        if outer is not None:
+            self._choose_feed_in_epoch(loop, outer, loader, data, is_tracked)
+        elif goes_on:
+            self._loop.data = None  # this loop takes its position
         else:
-            start = (loop.first_step, feed.state()["epoch"] if feed else 0)
-            self.close()
-            feed = self._feed = feed_of(loader, self._job, data, start)
-            feed.check_resumable(is_tracked)
+            start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
+            self._open(feed_of(loader, self._job, data, start, loop.data), is_tracked)
+        feed: BatchFeed = self._feed
         self._loop = loop
+        self._outer = outer
         if loop.data is not None:
             if (loop.data.keys() ^ feed.state().keys()) - {"setup"}:
                 former = "shared" if "seed" in loop.data else "own"
@@ -57,12 +94,69 @@ class Epochs:
         feed.index = index if state["position"] else 0
         if is_new:
             loop.first_epoch = state["epoch"]
-        self.epoch = state["epoch"] - loop.first_epoch
+        self._epoch = state["epoch"] - loop.first_epoch
         if loop.end is None and self.is_complete(loop):
             loop.end = self._job.step
         if loop.end is not None and not feed.index:  # as after its last batch
-            self.epoch = max(0, self.epoch - 1)
+            self._epoch = max(0, self._epoch - 1)
+        if loop.end is None:
+            self._compare_plans(loop, is_new and not goes_on)
         return None if loop.total is None else loop.first_step + loop.total
+
+    def _open(self, feed: BatchFeed, is_tracked: bool) -> None:
+        self.close()
+        self._feed = feed
+        feed.check_resumable(is_tracked)
+
+    def _choose_feed_in_epoch(
+        self, loop: LoopRecord, outer: EpochLoop, loader: Any, data: str | None, is_tracked: bool
+    ) -> None:
+        """Begin the loader anew, whichever loader came before: a resume does not see that one."""
+        before = outer.feeds.get(str(loop.number))
+        is_same = self._feed and self._feed.loader is loader and self._outer is outer
+        if is_same and isinstance(loader, Iterator):
+            raise UsageError(
+                "batches expected a loader that starts again in each of run.epochs, got the same "
+                f"{type(loader).__name__} as before; make it within the epoch, or write one loop"
+            )
+        if not is_same or isinstance(self._feed, ReplayFeed):  # the others may keep their workers
+            start = (outer.record.first_step, 0)
+            self._open(feed_of(loader, self._job, data, start, loop.data or before), is_tracked)
+        if loop.data is None:
+            self._feed.begin_epoch(before["epoch"] + bool(before["position"]) if before else 0)
+
+    def _compare_plans(self, loop: LoopRecord, is_new: bool) -> None:
+        """Note a loop's plan, and warn if the checkpoint has another. `is_new`: so may its data be."""
+        feed = self._feed
+        samples = feed.state().get("samples", 0)
+        key = "" if self._outer is None else loop.place
+        self.plans[key] = [feed.batch, feed.steps, feed.size, samples]
+        saved = self._saved_plans.pop(key, None)
+        if saved is None or (is_new and self._outer is None):
+            return
+        batch, steps, ranks, saved_samples = saved
+        if is_new and ranks == feed.size and samples != saved_samples:
+            return  # the next epoch has other data
+        if (batch, steps) == (feed.batch, feed.steps):
+            return
+        size, rest = divmod(batch, feed.size if feed.is_per_rank else 1)
+        if batch != feed.batch and not rest:
+            advice = f"give the loader batch_size={size}"
+        elif ranks != feed.size:
+            advice = f"resume on {counted(ranks, 'rank')}"
+        else:
+            advice = "resume with the same data"
+        self._job.events.warn_once(
+            f"the checkpoint had {_describe(batch, steps)}, but this start has "
+            f"{_describe(feed.batch, feed.steps)}, which changes the training and moves a schedule "
+            f"that counts steps; to keep them, {advice}"
+        )
+
+    def leave_outer_loop(self) -> None:
+        """After `Run.epochs`, leave its loader as a resume that passes it finds it. Collective."""
+        if self._feed:
+            self._feed.begin_epoch(0)
+        self.close()
 
     def is_complete(self, loop: LoopRecord) -> bool:
         """Return whether the latest loop has made all its steps or epochs."""
@@ -71,7 +165,15 @@ class Epochs:
         return any(limit is not None and done >= limit for done, limit in pairs)
 
     def batches(self, steps: Steps, total: int | None) -> Iterator[Any]:
-        """Print the plan of the loop that has begun, and return its batches. Collective."""
+        """Return the batches of the loop that has begun. Collective."""
+        batches = self._batches(steps, total)
+        if not steps.is_in_epoch:
+            return batches
+        lengths = (self._loop.total, (self._loop.epochs or 0) * self._feed.steps)
+        return SizedBatches(batches, min(filter(None, lengths))) if any(lengths) else batches
+
+    def _batches(self, steps: Steps, total: int | None) -> Iterator[Any]:
+        """Print the loop's plan, and return its batches."""
         feed = self._feed
         job = self._job
         self.ends_epoch = False
@@ -79,27 +181,33 @@ class Epochs:
             return steps.until(total)
         expected = total
         if total is None and feed.steps:
-            expected = job.step + (self._loop.epochs - self.epoch) * feed.steps - feed.index
+            expected = job.step + (self._loop.epochs - self._epoch) * feed.steps - feed.index
         numbers = steps.until(total, expected)
         if (plan := feed.plan()) != self._plan:
             self._plan = plan
             length = f"; {counted(feed.steps, 'step')} an epoch" if feed.steps else ""
             epoch = "" if self._loop.outer else f"epoch {self.epoch:,}, "
             job.events.say(f"{plan}{length}; from {epoch}batch {feed.index:,}")
-        return (self._take(steps) for _ in numbers)
+        return self._one_in_each(numbers, steps)
+
+    def _one_in_each(self, numbers: Iterator[int], steps: Steps) -> Iterator[Any]:
+        for _ in numbers:
+            yield self._take(steps)
+            if self.ends_epoch:
+                self._feed.end_epoch()
 
     def _take(self, steps: Steps) -> Any:
         """Return a step's batch, and stop the steps after the last epoch."""
-        self.epoch += self.ends_epoch
+        self._epoch += self.ends_epoch
         self.batch_index = self._feed.index
         batch, self.ends_epoch = self._feed.take()
-        if self.ends_epoch and self.epoch + 1 == self._loop.epochs:
+        if self.ends_epoch and self._epoch + 1 == self._loop.epochs:
             steps.exchange.request(STOP)
         return batch
 
     def record_position(self, loop: LoopRecord) -> None:
         """Write the feed's position into the record of its loop, for a checkpoint."""
-        if loop is self._loop:
+        if loop is self._loop and self._feed:
             loop.data = self._feed.state()
             loop.batch_index = self._feed.index
 
@@ -139,6 +247,13 @@ class Epochs:
             raise UsageError("evaluate expected a batch, got none; give a loader, not an iterator")
         means = {name: float(total / count) for name, (total, count) in totals.items()}
         return means.get(None, means)
+
+
+def _describe(batch: int, steps: int) -> str:
+    parts = [f"a global batch of {batch:,}"] if batch else []
+    if steps:
+        parts.append(f"{counted(steps, 'step')} an epoch")
+    return " and ".join(parts) or "batches of unknown size"
 
 
 def _added(a: dict[Any, Any], b: dict[Any, Any]) -> dict[Any, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -25,9 +26,11 @@ class BatchFeed(ABC):
         index: the number of batches that were taken in this epoch.
         batch, steps: the samples of a global batch, and the batches of an epoch; 0 if unknown.
         size: the number of ranks that share a batch.
+        is_per_rank: whether the loader's batch is that of one rank, and not the global batch.
     """
 
     index = batch = steps = 0
+    is_per_rank = False
 
     def __init__(self, loader: Any, job: Job):
         self.loader = loader
@@ -46,6 +49,16 @@ class BatchFeed(ABC):
     @abstractmethod
     def _rest_of_epoch(self) -> EpochBatches:
         """Yield the remaining batches. The position moves past each before it is yielded."""
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Go to the start of an epoch, as a new feed would. Collective."""
+        self.close()
+        self.index = 0
+        self.from_state(self.state() | {"epoch": epoch, "position": 0})
+
+    def end_epoch(self) -> None:
+        """Finish an epoch after the step of its last batch."""
+        return
 
     def take(self) -> tuple[Any, bool]:
         """Return the next batch, and whether it ends its epoch. Collective."""
@@ -130,6 +143,8 @@ class ReplayFeed(BatchFeed):
     ranks do not divide it; it is empty if the program has declared the data as their own.
     """
 
+    is_per_rank = True
+
     def __init__(self, loader: Any, job: Job, start: tuple[int, int], reason: str):
         super().__init__(loader, job)
         self._comm = job.comm
@@ -177,28 +192,72 @@ class ReplayFeed(BatchFeed):
                 "changed, so the rest of this epoch may repeat or miss samples"
             )
         if state["epoch"] > self._epoch and getattr(self.loader, "persistent_workers", False):
-            iter(self.loader)  # only their first start draws a seed, which changes the shuffle
+            with generators.seeded(0):
+                iter(self.loader)  # only their first start draws a seed, which changes the shuffle
         self._epoch = state["epoch"]
         while self._epoch == state["epoch"] and self.index < state["position"]:
             self.take()
 
     def _rest_of_epoch(self) -> EpochBatches:
+        batch, batches = self._start_epoch()
+        is_last = votes.any_true(self._comm, batch is _END)
+        while not is_last:
+            following = next(batches, _END)
+            is_last = self._ends_epoch(following is _END)
+            yield batch, is_last
+            batch = following
+
+    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        """Return the first batch, and an iterator of the others. A shuffle follows the epoch."""
         self._set_epoch(self._epoch)
         seeds = [self._seed, *(generator.initial_seed() for generator in self._shuffling)]
         seeding = generators.seeded(*seeds, self._first_step, self._epoch, others=self._shuffling)
         with seeding if self._is_data_loader else contextlib.nullcontext():
             batches = iter(self.loader)
-            batch = next(batches, _END)
-        is_last = votes.any_true(self._comm, batch is _END)
-        while not is_last:
-            following = next(batches, _END)
-            ended = self._comm.allreduce(int(following is _END))
-            if 0 < ended < self.size:
-                self._warn(
-                    "the ranks have different numbers of batches, so an epoch ends after "
-                    f"{self.index + 1:,} and skips the rest; give all ranks equally many"
-                )
-            is_last = ended > 0
-            self._epoch += is_last
-            yield batch, is_last
-            batch = following
+            return next(batches, _END), batches
+
+    def _ends_epoch(self, has_no_more: bool) -> bool:
+        """Return whether any rank has its last batch, and if so count the epoch. Collective."""
+        ended = self._comm.allreduce(int(has_no_more))
+        if 0 < ended < self.size:
+            self._warn(
+                "the ranks have different numbers of batches, so an epoch ends after "
+                f"{self.index + 1:,} and skips the rest; give all ranks equally many"
+            )
+        self._epoch += ended > 0
+        return ended > 0
+
+
+class PreparedFeed(ReplayFeed):
+    """A loader that accelerate has divided. It reads ahead itself, and its steps see its flags."""
+
+    def __init__(self, loader: Any, job: Job, start: tuple[int, int]):
+        super().__init__(loader, job, start, "")
+        self._is_data_loader = True
+        self._seed = generators.global_ones()["torch"].initial_seed()
+        self._setup = [self.size, job.comm.broadcast_object(str(self._seed))]
+        if (shuffling := getattr(loader, "synchronized_generator", None)) is not None:
+            self._shuffling = [shuffling]
+        if loader.batch_sampler is not None:
+            with contextlib.suppress(AttributeError, TypeError):  # a sampler without a batch_size
+                self.batch = loader.total_batch_size
+
+    def from_state(self, state: dict[str, Any]) -> None:
+        """Skip the batches that were taken, and warn if they end within an accumulation."""
+        super().from_state(state)
+        if self.index % self.loader.gradient_state.num_steps:
+            self._warn(
+                "the run resumes within accelerator.accumulate, which counts from 0 again; before "
+                "it, write accelerator.step = run.batch_index"
+            )
+
+    def end_epoch(self) -> None:
+        """Tell accelerate that the loop has ended."""
+        self.loader.end()
+
+    def _rest_of_epoch(self) -> EpochBatches:
+        self.loader.set_epoch(self._epoch)
+        first, others = self._start_epoch()
+        if not votes.any_true(self._comm, first is _END):
+            for batch in itertools.chain([first], others):
+                yield batch, self._ends_epoch(self.loader.end_of_dataloader)

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import PurePath
 from typing import Any
 
 from hpcai.errors import CheckpointError, UsageError
@@ -21,10 +22,16 @@ CHANGED_LOOPS = (
     "keep a program's loops independent of the number of ranks, as run.batches(loader, epochs) is"
 )
 
+ALIKE_ROUNDS = (
+    "the run cannot tell the rounds of an outer loop apart, so a resume loses some if the program "
+    "leaves out the finished ones; write `for epoch in run.epochs(N)`, or one loop: "
+    "run.batches(loader, epochs=N)"
+)
+
 
 @dataclass(eq=False)
 class LoopRecord:
-    """One call of `Run.steps`, `repeat` or `batches`.
+    """One call of `Run.steps`, `repeat`, `batches` or `epochs`.
 
     Attributes:
         total: the steps of the whole run; for `batches`, those of this loop.
@@ -33,6 +40,7 @@ class LoopRecord:
         end: the step after which a request or the end of its data has stopped it.
         first_step, first_epoch: where `batches` began.
         data, batch_index: its position in the data, and the batches of that epoch so far.
+            For `epochs`, `data` is the state of its EpochLoop.
     """
 
     has_batches: bool
@@ -53,14 +61,43 @@ class LoopRecord:
         steps = "steps" if self.has_batches else "total"
         given = {"epochs": self.epochs, steps: self.total, "name": self.name}
         arguments = ", ".join(f"{key}={value!r}" for key, value in given.items() if value)
-        return (
-            f"loop {self.number + 1:,}, {'batches' if self.has_batches else 'steps'}({arguments})"
-        )
+        return f"loop {self.number + 1:,}, {self.kind}({arguments})"
+
+    @property
+    def kind(self) -> str:
+        """The method of Run that makes it; "steps" also for `repeat`."""
+        if self.data and "done" in self.data:
+            return "epochs"
+        return "batches" if self.has_batches else "steps"
+
+    @property
+    def words(self) -> list[str]:
+        """Its labels that are no paths."""
+        return [label for label in self.labels if "/" not in label]
+
+    @property
+    def paths(self) -> list[str]:
+        """Its other labels."""
+        return [label for label in self.labels if "/" in label]
+
+    @property
+    def round(self) -> Hashable:
+        """What tells it from other calls of its statement."""
+        return self.place, (*self.outer, *self.labels), None if self.has_batches else self.total
 
     @property
     def limits(self) -> tuple[int | None, int | None]:
         """Its steps and its epochs."""
         return self.total, self.epochs
+
+    def continue_from(self, saved: LoopRecord, keeps_end: bool) -> None:
+        """Take the position of a checkpoint's record, and its end unless the limits are new."""
+        self.first_step = saved.first_step
+        self.first_epoch = saved.first_epoch
+        self.data = saved.data
+        self.batch_index = saved.batch_index
+        if keeps_end or self.limits == saved.limits:
+            self.end = saved.end
 
     def is_behind(self, step: int) -> bool:
         """Return whether it counts the run's steps, and to fewer than these."""
@@ -80,13 +117,15 @@ class LoopHistory:
         calls, called: the number of loops that this start has called, and their places.
     """
 
-    def __init__(self, warn: Callable[[str], None]):
+    def __init__(self, warn: Callable[[str], None], is_saved: bool):
         self.records: list[LoopRecord] = []
         self.ahead: list[LoopRecord] = []
         self.calls = 0
         self.called: set[str] = set()
         self.is_catching_up = False
         self._warn = warn
+        self._is_saved = is_saved
+        self._rounds: set[Hashable] = set()
         self._latest_statement = ""
         self._skipped_names: dict[str, LoopRecord] = {}  # of finished loops that were not called
 
@@ -117,17 +156,16 @@ class LoopHistory:
         elif self.is_catching_up:
             self.is_catching_up = loop.is_behind(self._step)
         elif loop.name in self._skipped_names and not loop.outer and loop.name not in self.called:
-            raise _misfit(self._skipped_names[loop.name], loop)
+            raise misfit(self._skipped_names[loop.name], loop)
+        has_twin = saved is not None and any(other.round == saved.round for other in self.ahead)
+        if self._is_saved and (has_twin or loop.round in self._rounds):
+            self._warn(ALIKE_ROUNDS)
+        self._rounds.add(loop.round)
         self._latest_statement = former_place
         self.calls += 1
         self.called.add(loop.place)
         if saved is not None:
-            loop.first_step = saved.first_step
-            loop.first_epoch = saved.first_epoch
-            loop.data = saved.data
-            loop.batch_index = saved.batch_index
-            if self.is_catching_up or loop.limits == saved.limits:
-                loop.end = saved.end
+            loop.continue_from(saved, keeps_end=self.is_catching_up)
         elif self.is_catching_up:
             return None
         records = self.records
@@ -139,7 +177,7 @@ class LoopHistory:
     def require_reached(self) -> None:
         """Raise CheckpointError if a program that could train has missed an unfinished loop."""
         if self.ahead and self._has_passed_steps and not self.ahead[-1].has_ended(self._step):
-            raise _misfit(self.ahead[-1], "the end of the program")
+            raise misfit(self.ahead[-1], "the end of the program")
 
     def last_end(self) -> int:
         """Return the step that the next total must exceed; -1 if any total will do."""
@@ -160,13 +198,19 @@ class LoopHistory:
                     f"of the steps follows it, got {length:,}; resume with the same global batch, "
                     f"and in new runs loop over run.batches({name}, epochs)"
                 )
+            if length != before:
+                self._warn(
+                    f"len({name}) was {before:,} in the checkpoint and is {length:,} now, which "
+                    "moves a schedule that counts steps; to keep it, resume with the same global "
+                    "batch"
+                )
 
     def _match_by_order(self, loop: LoopRecord, former_place: str) -> None:
         """Give an edited program's loop the next records of its kind, best with its limits."""
         free = [
             saved
             for saved in self.ahead
-            if saved.has_batches == loop.has_batches
+            if saved.kind == loop.kind
             and saved.name is None
             and (not self._is_branch if loop.name else saved.place not in self.called)
             and not _are_other_statements(saved.place, loop.place)
@@ -190,17 +234,18 @@ class LoopHistory:
         here: Iterable[LoopRecord] = (saved for saved in self.ahead if saved.place == loop.place)
         if loop.has_batches and loop.place in self.called:  # only its first call may jump ahead
             here = itertools.islice(here, 1)
-        saved = next((saved for saved in here if self._is_record_of(loop, saved)), None)
+        fitting = (saved for saved in here if self._is_record_of(loop, saved))
+        saved = self._by_path(loop, list(fitting)) if loop.paths else next(fitting, None)
         if saved is None and (loop.is_behind(self._step) or self._was_left_out(loop, statement)):
             return None
         is_unfinished = not last.has_ended(self._step)
         if saved not in (None, last):
             has_more_steps = (loop.total or 0) > (saved.total or 0)  # it may take those left
             if loop.has_batches and (loop.epochs != saved.epochs or has_more_steps):
-                raise _misfit(saved, loop)
+                raise misfit(saved, loop)
         elif is_unfinished and not self._is_branch:
             if saved is None and (loop.has_batches or last.has_batches):
-                raise _misfit(last, loop)
+                raise misfit(last, loop)
             is_other_round = loop.number != last.number and loop.outer != last.outer
             if loop.limits != last.limits or is_other_round:
                 self._warn(
@@ -216,24 +261,42 @@ class LoopHistory:
         return saved
 
     def _is_record_of(self, loop: LoopRecord, saved: LoopRecord) -> bool:
-        if saved.has_batches != loop.has_batches:
+        if saved.kind != loop.kind:
             return False
         if loop.is_behind(self._step):
             return saved.total == loop.total
         if not saved.has_batches and saved.end is None:  # a mere counter
             return saved is self.ahead[-1]
-        rounds = ((saved.outer, loop.outer), (saved.labels, loop.labels))
+        rounds = ((saved.outer, loop.outer), (saved.words, loop.words))
         return all(then == now or len(then) != len(now) for then, now in rounds)
+
+    def _by_path(self, loop: LoopRecord, fitting: list[LoopRecord]) -> LoopRecord | None:
+        """Return the record whose paths end most like the loop's, since a folder may have moved."""
+        best = max(fitting, key=lambda saved: _common_ends(saved, loop), default=None)
+        if best is None or _common_ends(best, loop):
+            return best
+        if len(fitting) > 1 or best.paths:
+            self._warn(ALIKE_ROUNDS)
+        folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
+        is_next_file = folders[0] == folders[1] and self.ahead[-1].has_ended(self._step)
+        return None if is_next_file else best
 
     def _was_left_out(self, loop: LoopRecord, statement: str) -> bool:
         """Return whether a loop without a record is a round after an early stop."""
         last = self.ahead[-1]
         if loop.number > last.number + MAX_LEFT_OUT:
-            raise _misfit(last, loop)
+            raise misfit(last, loop)
         if loop.name and loop.outer and statement == self._latest_statement:  # a name each round
             return True
         cannot_follow = loop.has_batches and not last.has_ended(self._step)
         return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
+
+
+def _common_ends(a: LoopRecord, b: LoopRecord) -> int:
+    """Return how many names the paths of two loops have in common at their ends."""
+    pairs = zip(a.paths, b.paths, strict=False)
+    backwards = ([PurePath(path).parts[::-1] for path in pair] for pair in pairs)
+    return sum(len(os.path.commonprefix(pair)) for pair in backwards)  # noqa: RUF071
 
 
 def _are_other_statements(a: str, b: str) -> bool:
@@ -242,7 +305,8 @@ def _are_other_statements(a: str, b: str) -> bool:
     return "@" in common.rpartition("/")[2]
 
 
-def _misfit(expected: LoopRecord, got: object) -> CheckpointError:
+def misfit(expected: LoopRecord, got: object) -> CheckpointError:
+    """Return the error for a program whose loops are not those of its checkpoint."""
     return CheckpointError(
         f"expected {expected} as in the checkpoint, got {got}; call the same loops as before, or "
         "start afresh with --resume never"

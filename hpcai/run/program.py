@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -13,6 +14,7 @@ from hpcai.core.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
 from hpcai.run.data_loaders import samples_of
+from hpcai.run.epoch_loop import EpochLoop
 from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import StepExchange
 from hpcai.run.job import Job
@@ -33,8 +35,16 @@ _SAME_DECISIONS = (
 
 _RUNS_AGAIN = (
     "a resume runs the code between loops again, with the checkpoint's state; save and decide "
-    "there only `if not run.is_catching_up`, or write one loop: run.batches(loader, epochs=N)"
+    "there only `if not run.is_catching_up`, or write `for epoch in run.epochs(N)`"
 )
+
+_OTHER_ROUND = (
+    "this call of run.epochs continues the checkpoint's by its order, but a `for` around it is in "
+    "another round; if the program leaves out finished rounds, make that loop a run.epochs too"
+)
+
+_finished_folders: set[tuple[str, int]] = set()
+"""The checkpoints' location and the rank of each Run that has ended in order in this process."""
 
 
 class LoopProgram:
@@ -45,6 +55,7 @@ class LoopProgram:
         unread: the restored names whose values the program has not taken, each with whether its
             arrays differ from the program's own.
         has_guard: whether the program has read `Run.is_catching_up`.
+        outer: the open loops of `Run.epochs`, the outermost first.
     """
 
     def __init__(self, job: Job, epochs: Epochs):
@@ -52,8 +63,13 @@ class LoopProgram:
         self._epochs = epochs
         self._warn = job.events.warn_once
         self._forgotten: forgotten.ForgottenState | None = None
-        self.steps = Steps(job, self._after_step)
-        self.loops = LoopHistory(self._warn)
+        self._objects: list[forgotten.ForgottenObjects] | None = None  # of the outermost loop
+        self._has_watched = False
+        self._outer_callers: list[FrameType] = []
+        self._latest: Any = None  # the record of the latest loop over steps or batches
+        self.outer: list[EpochLoop] = []
+        self.steps = Steps(job, self._after_step, self._at_end)
+        self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
         self.entered: call_site.CallStack = {}
         self.unread: dict[str, bool] = {}
@@ -73,6 +89,7 @@ class LoopProgram:
                 self._end_in_order()
             if job.folder is not None:
                 signals.pass_on(job.votes, job.settings.signals)
+                _finished_folders.add(self._folder_key())
 
     def track(self, state: dict[str, Any], caller: FrameType) -> None:
         """Add and restore the new names, and replace the values of the known ones."""
@@ -87,6 +104,9 @@ class LoopProgram:
                 f"track expected new names before a loop, got {name_list(list(new))} in step "
                 f"{self._job.step:,}"
             )
+        for outer in (outer for outer in self.outer if not outer.is_left):
+            outer.names |= new.keys() - tracked.values.keys()
+            outer.tracked_in_epoch |= state.keys()
         if new:
             self._job.require_same_call(f"track({', '.join(sorted(new))})")
             replaced = tracked.add(new)
@@ -97,7 +117,8 @@ class LoopProgram:
             if self.loops.calls:
                 self.require_read([name])
             # Between finished loops the checkpoint's values stay, except for counters.
-            is_repeated = self.loops.is_catching_up and self.loops.calls and type(value) is not int
+            is_counter = type(value) is int and not self.outer
+            is_repeated = self.loops.is_catching_up and self.loops.calls and not is_counter
             if not is_repeated or tracked.equals(name, value):
                 tracked.replace(name, value)
             elif forgotten.discards_result(caller):
@@ -124,50 +145,190 @@ class LoopProgram:
                     )
         yield from ()
 
+    def last_end(self) -> int:
+        """Return the step that the total of the next loop must exceed; -1 if any total will do."""
+        if self.outer and not self.loops.is_catching_up:
+            return self._job.step
+        return self.loops.last_end()
+
     def begin(
         self, loop: LoopRecord, caller: FrameType, loader: Any = None, data: str | None = None
     ) -> int | None:
         """Record a loop, and end a resume at the checkpoint's. Return the step that it ends at."""
         job = self._job
         loops = self.loops
-        tracked = self.tracked
-        site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
-        loop.place = loop.name or site.place
-        loop.outer = site.outer
-        loop.labels = site.labels
-        resumption = tracked.resumption()
-        if resumption is not None and not loops.calls:
-            lengths = {name: len(loader) for name, loader in tracked.loaders().items()}
-            loops.require_same_epochs(loop, resumption.saved.about.get("batches", {}), lengths)
-            if loop.has_batches:
-                self._check_first_batches(loader)
-        may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
-        if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
-            self._warn(_RUNS_AGAIN)
-
-        saved = loops.begin(loop, site.former_place)
-        kept = tracked.begin_loop(is_finished=loops.is_catching_up)
+        saved, site = self._record(loop, caller, loader)
+        outer = self.outer[-1] if self.outer else None
+        kept = self.tracked.begin_loop(is_finished=loops.is_catching_up)
+        self._latest = loop
+        self._epochs.outer_epoch = None if outer is None else outer.done
         total = loop.total
         if loop.has_batches and (saved or not loops.is_catching_up):
             is_tracked = any(loader is other for other in kept)
-            total = self._epochs.begin(loop, loader, data, not saved, is_tracked)
+            total = self._epochs.begin(loop, outer, loader, data, not saved, is_tracked)
         if loops.is_catching_up:
             return job.step
-        if resumption is not None or not loop.number:
-            self._arrive(loop, site, caller, kept)
+        has_data = loop.has_batches or forgotten.has_loader(kept)
+        self._arrive(loop, site, caller, has_data)
         if loop.has_ended(job.step):
             return job.step
-        follows_a_loop = (loop.number or loop.outer) and (not saved or saved.has_ended(job.step))
-        if follows_a_loop and self.steps.first < 0:
-            tracked.leave_finished_epochs()
+        if self._objects is None:
+            self._watch([caller, *self._outer_callers], kept, has_data)
+        is_later = loop.number or loop.outer or outer is not None
+        if is_later and (not saved or saved.has_ended(job.step)) and self.steps.first < 0:
+            self.tracked.leave_finished_epochs()
         return total
 
-    def _arrive(
-        self, loop: LoopRecord, site: call_site.LoopSite, caller: FrameType, kept: list[Any]
-    ) -> None:
-        """Complete the state at the checkpoint's loop, or at the first loop of a fresh run."""
+    def each_epoch(
+        self, record: LoopRecord, items: Sequence[Any], caller: FrameType
+    ) -> Iterator[Any]:
+        """Yield the unfinished items of `Run.epochs`."""
         job = self._job
-        has_data = loop.has_batches or forgotten.has_loader(kept)
+        with job.errors_of_all_ranks():
+            outer = self._begin_epochs(record, items, caller)
+        try:
+            while outer in self.outer:
+                depth = self.outer.index(outer)
+                resumption = self.tracked.resumption()
+                saved = None if resumption is None else resumption.saved
+                self.tracked.implicit.begin_epoch(depth, saved, self.tracked.ranks)
+                self._epochs.outer_epoch = outer.done
+                yield outer.begin_epoch()
+                with job.errors_of_all_ranks():
+                    self._after_epoch(outer)
+        finally:
+            outer.is_left = True  # after `break`; it may be an error, so nothing is collective here
+
+    def _record(
+        self, loop: LoopRecord, caller: FrameType, loader: Any = None
+    ) -> tuple[LoopRecord | None, call_site.LoopSite]:
+        """Add a loop to those of its epoch, or of the program. Return the checkpoint's record."""
+        job = self._job
+        loops = self.loops
+        self._close_left_loops()
+        loop.first_step = job.step
+        if self.outer:
+            for outer in self.outer:
+                outer.tracked_before_loop = set(outer.tracked_in_epoch)
+            saved = self.outer[-1].begin(loop)
+            loops.is_catching_up = bool(self.outer[-1].ahead)
+            return saved, call_site.LoopSite()
+
+        site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
+        resumption = self.tracked.resumption()
+        if resumption is not None and not loops.calls:
+            lengths = {name: len(loader) for name, loader in self.tracked.loaders().items()}
+            loops.require_same_epochs(loop, resumption.saved.about.get("batches", {}), lengths)
+            if loop.has_batches:
+                self._check_first_batches(loop, loader)
+        if loop.kind == "epochs":  # its site only serves a warning
+            number = sum(place.startswith("epochs ") for place in loops.called)
+            loop.place = loop.name or f"epochs {number + 1}"
+            return loops.begin(loop, ""), site
+
+        loop.place = loop.name or site.place
+        loop.outer = list(site.outer)
+        loop.labels = list(site.labels)
+        may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
+        if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
+            self._warn(_RUNS_AGAIN)
+        return loops.begin(loop, site.former_place), site
+
+    def _begin_epochs(
+        self, record: LoopRecord, items: Sequence[Any], caller: FrameType
+    ) -> EpochLoop:
+        """Record a call of `Run.epochs`, and open it unless it has ended."""
+        job = self._job
+        loops = self.loops
+        saved, site = self._record(record, caller)
+        record.outer = list(site.outer)
+        if saved is not None and saved.outer != record.outer and not record.name:
+            self._warn(_OTHER_ROUND)
+        outer = EpochLoop(record, items)
+        job.comm.on_root(outer.require_same_items)
+        self.tracked.begin_loop(is_finished=loops.is_catching_up)
+        if outer.done >= len(items) and record.end is None:
+            record.end = job.step
+        is_open = record.end is None and not loops.is_catching_up
+        if is_open and outer.ahead:
+            loops.is_catching_up = True
+        else:
+            self.tracked.optional |= outer.names
+        if not loops.is_catching_up:
+            self._arrive(record, site, caller, has_data=True)
+        self.steps.prepare(None, makes_step=False)
+        self._epochs.outer_epoch = max(0, outer.done - 1)
+        if is_open:
+            self.outer.append(outer)
+            self._outer_callers.append(caller)
+            self.steps.is_in_epoch = True
+        return outer
+
+    def _after_epoch(self, outer: EpochLoop) -> None:
+        """End an epoch whose body has ended, with a checkpoint."""
+        self.steps.require_between_steps("epochs")
+        while self.outer[-1] is not outer:
+            self._end_epoch(is_left=True)
+        # A resume between two epochs would not run the code that tracks these names.
+        waits_for_loop = bool(outer.names and outer.loops)
+        has_ended = self._end_epoch(is_left=False)
+        if not self.outer:
+            self.steps.conclude_between_steps(last=True)
+        elif not (has_ended or waits_for_loop):
+            self.steps.conclude_between_steps(last=False)
+        self._job.is_concluded = True
+
+    def _end_epoch(self, is_left: bool) -> bool:
+        """Count the epoch of the innermost `Run.epochs`. Return whether that loop has ended."""
+        outer = self.outer[-1]
+        if outer.loops and (missing := outer.names - outer.tracked_before_loop):
+            self._warn(
+                f"a resume within an epoch needs {name_list(sorted(missing))} before the epoch's "
+                "loops; track that state before run.epochs, or at the start of every epoch"
+            )
+        outer.end_epoch()
+        self.tracked.implicit.end_epoch(len(self.outer) - 1)
+        is_stopped = self.steps.vote_after_epoch(counts_as_step=not outer.has_loops)
+        if self._objects is None:
+            self._watch(self._outer_callers[-1:], self.tracked.begin_loop(False), has_data=True)
+            self._forgotten = None
+        self._warn_of_forgotten_objects()
+        if not (is_left or is_stopped or outer.done == len(outer.items)):
+            return False
+        outer.record.end = self._job.step
+        outer.write_record()
+        self.outer.pop()
+        self._outer_callers.pop()
+        if not self.outer:
+            self.steps.is_in_epoch = False
+            self._objects = None
+            self._epochs.leave_outer_loop()
+        return True
+
+    def _close_left_loops(self) -> None:
+        while any(outer.is_left for outer in self.outer):
+            self._end_epoch(is_left=True)
+
+    def _at_end(self) -> None:
+        """Write the last checkpoint of a `Run.epochs` that was left by `break`."""
+        if not self.outer or self.steps.is_in_step or self.loops.is_catching_up:
+            return
+        while self.outer:
+            self._end_epoch(is_left=True)
+        try:
+            self.steps.conclude_between_steps(last=True)
+        except UsageError as error:  # the code after the loop has changed the tracked state
+            self._job.is_concluded = False
+            self._warn(f"run.epochs was left by break, and then: {error}")
+
+    def _arrive(
+        self, loop: LoopRecord, site: call_site.LoopSite, caller: FrameType, has_data: bool
+    ) -> None:
+        """Complete the state, if this is the checkpoint's loop or the first of a fresh run."""
+        job = self._job
+        is_later = bool(loop.number or self.outer)
+        if is_later and self.tracked.resumption() is None:
+            return
         may_skip_batches = job.has_resumed and not has_data and not loop.has_ended(job.step)
         # A program that skips to its place in an epoch needs that epoch's shuffle again.
         is_epoch = loop.outer and any((loop.total or 1) % n == 0 for n in site.sliced_epochs)
@@ -181,12 +342,27 @@ class LoopProgram:
                 "itself, a resume may draw other numbers; loop over run.batches(loader), or "
                 "shuffle with np.random.default_rng(epoch)"
             )
-        if loop.number:  # drop what the code between finished loops has logged and requested
+        if is_later:  # drop what the code between finished loops has logged and requested
             self.steps.exchange = StepExchange(job.votes)
-        if job.comm.rank == 0 and job.folder:
-            self._forgotten = forgotten.ForgottenState(caller, kept, has_data)
 
-    def _check_first_batches(self, loader: Any) -> None:
+    def _watch(self, callers: Sequence[FrameType], kept: list[Any], has_data: bool) -> None:
+        """Begin to look for state that no checkpoint holds, among the variables of these frames."""
+        self._objects = []
+        if self._job.comm.rank == 0 and self._job.folder:
+            self._objects = [forgotten.ForgottenObjects(frame, kept) for frame in set(callers)]
+            if not self._has_watched:
+                self._forgotten = forgotten.ForgottenState(callers[0], kept, has_data)
+        self._has_watched = True
+
+    def _warn_of_forgotten_objects(self) -> None:
+        for objects in self._objects or ():
+            for warning in objects.warnings(self.tracked.values):
+                self._warn(warning)
+
+    def _folder_key(self) -> tuple[str, int]:
+        return os.path.abspath(self._job.source.location), self._job.comm.rank
+
+    def _check_first_batches(self, loop: LoopRecord, loader: Any) -> None:
         """Let an evaluation, and a branch with another number of samples, begin at epoch 0."""
         job = self._job
         ahead = self.loops.ahead
@@ -195,10 +371,10 @@ class LoopProgram:
             counts = [saved.data.get("samples") for saved in ahead if saved.data]
             if job.folder is None or samples not in counts:
                 ahead.clear()
-        elif not any(saved.has_batches for saved in ahead):
+        elif not any(saved.kind == loop.kind for saved in ahead):
             self._warn(
-                "the checkpoint's steps were not made by run.batches, which therefore makes all "
-                "its epochs; give it only those that are left"
+                f"the checkpoint's steps were not made by run.{loop.kind}, which therefore makes "
+                "all its epochs; give it only those that are left"
             )
 
     def _resume(self, read: Callable[..., Any]) -> Any:
@@ -208,6 +384,7 @@ class LoopProgram:
         if saved is None:
             return None
         records = saved.about.get("loops", [])
+        self._epochs.resume(saved.about.get("plans", {}))
         self.loops.resume(records, job.step, is_branch=bool(job.source.origin))
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
             # Only its summary tells that a run of version 0.3 has ended in order.
@@ -218,16 +395,24 @@ class LoopProgram:
 
     def _about(self) -> dict[str, Any]:
         """Return what a checkpoint says about the program."""
-        records = self.loops.records
-        self._epochs.record_position(records[-1])
-        return {"origin": self._job.origin, "loops": [vars(loop).copy() for loop in records]}
+        self._epochs.record_position(self._latest)
+        for outer in reversed(self.outer):
+            outer.write_record()
+        loops = [vars(loop).copy() for loop in self.loops.records]
+        return {"origin": self._job.origin, "loops": loops, "plans": dict(self._epochs.plans)}
 
     def _after_step(self, made: int, is_last: bool) -> None:
         """Note the end of a loop. After its first steps, find faults now and not minutes later."""
         job = self._job
-        loop = self.loops.records[-1]
+        loop = self._latest
         if is_last and not loop.has_ended(job.step):
             loop.end = job.step
+        self._warn_of_forgotten_objects()
+        if is_last and self.outer:
+            self._epochs.record_position(loop)
+            self.tracked.implicit.end_loop(self.tracked.ranks)
+        elif is_last:
+            self._objects = None
         if made > 2:
             return
         self.tracked.after_early_step(job.step - self.steps.first, is_saved=job.saver is not None)
@@ -262,7 +447,13 @@ class LoopProgram:
             )
             return
         loop = self.loops.records[-1]
-        is_stopped = loop.end and not (loop.has_batches and self._epochs.is_complete(loop))
+        is_stopped = loop.end and not self._is_complete(loop)
+        if self.steps.first < 0 and self._folder_key() in _finished_folders and not job.origin:
+            self._warn(
+                f"no step was made: an earlier Run of this program has finished in "
+                f"{job.source.run_dir}, and this one has got its state; give each fold or trial a "
+                "folder of its own, or loop over run.epochs(folds) in one Run"
+            )
         if self.steps.first < 0 and (is_stopped or job.source.origin):
             self._warn(
                 f"no step was made: the last loop has ended after step {job.step:,}; give it more "
@@ -271,6 +462,11 @@ class LoopProgram:
         if is_stopped and not loop.has_batches and job.saver and job.comm.rank == 0:
             with contextlib.suppress(FileNotFoundError):  # a branch that has made no step
                 job.saver.retention.amend(naming.name_of(job.step), _reopen_last_loop)
+
+    def _is_complete(self, loop: LoopRecord) -> bool:
+        if loop.kind == "epochs":
+            return (loop.data or {})["done"] >= loop.epochs
+        return loop.has_batches and self._epochs.is_complete(loop)
 
 
 def _reopen_last_loop(meta: dict[str, Any]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,7 @@ from hpcai.core.arguments import integer, require
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor import Sink
-from hpcai.run import call_site, exchange
+from hpcai.run import call_site, epoch_loop, exchange
 from hpcai.run.epochs import Epochs
 from hpcai.run.job import Job
 from hpcai.run.loops import LoopRecord
@@ -29,7 +29,7 @@ class Run:
     """Gives your own training loop checkpoints, preemption and metrics.
 
     The checkpoints resume on any number of ranks. A `Run` is a context manager. All ranks enter it,
-    and make the same calls of `track`, `batches`, `steps` and `repeat`.
+    and make the same calls of `track`, `epochs`, `batches`, `steps` and `repeat`.
 
     Args:
         run_dir: the folder of checkpoints, metrics.jsonl, events.jsonl and summary.json; one run at
@@ -136,7 +136,7 @@ class Run:
 
     @property
     def epoch(self) -> int:
-        """In a loop over `batches`, the epoch of the batch, from 0."""
+        """The index of the present item of `epochs`, or the epoch of `batches(..., epochs=N)`."""
         return self._epochs.epoch
 
     @property
@@ -219,6 +219,33 @@ class Run:
         check = self._program.require_positions(self._program.tracked.loader_positions())
         return itertools.chain(check, self._steps.until(total, total))
 
+    def epochs(self, epochs: int | Iterable[Any], *, name: str | None = None) -> Iterable[Any]:
+        """Yield the epochs that are not finished, or such items of a list. Collective.
+
+        Each epoch ends with a checkpoint, so the code after its loop runs once. A resume within an
+        epoch runs the code before that loop again, with the same random numbers. If the body has no
+        loop of the run, each epoch counts as a step.
+
+        Args:
+            epochs: their number; or items, such as folds or files, in the same order in each start.
+                `epoch` is the index of the item.
+            name: as for `batches`.
+        Raises: as `steps`.
+        """
+        with self._calling("epochs"):
+            items = self.comm.on_all(lambda: epoch_loop.items_of(epochs))
+            self._job.require_same_call(f"epochs({len(items)})", name=name)
+            _require_name(name)
+        caller = sys._getframe(1)
+
+        def begin() -> Iterator[Any]:
+            with self._calling("epochs"):
+                self._steps.require_between_steps("epochs")
+            record = epoch_loop.new_record(items, name or None)
+            return self._program.each_epoch(record, items, caller)
+
+        return epoch_loop.EpochItems(begin, len(items))
+
     def batches(
         self,
         loader: Any,
@@ -232,6 +259,7 @@ class Run:
 
         It is `steps` for data in epochs: checkpoints hold the position, so that each sample comes
         once an epoch, on any number of ranks. `epoch` and `ends_epoch` tell where the batch is.
+        Within `epochs` the result has a `len`, which counts the finished batches too.
 
         Args:
             loader: a DataLoader of PyTorch, or an `hpcai.data.loader`. The ranks divide each batch
@@ -244,10 +272,11 @@ class Run:
             name: by which a resume finds this loop in the checkpoint, however the program changes.
         Raises: as `steps`; DataError if the data have changed within an epoch.
         """
-        if epochs is None and steps is None:
-            epochs = 1
+        limit = 1 if epochs is None and steps is None else epochs
         with self._calling("batches"):
-            total = self._begin("batches", steps, epochs, name, loader, data)
+            total = self._begin("batches", steps, limit, name, loader, data)
+        if epochs is not None:
+            self._epochs.outer_epoch = None
         return self._epochs.batches(self._steps, total)
 
     def evaluate(
@@ -326,8 +355,9 @@ class Run:
     def request_stop(self) -> None:
         """End this loop after this step, with a checkpoint. Any rank may call it.
 
-        A restart skips the loop. But if it is a loop of `steps` or `repeat`, and the `with` block
-        or `sys.exit` then ends the run before another loop, a new start continues it.
+        After the loops of an epoch, it ends `epochs`. A restart skips the loop. But if it is a loop
+        of `steps` or `repeat`, and the `with` block or `sys.exit` then ends the run before another
+        loop, a new start continues it.
         """
         self._steps.exchange.request(exchange.STOP)
 
@@ -345,15 +375,9 @@ class Run:
         self._job.require_same_call(f"{call}({total})", epochs=epochs, name=name)
         limits = {"steps" if has_batches else "total": total, "epochs": epochs}
         require(**{key: (limit, integer()) for key, limit in limits.items() if limit is not None})
-        if not isinstance(name, str | None):
-            raise UsageError(f"name: expected a string, got {short_repr(name)}")
-        if self._steps.is_in_step:
-            raise UsageError(
-                f"{call} expected the steps before to have ended, got a call within a step, or "
-                f"after a break from step {self.step:,}; run.request_stop() ends a loop early, and "
-                "run.evaluate validates within a step"
-            )
-        last_end = self._program.loops.last_end()
+        _require_name(name)
+        self._steps.require_between_steps(call)
+        last_end = self._program.last_end()
         if not has_batches and total is not None and total <= last_end:
             raise UsageError(
                 f"{call} expected the steps of the whole run, more than the {last_end:,} of the "
@@ -361,8 +385,13 @@ class Run:
                 "epochs)"
             )
         total, epochs = (None if limit is None else int(limit) for limit in (total, epochs))
-        loop = LoopRecord(has_batches, total, epochs, name or None, first_step=self.step)
+        loop = LoopRecord(has_batches, total, epochs, name or None)
         return self._program.begin(loop, sys._getframe(2), *feeding)
+
+
+def _require_name(name: Any) -> None:
+    if not isinstance(name, str | None):
+        raise UsageError(f"name: expected a string, got {short_repr(name)}")
 
 
 def _not_open_error(call: str) -> UsageError:

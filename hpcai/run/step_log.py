@@ -32,13 +32,17 @@ class StepLog:
         self._next_show_time = 0.0
         self._steps = 0
         self._steps_s = 0.0
+        self._held: dict[str, Any] = {}
 
     def start_clock(self) -> None:
         """Count the next step's time from now, and not from the end of the step before."""
         self._step_start_time = perf_counter()
 
-    def end_step(self, step: int, means: dict[str, float]) -> None:
-        """Report step number `step`, counted from 1, with the means of its logged values."""
+    def end_step(self, step: int, means: dict[str, float], holds: bool) -> None:
+        """Report step number `step`, counted from 1, with the means of its logged values.
+
+        With `holds`, its line of metrics waits for `release`.
+        """
         now = perf_counter()
         step_s = now - self._step_start_time
         self._step_start_time = now
@@ -47,10 +51,26 @@ class StepLog:
         self.latest.update(means)
         events = self._events
         step_ms = step_s // 1e-6 / 1e3  # truncated to whole microseconds
-        events.step({"step": step, **means, "step_ms": step_ms})
+        line = {"step": step, **means, "step_ms": step_ms}
+        if holds:
+            self._held = line
+        else:
+            events.step(line)
         if now >= self._next_show_time and events.line is not None:
             events.line.show(step, self.latest, self._steps_per_s)
             self._next_show_time = now + REDRAW_S
+
+    def add(self, means: dict[str, float]) -> None:
+        """Add values that were logged after the last step to its line, if that is still held."""
+        self.latest.update(means)
+        if self._held:
+            self._held.update(means)
+
+    def release(self) -> None:
+        """Report the line that is held, if there is one."""
+        if self._held:
+            self._events.step(self._held)
+        self._held = {}
 
     def summary(self, step: int, comm: Communicator, earlier: dict[str, Any]) -> dict[str, Any]:
         """Return the content of summary.json.

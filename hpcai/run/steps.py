@@ -30,18 +30,29 @@ class Steps:
         after_step: is called before a step's checkpoint, with the number of steps that the loop has
             made in this start, and whether it ends. Only a loop's first two steps and its last are
             sure to call it.
+        at_end: is called after the body of `ending`, once all ranks are there.
 
     Attributes:
         exchange: takes the requests and the logged values of a step.
         first: the first step of this start; -1 before it.
+        is_in_epoch: whether loops lie within `Run.epochs`. The checkpoint of their last step then
+            waits for the end of the epoch or for the next loop, and so includes the code between.
     """
 
-    def __init__(self, job: Job, after_step: Callable[[int, bool], None] = lambda *_: None):
+    def __init__(
+        self,
+        job: Job,
+        after_step: Callable[[int, bool], None] = lambda *_: None,
+        at_end: Callable[[], None] = lambda: None,
+    ):
         self.job = job
         self.exchange = StepExchange(job.votes)
         self.first = -1
         self.is_in_step = False
+        self.is_in_epoch = False
         self._after_step = after_step
+        self._at_end = at_end
+        self._owes_checkpoint = False
         self._log = StepLog(job.events)
         self._has_begun = False
         self._outcome: StepOutcome | None = None
@@ -58,7 +69,8 @@ class Steps:
             with self._open_loop:
                 yield self
         except SystemExit as error:
-            if not error.code and self.is_in_step and self.job.saver is not None:
+            is_unsaved = self.is_in_step or self.job.step > self.job.saved_step
+            if not error.code and is_unsaved and self.job.saver is not None:
                 self._warn_of_unsaved_steps()
             raise
         with self.job.errors_of_all_ranks():
@@ -75,8 +87,14 @@ class Steps:
         self._first_of_loop = job.step
         self._outcome = self._recovery = None
         job.is_concluded = False
+        self.prepare(expected, makes_step=job.step < self._total)
+        return self._open_loop.enter_context(contextlib.closing(self._remaining()))
+
+    def prepare(self, expected: int | None, makes_step: bool) -> None:
+        """Open the outputs, and before this start's first step try a checkpoint. Collective."""
+        job = self.job
         job.new_line = partial(ProgressLine, expected, 0, unit="steps")
-        makes_first_step = self.first < 0 and job.step < self._total
+        makes_first_step = self.first < 0 and makes_step
         with job.errors_of_all_ranks():
             if makes_first_step:
                 job.prepare_checkpoints(1)
@@ -89,7 +107,43 @@ class Steps:
                 self.first = job.step
                 job.leave_branch()
                 self._schedule_checkpoint()
-        return self._open_loop.enter_context(contextlib.closing(self._remaining()))
+
+    def require_between_steps(self, call: str) -> None:
+        """Raise UsageError if a step is under way, or was left."""
+        if self.is_in_step:
+            raise UsageError(
+                f"{call} expected the steps before to have ended, got a call within a step, or "
+                f"after a break from step {self.job.step:,}; run.request_stop() ends a loop early, "
+                "and run.evaluate validates within a step"
+            )
+
+    def vote_after_epoch(self, counts_as_step: bool) -> bool:
+        """Sum what was logged, requested and signaled since the last step. Collective.
+
+        Returns: whether a rank has requested a stop.
+        """
+        job = self.job
+        if counts_as_step:
+            self.prepare(None, makes_step=True)
+        with job.voting():
+            job.summed_votes, means = self.exchange.sum(job.comm)
+        if counts_as_step:
+            job.step += 1
+            self._log.release()
+            self._log.end_step(job.step, {}, holds=True)
+        self._log.add(means)
+        job.process_votes()
+        self._owes_checkpoint = True
+        return bool(job.summed_votes[STOP])
+
+    def conclude_between_steps(self, last: bool) -> None:
+        """Write the checkpoint that is owed, and leave if a signal has asked for it. Collective."""
+        self._log.release()
+        self.job.conclude_step(checkpoint=last or self._owes_checkpoint, last=last)
+        if self._owes_checkpoint:
+            self._schedule_checkpoint()
+        self._owes_checkpoint = False
+        self._log.start_clock()
 
     def repeat(self, step: StepFunction, total: int | None, elastic: bool | None) -> None:
         """Make a loop as `Run.repeat`."""
@@ -130,9 +184,10 @@ class Steps:
         with job.voting(), job.errors_of_all_ranks():
             if self._outcome is not None:  # a failure may have interrupted the work after a step
                 self._conclude_step()
+            elif self.is_in_epoch and job.step >= self._total:
+                job.is_concluded = True
             else:  # a signal may have come in the last step of the loop before
-                is_empty = job.step >= self._total
-                job.conclude_step(checkpoint=is_empty, last=is_empty)
+                self.conclude_between_steps(last=job.step >= self._total)
             self._log.start_clock()
             due_step = 0.0
             while not job.is_concluded:
@@ -151,17 +206,24 @@ class Steps:
         self.is_in_step = False
         job.summed_votes, means = outcome
         job.step += 1
-        self._log.end_step(job.step, means)
+        self._log.end_step(job.step, means, holds=self.is_in_epoch and self._is_last())
+
+    def _is_last(self) -> bool:
+        return self.job.step >= self._total or bool(self.job.summed_votes[STOP])
 
     def _conclude_step(self) -> float:
         """Process votes and checkpoints. Return the next step that needs this without a vote."""
         job = self.job
         made = job.step - self._first_of_loop
         interval = job.settings.checkpoint_steps or math.inf
-        is_last = job.step >= self._total or bool(job.summed_votes[STOP])
+        is_last = self._is_last()
         is_due = bool(job.summed_votes[CHECKPOINT]) or job.step % interval == 0
         self._after_step(made, is_last)
         job.process_votes()
+        if is_last and self.is_in_epoch:
+            job.is_concluded = True
+            self._owes_checkpoint = is_due
+            return 0
         job.conclude_step(is_due, is_last)
         if is_due or is_last:
             self._schedule_checkpoint()
@@ -216,8 +278,10 @@ class Steps:
             comm.limit_waits(timeout_s)
         if not self._has_begun:
             return
+        self._at_end()
         _, final_means = self.exchange.sum(comm)
-        self._log.latest.update(final_means)
+        self._log.add(final_means)
+        self._log.release()
         if job.saver is not None and not job.is_concluded:
             job.saver.close()
             job.report_checkpoint()

@@ -186,7 +186,9 @@ def program_warnings(command: Sequence[str], ranks: int) -> list[str]:
     if "import" not in text or "hpcai.torch" in text:
         return []
     advice = f"write -- hpcai torch {f'-m {module}' if module else script}"
-    has_framework = re.search(r"(import|from) +(accelerate|transformers|(pytorch_)?lightning)", text)
+    has_framework = re.search(
+        r"(import|from) +(accelerate|transformers|(pytorch_)?lightning)", text
+    )
     found = []
     if ranks > 1 and (has_framework or not re.search("hpcai|mpi4py|horovod", text)):
         found.append(
@@ -196,7 +198,8 @@ def program_warnings(command: Sequence[str], ranks: int) -> list[str]:
     if not re.search("hpcai|USR1", text):
         found.append(
             f"warning: {script} names neither hpcai nor USR1; unless it answers that signal, it "
-            f"is not requeued at the time limit. Use hpcai.Run, or for Lightning and Trainer {advice}"
+            f"is not requeued at the time limit. Use hpcai.Run, or for Lightning and Trainer "
+            f"{advice}"
         )
     return found
 

@@ -116,7 +116,8 @@ def _save(trainer: Any) -> None:
     # Under Slurm, a `fit` without a ckpt_path takes the newest hpc_ckpt_N.ckpt of the root folder.
     # So would an earlier `fit` with the same folder, whose checkpoint this is not.
     root = str(trainer.default_root_dir)
-    may_expect_link = not keepers or getattr(trainer.strategy.cluster_environment, "auto_requeue", 0)
+    environment = trainer._accelerator_connector.cluster_environment
+    may_expect_link = not keepers or getattr(environment, "auto_requeue", False)
     if may_expect_link and root not in _finished_folders:
         link = trainer._checkpoint_connector.hpc_save_path(root)
         if "://" in link or "://" in path:

@@ -6,6 +6,7 @@ import itertools
 import multiprocessing
 import random
 import re
+import types
 
 import numpy as np
 import pytest
@@ -437,3 +438,149 @@ def test_data_stay_shared_or_own_within_a_run(tmp_path):
     start(tmp_path, functools.partial(body, whose="own"), leave_at=0)
     with pytest.raises(hpcai.errors.CheckpointError, match="with data='own'"):
         start(tmp_path, functools.partial(body, whose="shared"))
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("kind", LOADERS)
+def test_epochs_have_the_batches_of_one_flat_loop_wherever_they_resume(comm, mpi_tmp_path, kind):
+    def train(folder, is_flat, leave_at=None):
+        torch.manual_seed(0)
+        loader = LOADERS[kind](comm)
+        with contextlib.suppress(Preempted), hpcai.Run(folder, comm, quiet=True) as run:
+            seen = run.track(seen=hpcai.per_rank([]))
+            for _ in [0] if is_flat else run.epochs(3):
+                batches = run.batches(loader, 3 if is_flat else None)
+                for batch in batches:
+                    seen.append([run.epoch, batch.tolist()])
+                    assert is_flat or run.ends_epoch == (run.batch_index + 1 == len(batches))
+                    run.votes[signals.LEAVE] = run.step == leave_at
+        signals._unanswered.clear()
+        return seen
+
+    expected = train(None, is_flat=True)
+    steps = len(expected) // 3
+    for leave_at in (0, steps - 1, steps + 1, None):
+        seen = train(mpi_tmp_path, is_flat=False, leave_at=leave_at)
+    assert seen == expected
+
+
+def nested(run, loader):
+    return (batch for _ in run.epochs(3) for batch in run.batches(loader))
+
+
+def with_plain_epochs(run, loader):
+    for _epoch in range(3):
+        yield from run.batches(loader)
+
+
+@pytest.mark.parametrize("loop", [lambda run, x: run.batches(x, 3), nested, with_plain_epochs])
+@pytest.mark.parametrize("leave_at", [1, 3])
+@pytest.mark.parametrize(
+    "ranks, batch_size, advice",
+    [(2, 4, "batch_size=2"), (2, 2, ""), (1, 2, "batch_size=4"), (3, 4, "resume on 1 rank")],
+)
+def test_another_global_batch_gets_a_warning(
+    tmp_path, capsys, loop, leave_at, ranks, batch_size, advice
+):
+    def body(run, make, batch_size):
+        sampler = data.DistributedSampler(range(16), run.comm.size, run.comm.rank)
+        for _ in loop(run, data.DataLoader(range(16), batch_size, sampler=sampler)):
+            make(0)
+
+    start(tmp_path, functools.partial(body, batch_size=4), leave_at=leave_at)
+    start(tmp_path, functools.partial(body, batch_size=batch_size), ranks)
+    said = [line for line in capsys.readouterr().err.splitlines() if "global batch of 4" in line]
+    assert [line.endswith(advice) for line in said] == [True] * bool(advice)
+
+
+class Noisy(data.Dataset):
+    def __init__(self, seed):
+        self.fields = np.random.default_rng(seed).random((12, 2))
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, index):
+        return self.fields[index] + flip()
+
+
+@pytest.mark.parametrize("is_own, count", [(True, 24), (False, 12)])
+def test_noisy_samples_are_divided_only_if_their_arrays_are_equal(is_own, count):
+    def body(run, make):
+        for x in run.batches(data.DataLoader(Noisy(is_own * run.comm.rank), 4)):
+            make(run.comm.allreduce(len(x)))
+
+    assert sum(start(None, body, 2)) == count
+
+
+@pytest.mark.parametrize("first, count", [("own", 24), ("shared", 12)])
+def test_whose_the_data_are_is_not_guessed_again(tmp_path, first, count):
+    def body(run, make, whose):
+        seed = run.comm.rank * (first == "shared")  # a guess would say the opposite
+        for x in run.batches(data.DataLoader(Noisy(seed), 4), data=whose):
+            make(run.comm.allreduce(len(x)))
+
+    start(tmp_path, functools.partial(body, whose=first), 2, leave_at=0)
+    assert sum(start(tmp_path, functools.partial(body, whose=None), 2)) == count
+
+
+def generator(seed):
+    return torch.Generator().manual_seed(seed)
+
+
+@pytest.mark.parametrize(
+    "sampler",
+    [
+        lambda seed: data.DistributedSampler(SAMPLES, 1, 0, seed=seed),
+        lambda seed: data.RandomSampler(SAMPLES, generator=generator(seed)),
+        lambda seed: data.SubsetRandomSampler(SAMPLES, generator(seed)),
+        lambda seed: data.WeightedRandomSampler([1] * 14, 14, generator=generator(seed)),
+    ],
+)
+def test_a_samplers_seed_decides_the_order(sampler):
+    def order(seed, global_seed):
+        torch.manual_seed(global_seed)
+        loader = data.DataLoader(SAMPLES, 14, sampler=sampler(seed))
+        return start(None, lambda run, make: [make(x.tolist()) for x in run.batches(loader)])
+
+    assert order(1, 1) == order(1, 2) != order(2, 1)
+
+
+@pytest.mark.parametrize("drops, sizes", [(True, [6, 6]), (False, [6, 8])])
+def test_a_distributed_samplers_drop_last_is_obeyed_and_nothing_is_padded(drops, sizes):
+    def body(run, make):
+        sampler = data.DistributedSampler(SAMPLES, 3, run.comm.rank, drop_last=drops)
+        for x in run.batches(data.DataLoader(SAMPLES, 2, sampler=sampler)):
+            make(run.comm.allreduce(len(x)))
+
+    assert start(None, body, 3) == sizes
+
+
+@pytest.mark.parametrize("argument", [{"in_order": False}, {"drop_last": True}])
+def test_arguments_that_are_not_obeyed_are_named(capsys, argument):
+    start(None, lambda run, make: list(run.batches(data.DataLoader(SAMPLES, 20, **argument))))
+    ((name, value),) = argument.items()
+    assert f"{name}={value} is ignored" in capsys.readouterr().err
+
+
+def test_forgotten_optimizers_and_averages_are_named(tmp_path, capsys):
+    def body(run, make):
+        self = types.SimpleNamespace(average=torch.nn.Linear(1, 1))
+        model, teacher = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+        wrapper = torch.nn.Sequential(model)
+        adam = torch.optim.Adam([model.weight])
+        sgd = torch.optim.SGD([model.bias], 0.1)
+        ema = {"bias": torch.zeros(1)}
+        run.track(model=model)
+        for epoch in run.epochs(3):
+            for x in run.batches([torch.ones(1)]):
+                (wrapper(x) - teacher(x)).backward()
+                adam.step()
+                sgd.step()
+                ema["bias"] = ema["bias"] + model.bias.detach()
+            if epoch == 2:
+                self.average.bias.data.lerp_(model.bias.data, 0.5)
+
+    start(tmp_path, body)
+    named = re.findall(r"no checkpoint holds (\S+),", capsys.readouterr().err)
+    assert sorted(named) == ["adam", "ema", "self.average"]

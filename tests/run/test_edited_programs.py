@@ -6,6 +6,7 @@ import textwrap
 
 import pytest
 
+from hpcai.run import call_site
 from tests.support.run.loops import start
 
 LOOPS = (
@@ -25,8 +26,17 @@ ROUNDS = (
     "    if not run.is_catching_up and epoch + 1 == {rounds}:\n        break",
 )
 
+EPOCHS = (
+    "for epoch in run.@({rounds}):\n{loop}",
+    "for epoch in run.@([0, 1, 2, 3][:{rounds}]):\n{loop}",
+    "for epoch in run.@(5):\n{loop}\n    if epoch + 1 == {rounds}:\n        break",
+    "for epoch in run.@(5):\n{loop}\n    if epoch + 1 == {rounds}:\n        run.request_stop()",
+    "for _ in run.@(1):\n  for epoch in run.@({rounds}):\n{loop}",
+)
+"""Rounds that need no look at the program. @ stands for a word that `edited` must not rename."""
 
-def random_program(rng):
+
+def random_program(rng, kinds):
     """Return the text of a program of phases, and the phase and the epoch of each of its steps."""
     text = ""
     steps = []
@@ -37,7 +47,7 @@ def random_program(rng):
             loop += "\n    if run.step % 2:\n        run.request_stop()"
         rounds = rng.randint(1, 3)
         loop = textwrap.indent(loop, "    ")
-        text += rng.choice(ROUNDS).format(rounds=rounds, first=len(steps), loop=loop) + "\n"
+        text += rng.choice(kinds).format(rounds=rounds, first=len(steps), loop=loop) + "\n"
         steps += [(phase, step // 2) for step in range(2 * rounds)]
     return text, steps
 
@@ -47,15 +57,20 @@ def edited(text, rng):
     lines = [rng.choice(["", "", "\n", "# so\n"]) + line.replace("#", "epochs") for line in lines]
     if "(run.step -" not in text:  # a program that calls all its loops may also get new code
         lines += ["len([])"] * rng.randrange(3)
-    return "def body(run, make):\n" + textwrap.indent("\n".join(lines), "    ")
+    text = "\n".join(lines).replace("@", "epochs")
+    return "def body(run, make):\n" + textwrap.indent(text, "    ")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(400))
-@pytest.mark.long_except(*map(str, range(30)))
-def test_an_edited_program_ends_as_undisturbed(tmp_path, seed):
+@pytest.mark.parametrize("seed", range(600))
+@pytest.mark.long_except(*map(str, range(45)))
+def test_an_edited_program_ends_as_undisturbed(tmp_path, monkeypatch, seed):
+    """A third of the programs have only run.epochs, and resume although their frames tell nothing."""
     rng = random.Random(seed)
-    text, expected = random_program(rng)
+    kinds = (ROUNDS, ROUNDS + EPOCHS, EPOCHS)[seed % 3]
+    if kinds is EPOCHS:
+        monkeypatch.setattr(call_site, "of_loop", lambda *_: call_site.LoopSite())
+    text, expected = random_program(rng, kinds)
     preemptions = [step for step in range(len(expected) - 1) if rng.random() < 0.5]
     for step in (*preemptions, None):
         script = tmp_path / f"train_{step}.py"

@@ -1,8 +1,10 @@
 """A resumed program passes the loops that have ended, and continues the one of its checkpoint."""
 
+import functools
 import itertools
 import random
 import weakref
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -601,3 +603,87 @@ def test_a_loader_that_the_ranks_share_is_refused_as_their_own(tmp_path):
 
     with pytest.raises(UsageError, match="leave data= out"):
         start(None, body, 2)
+
+
+OWN_COUNTER = """
+def body(run, make):
+    counter = run.track(counter=[0])
+
+    def train(epoch):
+        for _ in run.batches([0, 1]):
+            make(epoch)
+        if not run.is_catching_up:
+            counter[0] = epoch + 1
+
+    self = train
+    {loop}
+"""
+
+
+def with_own_counter(loop):
+    """Return a body that has no source file."""
+    variables = {}
+    exec(OWN_COUNTER.format(loop=loop), variables)
+    return variables["body"]
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for epoch in range(counter[0], 3): train(epoch)",
+        "[train(epoch) for epoch in range(counter[0], 3)]",
+        "for epoch, _ in zip(range(counter[0], 3), 'abc'):\n"
+        "        try: 1 / 0\n"
+        "        except ZeroDivisionError: train(epoch)\n"
+        "        len([])",
+    ],
+)
+def test_a_for_tells_its_rounds_however_it_is_written(tmp_path, capsys, loop):
+    start(tmp_path, with_own_counter(loop), leave_at=2)
+    assert start(tmp_path, with_own_counter(loop)) == [0, 0, 1, 1, 2, 2]
+    assert "cannot tell" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        "for self.epoch in range(counter[0], 3): train(self.epoch)",
+        "while counter[0] < 3 and (epoch := counter[0]) < 3: train(epoch)",
+        "for rate in [0.0, 1.0, 2.0][counter[0] :]: train(int(rate))",
+    ],
+)
+def test_rounds_that_look_alike_get_a_warning_in_both_starts(tmp_path, capsys, loop):
+    for step in (2, 3):
+        start(tmp_path, with_own_counter(loop), leave_at=step)
+        warning = capsys.readouterr().err
+        assert "run.epochs(N)" in warning
+        assert "cannot tell the rounds" in warning
+
+
+@pytest.mark.parametrize("kind", [str, Path])
+@pytest.mark.parametrize("pattern", ["{root}/{name}.npy", "{root}/{name}/data.npy"])
+@pytest.mark.parametrize("step", [2, 3])
+def test_paths_tell_rounds_apart_also_in_a_moved_folder(tmp_path, kind, pattern, step):
+    def body(run, make, root):
+        done = run.track(done=[])
+        paths = {kind(pattern.format(root=root, name=name)): name for name in "abc"}
+        for path in paths:
+            if paths[path] in done:
+                continue
+            for _ in run.batches([0, 1]):
+                make(paths[path])
+            if not run.is_catching_up:
+                done.append(paths[path])
+
+    start(tmp_path, functools.partial(body, root="/old"), leave_at=step)
+    assert start(tmp_path, functools.partial(body, root="new/place")) == list("aabbcc")
+
+
+def test_a_loop_over_one_folder_resumes_when_that_is_renamed(tmp_path):
+    def body(run, make, roots):
+        for _root in roots:
+            for batch in run.batches([0, 1, 2]):
+                make(batch)
+
+    start(tmp_path, functools.partial(body, roots=["/scratch/job1"]), leave_at=0)
+    assert start(tmp_path, functools.partial(body, roots=["/scratch/job2"])) == [0, 1, 2]

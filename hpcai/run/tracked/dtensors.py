@@ -133,6 +133,14 @@ def templates(tree: StateNode, name: str) -> dict[str, Any]:
     return found
 
 
+def most_like(path: str, shape: tuple[int, ...], tensors: Mapping[str, Any]) -> Any:
+    """Return the DTensor of this shape that has the same key, else the first; None if none has."""
+    fitting = [other for other, tensor in tensors.items() if tensor.shape == shape]
+    key = bare_path(path).rpartition("[")[2]
+    named = [other for other in fitting if bare_path(other).endswith(f"[{key}")]
+    return tensors[(named or fitting)[0]] if fitting else None
+
+
 def placed(saved: StateNode, name: str, likes: Mapping[str, Any], source: SavedState) -> StateNode:
     """Return a saved tree with its arrays distributed as the program's are. Collective.
 

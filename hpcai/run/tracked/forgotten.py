@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import inspect
+import itertools
 import linecache
-from collections.abc import Container, Iterable, Sequence
+import re
+from collections.abc import Container, Iterable, Iterator, Sequence
 from types import FrameType, GeneratorType
 from typing import Any
 
+from hpcai.errors import UsageError
 from hpcai.run.call_site import variables_of
-from hpcai.run.tracked import arrays, generators
+from hpcai.run.tracked import arrays, generators, kinds, unsaved
 from hpcai.run.tracked.implicit import digest_of
+from hpcai.run.tracked.tree import digest_of_text
 
 TRACK_IT = "give it to run.track"
 LOOP_OVER_IT = "loop over run.batches({name})"
+
+COMPARED_ELEMENTS = 64
+
+_LOST = "no checkpoint holds {name}, so a resume starts it again; {advice}"
+_STATE_NAME = re.compile(r"(^|[._])(ema|shadow|opt_state|optimizer_state)(_|$)")
+"""Usual names of averages and optimizers that are plain containers of arrays."""
 
 _SCHEDULER = ("torch.optim.lr_scheduler", "LRScheduler")
 _DATA_LOADER = ("torch.utils.data", "DataLoader")
@@ -54,9 +65,80 @@ class ForgottenState:
             if name not in tracked and type(value) in (int, float) and value:
                 self._advice[name] = "count by run.step, and keep sums in a tracked dict"
         return [
-            f"no checkpoint holds {name}, so a resume starts it again; {advice.format(name=name)}"
+            _LOST.format(name=name, advice=advice.format(name=name))
             for name, advice in self._advice.items()
         ]
+
+
+class ForgottenObjects:
+    """Watches the optimizers, models and averages among a function's variables that are not kept.
+
+    They may change only after many steps, as an average of weights does.
+    """
+
+    def __init__(self, caller: FrameType, kept: Sequence[Any]):
+        self._caller = caller
+        tensors = (x for value in filter(kinds.is_module, kept) for x in _arrays_in(value))
+        groups = (value.param_groups for value in filter(kinds.is_optimizer, kept))
+        self._kept = set(map(_identity, [*kept, *tensors, *groups]))
+        self._digests = self._present_digests()
+
+    def warnings(self, tracked: Container[str]) -> list[str]:
+        """Return a line for each that has changed."""
+        present = self._present_digests() if self._digests else {}
+        return [
+            _LOST.format(name=name, advice=TRACK_IT)
+            for name, digest in self._digests.items()
+            if present.get(name, digest) != digest and name not in tracked
+        ]
+
+    def _present_digests(self) -> dict[str, str]:
+        variables = variables_of(self._caller)
+        for name, value in getattr(variables.get("self"), "__dict__", {}).items():
+            variables[f"self.{name}"] = value
+        return {
+            name: self._digest(value)
+            for name, value in variables.items()
+            if hasattr(type(value), "state_dict") or _STATE_NAME.search(name)
+            if _identity(value.param_groups if kinds.is_optimizer(value) else value)
+            not in self._kept
+        }
+
+    def _digest(self, value: Any) -> str:
+        """Return a digest of the first elements of a value's arrays that are not kept."""
+        found = []
+        if kinds.is_optimizer(value):
+            found = [repr(group.get("lr")) for group in value.param_groups]
+            value = value.state
+        elif hasattr(type(value), "state_dict") and not kinds.is_module(value):
+            value = getattr(value, "__dict__", None)
+        own = (x for x in _arrays_in(value) if _identity(x) not in self._kept)
+        for x in itertools.islice(own, unsaved.MAX_VALUES):
+            with contextlib.suppress(UsageError, RuntimeError, ValueError):  # it has no values yet
+                corner = getattr(x, "_local_tensor", x).reshape(-1)[:COMPARED_ELEMENTS]
+                found.append(arrays.host(corner).tobytes().hex())
+        return digest_of_text(" ".join(found))
+
+
+def _arrays_in(value: Any, depth: int = 4) -> Iterator[Any]:
+    """Yield the arrays of a module or a container. A `state_dict` might be collective."""
+    cls: type = type(value)
+    if kinds.is_module(value):
+        yield from itertools.chain(value.parameters(), value.buffers())
+    elif arrays.library_of(cls):
+        yield value
+    elif isinstance(value, (dict, list, tuple)) and depth:
+        members = value.values() if isinstance(value, dict) else value
+        for member in itertools.islice(members, unsaved.MAX_VALUES):
+            yield from _arrays_in(member, depth - 1)
+
+
+def _identity(value: Any) -> int:
+    """Return the address of an object; of a tensor, that of its memory, which aliases share."""
+    if arrays.is_subclass(type(value), "torch", "Tensor"):
+        with contextlib.suppress(RuntimeError, ValueError):
+            return value.data_ptr() or id(value)
+    return id(value)
 
 
 def has_loader(kept: Iterable[Any]) -> bool:

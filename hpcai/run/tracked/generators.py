@@ -107,7 +107,7 @@ def keep(generators: Iterable[Any]) -> Callable[[], None]:
     return put_back
 
 
-def mixed(*numbers: int) -> int:
+def mixed(*numbers: int | str) -> int:
     """Return a seed of 52 bits that depends on all these numbers."""
     return int(checksum(" ".join(map(str, numbers)).encode())[:13], 16)
 

@@ -42,6 +42,7 @@ class ImplicitState:
         self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
         self.streams = _NOTHING  # the generators in the latest checkpoint
         self._streams_before = _NOTHING  # and at the end of the loop before this one
+        self._epoch_starts: list[StateNode] = []  # and at the start of each open epoch
         self._tracked_ids: set[int] = set()  # generators that the program tracks itself
         self._first_flags: dict[str, bool] = {}
         self._changed_flags: set[str] = set()
@@ -84,12 +85,9 @@ class ImplicitState:
 
     def tree(self, ranks: StateRanks) -> StateNode | None:
         """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""
-        present = self._generators()
-        used = {name for name in present if digest_of(present[name]) != self._seeds.get(name)}
-        used = ranks.comm.allreduce_object(used, operator.or_)
         tensors = self._tensors() if self.accumulates else {}
         state = {
-            "generators": {name: present[name] for name in present if name in used},
+            "generators": self._used(ranks),
             "flags": self._flags(),
             "accumulates": self.accumulates,
             "gradients": {
@@ -100,8 +98,27 @@ class ImplicitState:
             return None
         tree = kinds.describe(state | {"seeds": self._seeds}, NAME)
         self.streams = tree.members["generators"]
-        tree = tree._replace(members={**tree.members, "before": self._streams_before})
-        return on_host(tree)
+        members = {**tree.members, "before": self._streams_before}
+        members |= {f"epoch {depth}": start for depth, start in enumerate(self._epoch_starts)}
+        return on_host(tree._replace(members=members))
+
+    def begin_epoch(self, depth: int, saved: SavedState | None, ranks: StateRanks) -> None:
+        """Note the generators at the start of an epoch. Collective.
+
+        If the epoch is that of the checkpoint `saved`, first put them back to its start. So the
+        code before its loops draws the same numbers again, such as a shuffle or a fold's split.
+        """
+        if saved is not None and NAME in saved.index:
+            self._set_generators(saved.records(NAME)[0].tree.members[f"epoch {depth}"].members)
+        self._epoch_starts[depth:] = [kinds.describe(self._used(ranks), NAME)]
+
+    def end_epoch(self, depth: int) -> None:
+        """Forget the generators of an epoch's start."""
+        del self._epoch_starts[depth:]
+
+    def end_loop(self, ranks: StateRanks) -> None:
+        """Note the generators after a loop that ends without a checkpoint. Collective."""
+        self.streams = kinds.describe(self._used(ranks), NAME)
 
     def pass_loop(self, saved: SavedState) -> None:
         """Let the code after a finished loop draw as it did before the checkpoint's. Collective.
@@ -126,7 +143,9 @@ class ImplicitState:
         if NAME not in saved.index:
             return
         reference, records = saved.records(NAME)
-        members = dict(reference.tree.members)
+        members = {
+            key: node for key, node in reference.tree.members.items() if "epoch" not in str(key)
+        }
         likes = {path_of(NAME, path): x for path, x in self._tensors().items()}
         distributed = dtensors.within(members["gradients"], NAME)
         if saved.ranks != ranks.size:
@@ -160,6 +179,13 @@ class ImplicitState:
                 self._changed_flags.add(path)
             if (grad := grads.get(path, grads.get(bare_path(path)))) is not None:
                 holder.grad = grad.to(holder.device)
+
+    def _used(self, ranks: StateRanks) -> dict[str, Any]:
+        """Return the generators from which any rank has drawn since the first loop. Collective."""
+        present = self._generators()
+        used = {name for name in present if digest_of(present[name]) != self._seeds.get(name)}
+        used = ranks.comm.allreduce_object(used, operator.or_)
+        return {name: present[name] for name in present if name in used}
 
     def _set_generators(self, streams: Mapping[Any, StateNode]) -> None:
         for name, generator in self._generators().items():

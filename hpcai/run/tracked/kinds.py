@@ -178,6 +178,12 @@ def _is_pytree(cls: type) -> bool:
     return "jax" in sys.modules and bool(sys.modules["jax"].tree_util.is_tree_node(cls))
 
 
+def _holds_definitions(value: Any) -> bool:
+    """Return whether a named tuple is a registered pytree, as the state of JAX's own optimizers."""
+    has_definition = any(type(member).__name__ == "PyTreeDef" for member in value)
+    return has_definition and _is_pytree(type(value))
+
+
 def _children(pytree: Any) -> tuple[dict[Hashable, Any], Any]:
     """Return the children of a registered node of JAX by name, and its definition."""
     tree_util = sys.modules["jax"].tree_util
@@ -268,6 +274,21 @@ def is_optimizer(value: Any) -> bool:
     return arrays.is_subclass(type(value), "torch.optim", "Optimizer")
 
 
+def is_zero_optimizer(value: Any) -> bool:
+    """Return whether a value is an optimizer of which each rank has some parameters' state."""
+    return arrays.is_subclass(type(value), "torch.distributed.optim", "ZeroRedundancyOptimizer")
+
+
+def _state_dict(value: Any) -> Any:
+    """Return an object's state dict. ZeroRedundancyOptimizer's own would gather all on one rank."""
+    if not is_zero_optimizer(value):
+        return value.state_dict()
+    if value._overlap_with_ddp:
+        raise TypeError("a ZeroRedundancyOptimizer with overlap_with_ddp=True; leave that out")
+    state = {value._param_to_index[x]: own for x, own in value.optim.state.items()}
+    return sys.modules["torch"].optim.Optimizer.state_dict(value) | {"state": state}
+
+
 def _has_state_dict(cls: type) -> bool:
     return hasattr(cls, "state_dict") and hasattr(cls, "load_state_dict")
 
@@ -281,7 +302,7 @@ def _split_object(value: Any) -> Parts:
         raise TypeError(
             "a GradientReducer inside of other state; track it under a name of its own, as it is"
         )
-    members: dict[Hashable, Any] = {"state_dict": value.state_dict()}
+    members: dict[Hashable, Any] = {"state_dict": _state_dict(value)}
     if is_optimizer(value):
         # load_state_dict matches an optimizer's state to the parameters by position, unchecked.
         members[PARAMETERS] = [
@@ -298,6 +319,8 @@ def _join_object(source: Any, content: None, members: Members) -> Any:
         for key in [key for key in state if key not in own]:  # only one model has a wrapper
             state[own_keys.get(bare_path(key), key)] = state.pop(key)
     source.load_state_dict(state)
+    if is_zero_optimizer(source):
+        source.state.clear()  # a second copy, which no step reads
     if is_module(source) or is_optimizer(source):
         # A repeated step must not add to the gradients of its first attempt.
         source.zero_grad(set_to_none=False)
@@ -399,6 +422,8 @@ def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = Fal
     cls: type = type(value)
     try:
         kind = _kind_of(cls, is_in_pytree)
+        if kind == "namedtuple" and _holds_definitions(value):
+            kind = "pytree"
         if kind == PLAIN:
             return StateNode(PLAIN, value)
         if kind == ARRAY:

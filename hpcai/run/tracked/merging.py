@@ -287,3 +287,32 @@ def _to_original_type(merge: PartialMerge) -> Any:
     if isinstance(merge.like, np.ndarray):
         return np.asarray(values, merge.like.dtype)
     return type(merge.like)(values.item())
+
+
+def repartition(
+    ranks: StateRanks, trees: Sequence[StateNode], like: StateNode, optimizer: Any
+) -> StateNode:
+    """Return the tree of a ZeroRedundancyOptimizer with the state of this rank's parameters.
+
+    `trees` are those of the former ranks that this rank has read. Collective.
+    """
+    groups = optimizer.optim.param_groups
+    own = [optimizer._param_to_index[x] for group in groups for x in group["params"]]
+    read = {
+        index: _picklable(node)
+        for tree in trees
+        for index, node in tree.members["state_dict"].members["state"].members.items()
+    }
+    found: dict[Any, StateNode] = {}
+    for root in range(ranks.size):  # in turns, so that no rank holds all the state
+        share: Any = ranks.comm.broadcast_object(read if root == ranks.rank else None, root)
+        found |= {index: share[index] for index in own if index in share}
+    state_dict = like.members["state_dict"]
+    members = {**state_dict.members, "state": StateNode("dict", members=found)}
+    return like._replace(
+        members={**like.members, "state_dict": state_dict._replace(members=members)}
+    )
+
+
+def _picklable(node: StateNode) -> StateNode:
+    return node._replace(members={key: _picklable(member) for key, member in node.members.items()})

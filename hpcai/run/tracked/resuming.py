@@ -6,7 +6,7 @@ Nothing is changed here.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -25,9 +25,11 @@ from hpcai.run.tracked.tree import (
     ARRAY,
     StateNode,
     array_leaves,
+    bare_path,
     describe_array,
     is_shard,
     nodes,
+    unwrapped,
     with_arrays,
 )
 
@@ -55,6 +57,19 @@ class Resumption:
         self._ranks = ranks
         self._check = RestoreCheck(saved.path)
         self._compared: set[str] = set()
+        self._dtensors: dict[str, Any] = {}  # of all names, by path
+        self._unplaced: set[str] = set()  # the names that were restored while there were none
+
+    def note_dtensors(self, trees: Mapping[str, StateNode]) -> None:
+        """Note the program's DTensors, like which those that it has added later are placed."""
+        for name, tree in trees.items():
+            self._dtensors |= dtensors.within(tree, name)
+
+    def take_placeable(self) -> list[str]:
+        """Return the names whose saved DTensors have a model only now. Not collective."""
+        names = sorted(self._unplaced) if self._dtensors else []
+        self._unplaced.difference_update(names)
+        return names
 
     def prepare(
         self, name: str, declaration: Declaration, value: Any, current: StateNode
@@ -162,6 +177,13 @@ class Resumption:
 
     def _placed(self, name: str, current: StateNode, saved: SavedTree) -> SavedTree:
         likes = dtensors.templates(current, name)
+        known = unwrapped(array_leaves(current, name) | likes)
+        for path, stored in array_leaves(saved.tree, name).items():
+            is_added = bare_path(path) not in known and path.rpartition("[")[0] not in known
+            if is_added and isinstance(stored, ArrayAddress):
+                likes[path] = dtensors.most_like(path, tuple(stored.shape), self._dtensors)
+                if not self._dtensors:
+                    self._unplaced.add(name)
         return saved._replace(tree=dtensors.placed(saved.tree, name, likes, self.saved))
 
     def _prepare_reducer(self, name: str, reducer: Any) -> Restoration:
@@ -257,6 +279,8 @@ class Resumption:
         trees = [record.tree for record in records]
         if rule == "reset":
             merged = current
+        elif kinds.is_zero_optimizer(current.source):
+            merged = merging.repartition(ranks, trees, reference.tree, current.source)
         elif rule == "first" or (rule is None and merging.is_only_random(reference.tree)):
             merged = reference.tree
         elif rule == "sum":

@@ -89,9 +89,10 @@ class TrackedState:
         warn: Callable[[str], None] = log.warn,
     ):
         self.values: dict[str, Any] = {}
-        self._ranks = StateRanks(comm)
+        self.ranks = StateRanks(comm)
         self._resume = resume
         self._about_run = about_run
+        self.optional: set[str] = set()  # names of the checkpoint that need not be tracked
         self.implicit = implicit.ImplicitState()
         self._declarations: dict[str, Declaration] = {}
         self._initial: dict[str, InitialStructure] = {}
@@ -115,7 +116,7 @@ class TrackedState:
             whether the given one lacks restored arrays.
         Raises: on all ranks.
         """
-        ranks = self._ranks
+        ranks = self.ranks
         known = self._declarations
         new_state = {name: _as_declared(values[name], known.get(name)) for name in sorted(values)}
         declarations = {name: declared.declaration for name, declared in new_state.items()}
@@ -142,6 +143,7 @@ class TrackedState:
             self._require_replicated(path_digests, declarations, _ADVICE_AT_TRACK)
             self._require_same_start(new_state)
         else:
+            resumption.note_dtensors(trees)
             for name, declared in new_state.items():
                 if not votes.any_true(ranks.comm, resumption.is_of_later_object(name, trees[name])):
                     restorations[name] = resumption.prepare(
@@ -175,6 +177,10 @@ class TrackedState:
         for name in sorted(self._restored):
             if any(self.values[name] is other for other in filter(kinds.is_optimizer, scheduled)):
                 self._restore_again(name)
+        # A copy of a model that was restored before the model can be distributed like it now.
+        for name in resumption.take_placeable() if resumption is not None else ():
+            self._restore_again(name)
+            self._restored[name].digests[:] = self._digests_of([name]).values()
         for name, digest in self._digests_of(restored).items():
             self._restored[name] = _Restored(trees[name], [digest])
         return {
@@ -214,7 +220,7 @@ class TrackedState:
         for name, digest in self._digests_of(unseen).items():
             self._restored[name].digests.append(digest)
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
-        trees = self._ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
+        trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
         self.implicit.watch(trees)
         if is_finished and self._resumption is not None:
             self.implicit.pass_loop(self._resumption.saved)
@@ -229,7 +235,12 @@ class TrackedState:
         """
         resumption = self.resumption()
         if resumption is not None:
-            resumption.require_all_tracked(self.values)
+            resumption.require_all_tracked({*self.values, *self.optional})
+            if left := self.optional & resumption.saved.index.keys() - self.values.keys():
+                self._warn(
+                    f"the resume leaves out {name_list(sorted(left))}, which only finished epochs "
+                    "have tracked; if later code needs that state, track it before run.epochs"
+                )
             for name in sorted(self.values.keys() - self._restored.keys()):
                 raise structure.mismatch_error(
                     name,
@@ -238,8 +249,8 @@ class TrackedState:
                     resumption.saved.path,
                 )
             self._undo_repeated_changes(variables)
-            self.implicit.restore(resumption.saved, self._ranks, is_branch)
-            for name in self.values if self._ranks.rank == 0 else ():
+            self.implicit.restore(resumption.saved, self.ranks, is_branch)
+            for name in self.values if self.ranks.rank == 0 else ():
                 if saved := resumption.saved.index[name].get("unsaved"):
                     unsaved.warn_of_changes(saved, unsaved.in_tree(self._tree(name), name))
             self._rebound.update(filter(resumption.was_rebound, self.values))
@@ -250,7 +261,7 @@ class TrackedState:
     def after_early_step(self, made: int, is_saved: bool) -> None:
         """End a loop's first or second step, which is number `made` of this start. Collective."""
         self.implicit.after_early_step()
-        for name in self.implicit.drawn_alike(self._ranks, made):
+        for name in self.implicit.drawn_alike(self.ranks, made):
             self._warn(
                 f"all ranks draw the same random numbers from {name}; for noise or dropout write "
                 f"{implicit.SEEDING[name]}(seed + run.comm.rank) after making the model, and draw "
@@ -288,7 +299,7 @@ class TrackedState:
 
         A change before a name's first loop stays, since it may be meant, as a new rate is.
         """
-        comm = self._ranks.comm
+        comm = self.ranks.comm
         for name, present in self._digests_of(self._restored).items():
             tree, (restored, at_first_loop) = self._restored[name]
             value = self.values[name]
@@ -322,14 +333,14 @@ class TrackedState:
     def _restore_again(self, name: str) -> None:
         assert self._resumption is not None
         arguments = (self._declarations[name], self.values[name], self._restored[name].tree)
-        self._ranks.comm.on_all(partial(_apply, name, self._resumption.prepare(name, *arguments)))
+        self.ranks.comm.on_all(partial(_apply, name, self._resumption.prepare(name, *arguments)))
 
     def capture(self, step: int) -> Capture:
         """Return this rank's part of the checkpoint after `step` steps. Collective.
 
         Raises: UsageError, on all ranks, if the state cannot be saved or its replicas differ.
         """
-        ranks = self._ranks
+        ranks = self.ranks
         names = sorted(self.values)
         declarations = self._declarations
         trees, path_digests = self._checked_trees()
@@ -372,16 +383,16 @@ class TrackedState:
 
     def remember(self) -> None:
         """Keep a copy of the present values for `recover`. Not collective."""
-        self._copy = StateCopy(self.values, self._declarations, self._ranks.size, self._copy)
+        self._copy = StateCopy(self.values, self._declarations, self.ranks.size, self._copy)
 
     def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
         """Return to the values that `remember` copied, on the ranks of `comm`. Collective."""
         assert self._copy is not None
-        self._ranks = StateRanks(comm)
+        self.ranks = StateRanks(comm)
         if votes.any_true(comm, not self._first_digests):
             # The failure came while the ranks compared them.
             self._first_digests = {}
-        self.values.update(self._copy.restore(self._ranks))
+        self.values.update(self._copy.restore(self.ranks))
 
     def _checked_trees(self) -> tuple[dict[str, StateNode], dict[str, dict[str, str]]]:
         """Return each name's present tree on the host, and its digests. Collective.
@@ -390,7 +401,7 @@ class TrackedState:
         """
         names = sorted(self.values)
         declarations = self._declarations
-        trees = self._ranks.on_all(lambda: {name: self._on_host(name) for name in names})
+        trees = self.ranks.on_all(lambda: {name: self._on_host(name) for name in names})
         path_digests = {name: _compared(name, trees[name], declarations[name]) for name in names}
         compared = {
             name: path_digests[name] | dict.fromkeys(structure.buffer_paths(trees[name], name), "")
@@ -418,7 +429,7 @@ class TrackedState:
             if hasattr(declared.value, "named_parameters"):
                 for key, parameter in declared.value.named_parameters():
                     parameters[f"{name}.{key}"] = parameter
-            self._ranks.comm.require_same(
+            self.ranks.comm.require_same(
                 "use the same seed on all ranks, or comm.broadcast", **parameters
             )
 
@@ -428,14 +439,14 @@ class TrackedState:
         The first call reads the checkpoint. Collective.
         """
         if not self._has_read_checkpoint:
-            saved = self._resume(lambda reader: SavedState(reader, self._ranks))
-            self._resumption = None if saved is None else Resumption(saved, self._ranks)
+            saved = self._resume(lambda reader: SavedState(reader, self.ranks))
+            self._resumption = None if saved is None else Resumption(saved, self.ranks)
             self._has_read_checkpoint = True
         return self._resumption
 
     def _describe(self, name: str, value: Any, declaration: Declaration) -> StateNode:
         """Check a value against its declaration, and return its tree. Raises: UsageError."""
-        comm = self._ranks.comm
+        comm = self.ranks.comm
         if declaration.spread == "a reducer":
             if not isinstance(value, GradientReducer):
                 raise UsageError(
@@ -473,13 +484,13 @@ class TrackedState:
 
     def _digests_of(self, names: Collection[str]) -> dict[str, str]:
         """Return a digest of this rank's value of each of these names. Collective."""
-        return self._ranks.on_all(
+        return self.ranks.on_all(
             lambda: {name: digest_of_tree(self._tree(name)) for name in sorted(names)}
         )
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
-        comm = self._ranks.comm
+        comm = self.ranks.comm
         path = votes.first(comm, self._local_nan_path(trees))
         if path and self._had_nan is False:
             self._warn(
@@ -500,7 +511,7 @@ class TrackedState:
             distributed = dtensors.within(tree, name)
             for path, x in array_leaves(tree, name).items():
                 if is_replicated and path not in distributed:
-                    x = x.reshape(-1)[self._ranks.comm.chunk(x.size)]
+                    x = x.reshape(-1)[self.ranks.comm.chunk(x.size)]
                 if _has_nan(x):
                     return path
         return ""
@@ -519,7 +530,7 @@ class TrackedState:
             for path_digests in by_name.values()
             for path, digest in path_digests.items()
         }
-        difference = self._ranks.difference(by_path)
+        difference = self.ranks.difference(by_path)
         if not difference:
             return
         # The message begins with the path that differs, as in "model[0]: ...".
@@ -558,7 +569,7 @@ class TrackedState:
             if digest and digest == self._first_digests.get(name)
         }
         unchanged -= self._replaced | self._rebound
-        stale = sorted(self._ranks.comm.allreduce_object(unchanged, operator.and_))
+        stale = sorted(self.ranks.comm.allreduce_object(unchanged, operator.and_))
         self._first_digests = {}
         if stale and not self.implicit.accumulates:
             self._warn(
@@ -606,6 +617,8 @@ def _as_declared(value: Any, known: Declaration | None) -> Declared:
         return sharded(value, value.sharded_axis)
     if isinstance(value, GradientReducer):
         return Declared(value, Declaration("a reducer"))
+    if kinds.is_zero_optimizer(value):
+        return Declared(value, known or Declaration("per rank"))
     return Declared(value, known or Declaration("replicated"))
 
 

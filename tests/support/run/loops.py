@@ -5,6 +5,7 @@ import contextlib
 import hpcai
 from hpcai.errors import Preempted
 from hpcai.run import signals
+from hpcai.run.program import _finished_folders
 from tests.support.run.ranks import on_ranks
 
 
@@ -24,4 +25,5 @@ def start(folder, body, ranks=1, leave_at=None, **settings):
         signals._unanswered.clear()
         return made
 
+    _finished_folders.clear()  # as in a new process
     return on_ranks(ranks, program)[0]

@@ -1,0 +1,171 @@
+"""`EpochLoop`: a call of `Run.epochs`, and the loops of its present epoch.
+
+A checkpoint lies between two epochs, or within one of an epoch's loops. These are known by their
+order within the epoch, so nothing here looks at the program.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from typing import Any
+
+import numpy as np
+
+from hpcai.checkpoint.shards import checksum
+from hpcai.core.arguments import integer, require
+from hpcai.core.text import counted, short_repr
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.run.loops import LoopRecord, misfit
+
+MAX_ITEMS = 1_000_000
+"""The most items that are taken from an iterator, which may be endless."""
+
+
+class EpochItems:
+    """What `Run.epochs` returns. Only the `for` holds its iterator, so that `break` closes that."""
+
+    def __init__(self, begin: Callable[[], Iterator[Any]], length: int):
+        self._begin = begin
+        self._length = length
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._begin()
+
+    def __len__(self) -> int:
+        return self._length
+
+
+def items_of(epochs: Any) -> Sequence[Any]:
+    """Return what `Run.epochs` yields for its argument. Raises: UsageError."""
+    if isinstance(epochs, (str, bytes, Set)) and not hasattr(epochs, "mapping"):
+        raise UsageError(
+            f"epochs expected a number or items in a fixed order, got {short_repr(epochs)}; give a "
+            "list, as sorted(...) does"
+        )
+    if not isinstance(epochs, Iterable) or getattr(epochs, "ndim", 1) == 0:
+        require(epochs=(epochs, integer()))
+        return range(epochs)
+    items = epochs if isinstance(epochs, range) else [*itertools.islice(epochs, MAX_ITEMS + 1)]
+    if not items or (isinstance(items, list) and len(items) > MAX_ITEMS):
+        got = "more" if items else "none"
+        raise UsageError(f"epochs expected 1 to {MAX_ITEMS:,} items, got {got}; check the list")
+    return items
+
+
+def new_record(items: Sequence[Any], name: str | None) -> LoopRecord:
+    """Return the record of a loop that has made no epoch."""
+    data = {"done": 0, "items": "", "loops": [], "feeds": {}, "names": [], "has_loops": False}
+    return LoopRecord(True, None, len(items), name, data=data)
+
+
+class EpochLoop:
+    """A loop over epochs that has begun. It is the same on all ranks.
+
+    Attributes:
+        done: the number of finished epochs, and so the index of the present one.
+        loops: the loops that this epoch has begun.
+        ahead: the checkpoint's loops of this epoch that the program has not reached.
+        feeds: by the number of a loop over batches, its position at the end of the last epoch.
+        names: the tracked names that were new within an epoch.
+        has_loops: whether any epoch has had a loop.
+        tracked_in_epoch, tracked_before_loop: the names that this epoch has given to `track`, so
+            far and before its latest loop.
+        is_left: whether the program has dropped the iterator, as `break` does.
+    """
+
+    def __init__(self, record: LoopRecord, items: Sequence[Any]):
+        data = record.data
+        assert data is not None
+        self.record = record
+        self.items = items
+        self.done: int = data["done"]
+        self.loops: list[LoopRecord] = []
+        self.ahead = [LoopRecord(**fields) for fields in data["loops"]]
+        self.feeds: dict[str, Any] = dict(data["feeds"])
+        self.names: set[str] = set(data["names"])
+        self.has_loops: bool = data["has_loops"]
+        self.is_left = False
+        self.tracked_in_epoch: set[str] = set()
+        self.tracked_before_loop: set[str] = set()
+        self._digest: str = data["items"]  # of the items that were begun
+
+    def require_same_items(self) -> None:
+        """Raise CheckpointError unless the items begin with those that the checkpoint has begun."""
+        begun = self.done + bool(self.ahead)
+        if self.items == range(len(self.items)) and begun > len(self.items):
+            return  # fewer epochs than are done
+        digest = ""
+        for item in self.items[:begun]:
+            digest = self._digest_with(digest, item)
+        if digest != self._digest:
+            raise CheckpointError(
+                f"epochs expected the {counted(begun, 'item')} that the checkpoint has begun, in "
+                f"the same order, got {short_repr(self.items[:begun])}; give the whole list in "
+                "each start, sorted, with new items at its end, or start afresh with --resume never"
+            )
+
+    def begin_epoch(self) -> Any:
+        """Return the next item."""
+        item = self.items[self.done]
+        if not self.ahead:
+            self._digest = self._digest_with(self._digest, item)
+        return item
+
+    def begin(self, loop: LoopRecord) -> LoopRecord | None:
+        """Add the epoch's next loop. Return the checkpoint's record of it, if there is one.
+
+        Raises: CheckpointError if it does not fit that record.
+        """
+        while loop.name and loop.name in [later.name for later in self.ahead[1:]]:
+            self.loops.append(self.ahead.pop(0))  # the program has left out a finished loop
+        loop.number = len(self.loops)
+        loop.place = f"{self.record.place}/{loop.number}"
+        self.loops.append(loop)
+        self.has_loops = True
+        if not self.ahead:
+            return None
+        saved = self.ahead.pop(0)
+        is_renamed = saved.name and loop.name and saved.name != loop.name
+        if saved.kind != loop.kind or is_renamed:
+            raise misfit(saved, loop)
+        loop.continue_from(saved, keeps_end=bool(self.ahead))
+        return saved
+
+    def end_epoch(self) -> None:
+        """Count the epoch. Raises: CheckpointError if it has missed a loop of the checkpoint."""
+        if self.ahead:
+            raise misfit(self.ahead[-1], f"the end of epoch {self.done:,}")
+        self.feeds |= {str(loop.number): loop.data for loop in self.loops if loop.kind == "batches"}
+        self.done += 1
+        self.loops = []
+        self.tracked_in_epoch = set()
+
+    def write_record(self) -> None:
+        """Put the present state into the record, for a checkpoint."""
+        self.record.data = {
+            "done": self.done,
+            "items": self._digest,
+            "loops": [vars(loop).copy() for loop in self.loops],
+            "feeds": dict(self.feeds),
+            "names": sorted(self.names),
+            "has_loops": self.has_loops,
+        }
+
+    def _digest_with(self, digest: str, item: Any) -> str:
+        return checksum(ascii([digest, _label(item, self.items[0])]).encode())
+
+
+def _label(item: Any, first: Any) -> Any:
+    """Return what tells an item from others. A path counts from the folder of the first item."""
+    if isinstance(item, (str, os.PathLike)):
+        anchor = first if isinstance(first, (str, os.PathLike)) else item
+        return os.path.relpath(item or ".", os.path.dirname(anchor) or ".")
+    if isinstance(item, Mapping):
+        return _label(list(item.values()), None)
+    if isinstance(item, (list, tuple)):
+        return [_label(member, None) for member in item]
+    if isinstance(item, np.ndarray) and not item.dtype.hasobject:
+        return checksum(item.tobytes())
+    return str(item) if isinstance(item, (int, float, np.number)) else ""
