@@ -126,7 +126,10 @@ class Epochs:
             self._feed.begin_epoch(before["epoch"] + bool(before["position"]) if before else 0)
 
     def _compare_plans(self, loop: LoopRecord, is_new: bool) -> None:
-        """Note a loop's plan, and warn if the checkpoint has another. `is_new`: so may its data be."""
+        """Note a loop's plan, and warn if the checkpoint has another.
+
+        is_new: whether the loop may have other data than the checkpoint's.
+        """
         feed = self._feed
         samples = feed.state().get("samples", 0)
         key = "" if self._outer is None else loop.place

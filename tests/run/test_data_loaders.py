@@ -558,7 +558,10 @@ def test_a_distributed_samplers_drop_last_is_obeyed_and_nothing_is_padded(drops,
 
 @pytest.mark.parametrize("argument", [{"in_order": False}, {"drop_last": True}])
 def test_arguments_that_are_not_obeyed_are_named(capsys, argument):
-    start(None, lambda run, make: list(run.batches(data.DataLoader(SAMPLES, 20, **argument))))
+    loader = data.DataLoader(
+        SAMPLES, 20, sampler=data.DistributedSampler(SAMPLES, 1, 0), **argument
+    )
+    start(None, lambda run, make: list(run.batches(loader)))
     ((name, value),) = argument.items()
     assert f"{name}={value} is ignored" in capsys.readouterr().err
 

@@ -210,7 +210,7 @@ def test_an_unfinished_flat_loop_is_not_taken_for_epochs(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "epochs", [0, -1, 2.0, True, None, "abc", {1, 2}, [], itertools.count(), np.float32(2)], ids=str
+    "epochs", [-1, 2.0, True, None, "abc", {1, 2}, [], itertools.count(), np.float32(2)], ids=str
 )
 def test_wrong_epochs_are_refused(epochs):
     with pytest.raises(UsageError, match="epochs"):

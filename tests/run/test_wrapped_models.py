@@ -24,3 +24,24 @@ def test_a_sharded_model_resumes_bit_for_bit_and_under_other_wrappers(tmp_path, 
     expected = torch.load("whole.pt")
     for name, limit in {"same": 0, "three": 1e-5, "tp": 1e-5, "ddp": 1e-5}.items():
         torch.testing.assert_close(torch.load(f"{name}.pt"), expected, rtol=0, atol=limit)
+
+
+def test_stock_objects_resume_bit_for_bit_and_on_other_ranks(tmp_path, monkeypatch):
+    pytest.importorskip("accelerate")
+
+    def train(ranks, functions, starts):
+        cases = [f"{function}:{start}" for function in functions for start in starts.split()]
+        program = [Path(__file__).with_name("stock_program.py")]
+        code, _, err = command.run(ranks, *cases, program=program)
+        assert code == 0, err
+        assert "hpcai: warning" not in err
+
+    monkeypatch.chdir(tmp_path)
+    train(2, ["zero", "best", "prepared"], "whole: same:1 same:2 same:3 same: other:1")
+    train(3, ["zero", "best"], "other:2")
+    train(1, ["zero", "best"], "other:")
+    for function in ("zero", "best", "prepared"):
+        expected = torch.load(f"{function}-whole.pt")
+        torch.testing.assert_close(torch.load(f"{function}-same.pt"), expected, rtol=0, atol=0)
+        if function != "prepared":
+            torch.testing.assert_close(torch.load(f"{function}-other.pt"), expected)

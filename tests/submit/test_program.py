@@ -256,3 +256,24 @@ def test_the_exit_code_of_a_launcher_that_ends_just_as_the_job_is_signalled_is_k
             time.sleep(attempt * 1e-5)
             job.send_signal(signal.SIGUSR1)
             assert job.wait(30) == 128 + signal.SIGKILL
+
+
+@pytest.mark.parametrize(
+    "source, words, is_alone, is_unanswered",
+    [
+        ("import transformers", ["mine.py"], True, True),
+        ("from lightning import Trainer", ["python", "mine.py"], True, True),
+        ("import torch, my_library", ["-m", "mine"], True, True),
+        ("import accelerate, hpcai", ["mine.py"], True, False),
+        ("from mpi4py import MPI", ["mine.py"], False, True),
+        ("import hpcai.torch, transformers", ["mine.py"], False, False),
+        ("import transformers", ["hpcai", "torch", "mine.py"], False, False),
+    ],
+)
+def test_ranks_that_would_train_alone_or_miss_the_signal_get_a_warning(
+    capsys, tmp_path, source, words, is_alone, is_unanswered
+):
+    (tmp_path / "mine.py").write_text(source)
+    code, _, err = run(capsys, "--dry-run", "--nodes=2", "--", *words)
+    assert (code, "trains alone" in err, "not requeued" in err) == (0, is_alone, is_unanswered)
+    assert err.count("-- hpcai torch ") == is_alone + is_unanswered

@@ -260,7 +260,11 @@ class RestoreCheck:
         first_path, _, first_saved = self._targets.setdefault(
             id(current.source), (path, current, saved)
         )
-        if first_saved is saved or digests(first_saved, "") == digests(saved, ""):
+        if (
+            first_path == path
+            or first_saved is saved
+            or digests(first_saved, "") == digests(saved, "")
+        ):
             return ""
         return first_path
 

@@ -189,3 +189,17 @@ def test_the_objects_of_the_libraries_tutorials_resume(tmp_path):
     train(tmp_path, 1, make, step, 1)
     resumed, whole = (train(folder, 1, make, step, 2)[0]["mlp"] for folder in (tmp_path, None))
     assert resumed(np.ones(2)).tolist() == whole(np.ones(2)).tolist()
+
+
+def test_the_state_of_jaxs_own_adam_resumes(tmp_path):
+    optimizers = pytest.importorskip("jax.example_libraries.optimizers")
+    init, update, parameters = optimizers.adam(0.1)
+
+    def weights_after(folder, total):
+        with hpcai.Run(tmp_path / folder, hpcai.comm.threads.alone(), quiet=True) as run:
+            state = run.track(state=init([jax.numpy.ones(2)]))
+            for step in run.steps(total):
+                state = run.track(state=update(step, parameters(state), state))
+        return parameters(state)[0].tolist()
+
+    assert weights_after("parts", 3) != weights_after("parts", 6) == weights_after("whole", 6)

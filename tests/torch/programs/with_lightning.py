@@ -3,8 +3,8 @@
     with_lightning.py FOLDER WAY [STEP ...]
 
 WAY is "last", "link", "nothing" or "slurm". If there are steps, the program itself stops after the
-next of them, with Lightning's own checkpoint. FOLDER/signal names a step in which the last rank sends
-itself USR1.
+next of them, with Lightning's own checkpoint. If FOLDER/signal-N exists, the last rank sends itself USR1
+after N steps. While FOLDER/slow exists, steps take long.
 """
 
 import json
@@ -32,7 +32,7 @@ class Model(lightning.LightningModule):
 
     def training_step(self, x):
         (folder / "training").touch()
-        time.sleep(float(os.environ.get("PAUSE_S", "0")))
+        time.sleep(0.1 * (folder / "slow").exists())
         is_last_rank = self.global_rank == self.trainer.world_size - 1
         if is_last_rank and (folder / f"signal-{self.global_step}").exists():
             (folder / f"signal-{self.global_step}").unlink()
