@@ -43,14 +43,14 @@ if __name__ == "__main__":
         run.track(model=model, optimizer=optimizer)  # added
         run.track(scheduler=scheduler, reducer=reducer)  # added
         torch.manual_seed(1 + run.comm.rank)  # added
-        for x, y in run.batches(loader, epochs=3):  # changed
+        for epoch in run.epochs(3):  # changed
             model.train()
-            loss = nn.functional.cross_entropy(model(x), y)
-            optimizer.zero_grad()
-            loss.backward()
-            grads = [p.grad for p in model.parameters()]
-            reducer.mean(grads, weight=len(x))  # added
-            optimizer.step()
-            if run.ends_epoch:  # added
-                scheduler.step()
-                run.print(run.epoch, run.evaluate(validation, hits))  # changed
+            for x, y in run.batches(loader):  # changed
+                loss = nn.functional.cross_entropy(model(x), y)
+                optimizer.zero_grad()
+                loss.backward()
+                grads = [p.grad for p in model.parameters()]
+                reducer.mean(grads, weight=len(x))  # added
+                optimizer.step()
+            scheduler.step()
+            run.print(epoch, run.evaluate(validation, hits))  # changed

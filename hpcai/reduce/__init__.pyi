@@ -26,6 +26,7 @@ from hpcai.reduce.engine.saved import dealt as dealt
 from hpcai.reduce.engine.saved import pack_spans as pack_spans
 from hpcai.reduce.engine.saved import unpack_spans as unpack_spans
 from hpcai.reduce.gradients import GradientReducer as GradientReducer
+from hpcai.reduce.gradients import has_made_reducer as has_made_reducer
 from hpcai.reduce.overlap import CORE_BYTE_S as CORE_BYTE_S
 from hpcai.reduce.overlap import HANDOVER_S as HANDOVER_S
 from hpcai.reduce.overlap import ThreadWork as ThreadWork

@@ -69,8 +69,12 @@ class _MeanCall(NamedTuple):
         )
 
 
-has_made_reducer = False
-"""Whether this process has ever made a GradientReducer."""
+_has_made_reducer = False
+
+
+def has_made_reducer() -> bool:
+    """Return whether this process has ever made a GradientReducer."""
+    return _has_made_reducer
 
 
 @eager.methods()
@@ -128,8 +132,8 @@ class GradientReducer:
         self._started: list[tuple[_MeanCall, background.Request]] = []
         self._memory = StartedMemory()
         self._remembered: SavedReducer | None = None
-        global has_made_reducer
-        has_made_reducer = True
+        global _has_made_reducer
+        _has_made_reducer = True
 
     def __repr__(self) -> str:
         return f"GradientReducer({self.comm!r}, compress={self._engine.settings['compress']!r})"

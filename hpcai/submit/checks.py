@@ -192,7 +192,7 @@ def program_warnings(command: Sequence[str], ranks: int) -> list[str]:
     found = []
     if ranks > 1 and (has_framework or not re.search("hpcai|mpi4py|horovod", text)):
         found.append(
-            f"warning: unless {script} connects its {ranks:,} ranks itself, each is a world of one "
+            f"warning: unless {script} connects its ranks itself, each is a world of one "
             f"and trains alone; for PyTorch, Lightning, Trainer and accelerate {advice}"
         )
     if not re.search("hpcai|USR1", text):

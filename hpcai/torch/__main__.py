@@ -22,6 +22,7 @@ from hpcai.core.arguments import Parser, integer
 from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, UsageError
+from hpcai.reduce import has_made_reducer
 from hpcai.torch import (
     backends,
     compare,
@@ -211,7 +212,7 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     with ending.supervised():
         spawn.install(world)
         user_program.run()
-    if not backends.has_made_group() and not program.has_reducer():
+    if not backends.has_made_group() and not has_made_reducer():
         say(
             "warning: the program never used the hpcai backend: the ranks made no process group, "
             "and processes that they start use Gloo"

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.run import signals
-from hpcai.torch.preemption import Training
+from hpcai.torch.preemption import WatchedTraining
 
 HOW_TO_RESUME = (
     'give the Trainer ModelCheckpoint("checkpoints", save_last=True), and call '
@@ -41,7 +41,7 @@ def install(module: Any) -> None:
     module.Trainer._run_stage = run_and_watch
 
 
-class _Fit(Training):
+class _Fit(WatchedTraining):
     """Saves and exits at the two places where Lightning itself looks for TERM.
 
     A Callback has no hook there. From its hooks, a resume would skip a validation that was due, or

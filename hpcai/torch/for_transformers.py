@@ -6,7 +6,7 @@ from typing import Any
 
 from transformers.trainer_callback import TrainerCallback
 
-from hpcai.torch.preemption import Training
+from hpcai.torch.preemption import WatchedTraining
 
 HOW_TO_RESUME = (
     "keep output_dir the same, and call "
@@ -22,7 +22,7 @@ def install(module: Any) -> None:
 class PreemptionCallback(TrainerCallback):
     """After a signal it asks Trainer for a checkpoint, and exits when that is written."""
 
-    _training: Training | None = None
+    _training: WatchedTraining | None = None
     _has_asked = False
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -30,7 +30,9 @@ class PreemptionCallback(TrainerCallback):
         self.on_train_end(args, state, control)  # Trainer does not call it after an error
         ranks = args.distributed_state.num_processes if args.distributed_state else 1
         step = state.global_step
-        self._training = Training(ranks, args.device, str(args.output_dir), step, HOW_TO_RESUME)
+        self._training = WatchedTraining(
+            ranks, args.device, str(args.output_dir), step, HOW_TO_RESUME
+        )
         self._training.answer_signals()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import importlib
 import os
 import signal
 import sys
@@ -31,12 +30,11 @@ from hpcai.errors import UsageError
 from hpcai.run import signals
 from hpcai.torch import backends, start
 
-ADAPTERS = {
-    "transformers.trainer": "hpcai.torch.for_transformers",
-    "lightning.pytorch.trainer.trainer": "hpcai.torch.for_lightning",
-    "pytorch_lightning.trainer.trainer": "hpcai.torch.for_lightning",
-}
-"""For the module of each framework's Trainer, the module whose `install` adapts it."""
+TRAINER_MODULES = (
+    "transformers.trainer",
+    "lightning.pytorch.trainer.trainer",
+    "pytorch_lightning.trainer.trainer",
+)
 
 _held = contextlib.ExitStack()
 
@@ -44,7 +42,7 @@ _held = contextlib.ExitStack()
 @functools.cache
 def install() -> None:
     """Adapt each framework, as soon as the program has imported it."""
-    for name in ADAPTERS:
+    for name in TRAINER_MODULES:
         if hasattr(sys.modules.get(name), "Trainer"):
             _adapt(name)
         else:
@@ -52,7 +50,14 @@ def install() -> None:
 
 
 def _adapt(name: str) -> None:
-    importlib.import_module(ADAPTERS[name]).install(sys.modules[name])
+    if name.startswith("transformers"):
+        from hpcai.torch import for_transformers
+
+        for_transformers.install(sys.modules[name])
+    else:
+        from hpcai.torch import for_lightning
+
+        for_lightning.install(sys.modules[name])
 
 
 def hold_signal(world: Communicator) -> None:
@@ -84,7 +89,7 @@ def _warn_unless_answered() -> None:
     register_optimizer_step_pre_hook(lambda *_: check())
 
 
-class Training(contextlib.ExitStack):
+class WatchedTraining(contextlib.ExitStack):
     """One call of a framework's `fit` or `train`. It records the signals until it is closed.
 
     The ranks vote in the framework's own group, whose backend may be NCCL.

@@ -31,7 +31,7 @@ from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
-from hpcai.reduce import gradients
+from hpcai.reduce import has_made_reducer
 from hpcai.torch import backends, start
 from hpcai.torch.group import ProcessGroupHpcai
 from hpcai.torch.hooks import hook
@@ -253,16 +253,11 @@ def pass_local_rank_to_parsers(option: str) -> None:
     parser_class.parse_known_args = parse_known_args
 
 
-def has_reducer() -> bool:
-    """Return whether the program has made a GradientReducer, which needs no process group."""
-    return gradients.has_made_reducer
-
-
 def warn_if_ranks_train_alone(world: Communicator) -> None:
     """Warn on rank 0 at an optimizer's first step before there is a process group."""
 
     def warn(*_: Any) -> None:
-        if has_reducer():
+        if has_made_reducer():  # it needs no process group
             return
         backends.say(
             f"warning: an optimizer steps without a process group, so each of the {world.size} "

@@ -65,10 +65,11 @@ def prepared(run):
     seen = run.track(seen=[])
     for _ in run.epochs(3):
         for x in run.batches(loader):
+            accelerator.step = run.batch_index  # as the warning of a resume advises
             with accelerator.accumulate():
-                seen.append([*run.comm.allgather(x).flatten().tolist(), accelerator.sync_gradients])
+                seen.append([*run.comm.allgatherv(x).tolist(), accelerator.sync_gradients])
             after_step(run)
-        assert not accelerator.gradient_state.in_dataloader
+        assert accelerator.gradient_state.active_dataloader is not loader
     epochs = torch.tensor(seen).reshape(3, 5, 5)
     assert epochs[:, :, -1].tolist() == [[0, 1, 0, 1, 1]] * 3
     assert epochs[:, :, :-1].flatten(1).sort().values.tolist() == [[*range(20)]] * 3

@@ -35,7 +35,7 @@ def test_a_port_takes_at_most_ten_lines():
 def test_the_manual_shows_the_example():
     loop = textwrap.dedent(PROGRAMS["epochs"].read_text().rpartition("\n\n")[2])
     assert loop in (pages.DOCS / "training" / "own-loop.md").read_text()
-    assert (loop.count("# added") + 1, loop.count("# changed")) == (8, 2)
+    assert (loop.count("# added") + 1, loop.count("# changed")) == (7, 3)
 
 
 def check_preemptions(program, folders, monkeypatch, capsys):

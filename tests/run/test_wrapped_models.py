@@ -34,10 +34,12 @@ def test_stock_objects_resume_bit_for_bit_and_on_other_ranks(tmp_path, monkeypat
         program = [Path(__file__).with_name("stock_program.py")]
         code, _, err = command.run(ranks, *cases, program=program)
         assert code == 0, err
-        assert "hpcai: warning" not in err
+        assert err.count("hpcai: warning") == err.count("accelerator.step = run.batch_index"), err
+        return err
 
     monkeypatch.chdir(tmp_path)
-    train(2, ["zero", "best", "prepared"], "whole: same:1 same:2 same:3 same: other:1")
+    err = train(2, ["zero", "best", "prepared"], "whole: same:1 same:2 same:4 same: other:1")
+    assert err.count("accelerator.step") == 1
     train(3, ["zero", "best"], "other:2")
     train(1, ["zero", "best"], "other:")
     for function in ("zero", "best", "prepared"):

@@ -18,7 +18,9 @@ COMPARED_VALUES = 16
 
 ONE_ORDER = (
     "start the parameters in one order on all ranks and in every step, or average after the "
-    "backward pass with reducer.mean({name: p.grad, ...}), with zeros for a missing gradient"
+    "backward pass with reducer.mean({name: p.grad, ...}), with zeros for a missing gradient. "
+    "That differs from a serial run, whose optimizer skips a parameter without a gradient: with "
+    "zeros, momentum and weight decay still move it"
 )
 
 
