@@ -215,10 +215,11 @@ class SampledFeed(BatchFeed):
             )
         if not getattr(self.loader, "in_order", True):
             self._warn("the loader's in_order=False is ignored, since a resume needs the order")
-        if self._drops_last and len(self.loader.dataset) < self.batch:
+        batch = (self.loader.batch_size or 0) * (self.size if self.is_per_rank else 1)
+        if self._drops_last and len(self.loader.dataset) < batch:
             self._warn(
                 "the loader's drop_last=True is ignored, since the data are less than a batch of "
-                f"{self.batch:,}; give a smaller batch_size"
+                f"{batch:,}; give a smaller batch_size"
             )
 
     def whole_epoch(self) -> Iterable[tuple[Any, bool]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,12 @@ from hpcai.core.arguments import integer, require
 from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.loops import LoopRecord, misfit
+from hpcai.run.tracked import arrays
+
+DECIDE_LATER = (
+    "at a resume the code before an epoch's loop sees the state within the epoch, so decide on a "
+    "break after the loop"
+)
 
 MAX_ITEMS = 1_000_000
 """The most items that are taken from an iterator, which may be endless."""
@@ -68,18 +75,19 @@ class EpochLoop:
         loops: the loops that this epoch has begun.
         ahead: the checkpoint's loops of this epoch that the program has not reached.
         feeds: by the number of a loop over batches, its position at the end of the last epoch.
-        names: the tracked names that were new within an epoch.
+        names: the tracked names that were new, or got a new object, within an epoch.
         has_loops: whether any epoch has had a loop.
         tracked_in_epoch, tracked_before_loop: the names that this epoch has given to `track`, so
             far and before its latest loop.
         is_left: whether the program has dropped the iterator, as `break` does.
     """
 
-    def __init__(self, record: LoopRecord, items: Sequence[Any]):
+    def __init__(self, record: LoopRecord, items: Sequence[Any], caller: FrameType):
         data = record.data
         assert data is not None
         self.record = record
         self.items = items
+        self.caller = caller  # for warnings
         self.done: int = data["done"]
         self.loops: list[LoopRecord] = []
         self.ahead = [LoopRecord(**fields) for fields in data["loops"]]
@@ -136,7 +144,10 @@ class EpochLoop:
     def end_epoch(self) -> None:
         """Count the epoch. Raises: CheckpointError if it has missed a loop of the checkpoint."""
         if self.ahead:
-            raise misfit(self.ahead[-1], f"the end of epoch {self.done:,}")
+            raise CheckpointError(
+                f"expected epoch {self.done:,} to reach {self.ahead[-1]} as in the checkpoint, got "
+                f"its end; {DECIDE_LATER}"
+            )
         self.feeds |= {str(loop.number): loop.data for loop in self.loops if loop.kind == "batches"}
         self.done += 1
         self.loops = []
@@ -154,18 +165,23 @@ class EpochLoop:
         }
 
     def _digest_with(self, digest: str, item: Any) -> str:
-        return checksum(ascii([digest, _label(item, self.items[0])]).encode())
+        return checksum(ascii([digest, label(item, self.items[0])]).encode())
 
 
-def _label(item: Any, first: Any) -> Any:
-    """Return what tells an item from others. A path counts from the folder of the first item."""
+def label(item: Any, first: Any) -> Any:
+    """Return what tells an item from others. A path counts from the folder of that in `first`."""
     if isinstance(item, (str, os.PathLike)):
         anchor = first if isinstance(first, (str, os.PathLike)) else item
         return os.path.relpath(item or ".", os.path.dirname(anchor) or ".")
-    if isinstance(item, Mapping):
-        return _label(list(item.values()), None)
-    if isinstance(item, (list, tuple)):
-        return [_label(member, None) for member in item]
-    if isinstance(item, np.ndarray) and not item.dtype.hasobject:
-        return checksum(item.tobytes())
+    if isinstance(item, (Mapping, list, tuple)):
+        firsts = itertools.chain(_members(first), itertools.repeat(None))
+        return list(map(label, _members(item), firsts))
+    if arrays.library_of(item.__class__) and item.dtype != object:
+        return checksum(arrays.as_bytes(arrays.host(item)))
     return str(item) if isinstance(item, (int, float, np.number)) else ""
+
+
+def _members(item: Any) -> Iterable[Any]:
+    if isinstance(item, Mapping):
+        return item.values()
+    return item if isinstance(item, (list, tuple)) else ()

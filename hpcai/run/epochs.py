@@ -7,16 +7,19 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.checkpoint.shards import checksum
 from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.data_loaders import feed_of
-from hpcai.run.epoch_loop import EpochLoop
+from hpcai.run.epoch_loop import EpochLoop, label
 from hpcai.run.exchange import STOP
 from hpcai.run.feeds import BatchFeed, ReplayFeed
 from hpcai.run.job import Job
 from hpcai.run.loops import LoopRecord
 from hpcai.run.steps import Steps
-from hpcai.run.tracked import arrays
+from hpcai.run.tracked import arrays, generators
+
+COMPARED_BATCHES = 8
 
 
 class SizedBatches(Iterator[Any]):
@@ -40,11 +43,12 @@ class Epochs:
         self.batch_index = 0
         self.ends_epoch = False
         self.outer_epoch: int | None = None  # that of `Run.epochs`, unless a loop counts its own
-        self.plans: dict[str, list[int]] = {}  # by a loop's place, as in a checkpoint
-        self._saved_plans: dict[str, list[int]] = {}
+        self.plans: dict[str, list[Any]] = {}  # by a loop's place, as in a checkpoint
+        self._saved_plans: dict[str, list[Any]] = {}
         self._epoch = 0
         self._job = job
         self._feed: Any = None
+        self._feeds_of_epoch: dict[int, BatchFeed] = {}  # by loop; they may keep their workers
         self._loop: Any = None
         self._outer: EpochLoop | None = None
         self._plan = ""
@@ -54,7 +58,7 @@ class Epochs:
         """As `Run.epoch`."""
         return self._epoch if self.outer_epoch is None else self.outer_epoch
 
-    def resume(self, plans: dict[str, list[int]]) -> None:
+    def resume(self, plans: dict[str, list[Any]]) -> None:
         """Take the plans of a checkpoint."""
         self.plans = dict(plans)
         self._saved_plans = dict(plans)
@@ -76,7 +80,9 @@ class Epochs:
             self._loop.data = None  # this loop takes its position
         else:
             start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
-            self._open(feed_of(loader, self._job, data, start, loop.data), is_tracked)
+            self.close()
+            self._feed = feed_of(loader, self._job, data, start, loop.data)
+            self._feed.check_resumable(is_tracked)
         feed: BatchFeed = self._feed
         self._loop = loop
         self._outer = outer
@@ -103,25 +109,28 @@ class Epochs:
             self._compare_plans(loop, is_new and not goes_on)
         return None if loop.total is None else loop.first_step + loop.total
 
-    def _open(self, feed: BatchFeed, is_tracked: bool) -> None:
-        self.close()
-        self._feed = feed
-        feed.check_resumable(is_tracked)
-
     def _choose_feed_in_epoch(
         self, loop: LoopRecord, outer: EpochLoop, loader: Any, data: str | None, is_tracked: bool
     ) -> None:
         """Begin the loader anew, whichever loader came before: a resume does not see that one."""
         before = outer.feeds.get(str(loop.number))
-        is_same = self._feed and self._feed.loader is loader and self._outer is outer
-        if is_same and isinstance(loader, Iterator):
+        if self._outer is not outer:
+            self.close()
+        feed = self._feeds_of_epoch.get(loop.number)
+        if isinstance(loader, Iterator) and feed and feed.loader is loader:
             raise UsageError(
                 "batches expected a loader that starts again in each of run.epochs, got the same "
                 f"{type(loader).__name__} as before; make it within the epoch, or write one loop"
             )
-        if not is_same or isinstance(self._feed, ReplayFeed):  # the others may keep their workers
-            start = (outer.record.first_step, 0)
-            self._open(feed_of(loader, self._job, data, start, loop.data or before), is_tracked)
+        if self._feed:
+            self._feed.close()
+        if not feed or feed.loader is not loader or isinstance(feed, ReplayFeed):
+            # The first loop has the order of a flat one, and each further loop has another.
+            first_step = outer.record.first_step
+            occasion = generators.mixed(first_step, loop.number) if loop.number else first_step
+            feed = feed_of(loader, self._job, data, (occasion, 0), loop.data or before)
+            feed.check_resumable(is_tracked)
+        self._feed = self._feeds_of_epoch[loop.number] = feed
         if loop.data is None:
             self._feed.begin_epoch(before["epoch"] + bool(before["position"]) if before else 0)
 
@@ -133,11 +142,23 @@ class Epochs:
         feed = self._feed
         samples = feed.state().get("samples", 0)
         key = "" if self._outer is None else loop.place
-        self.plans[key] = [feed.batch, feed.steps, feed.size, samples]
+        order = _order_of(feed.loader)
+        self.plans[key] = [feed.batch, feed.steps, feed.size, samples, order]
         saved = self._saved_plans.pop(key, None)
         if saved is None or (is_new and self._outer is None):
             return
-        batch, steps, ranks, saved_samples = saved
+        batch, steps, ranks, saved_samples, saved_order = saved
+        if feed.index and ranks == feed.size and order != saved_order:
+            self._job.events.warn_once(
+                "the list of batches is not the one with which this epoch began, so some may come "
+                "twice or not at all; shuffle a copy, as random.Random(epoch).sample(items, "
+                "len(items)) does"
+            )
+        if is_new and samples != saved_samples and self._job.source.origin:
+            self._job.events.warn_once(
+                f"run.epochs continues the other run's loop at epoch {self.epoch:,}, although the "
+                "data differ; to begin at epoch 0, give it a new name="
+            )
         if is_new and ranks == feed.size and samples != saved_samples:
             return  # the next epoch has other data
         if (batch, steps) == (feed.batch, feed.steps):
@@ -219,6 +240,7 @@ class Epochs:
         if self._feed:
             self._feed.close()
         self._feed = None
+        self._feeds_of_epoch = {}
 
     def evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
         """Do as `Run.evaluate`."""
@@ -250,6 +272,15 @@ class Epochs:
             raise UsageError("evaluate expected a batch, got none; give a loader, not an iterator")
         means = {name: float(total / count) for name, (total, count) in totals.items()}
         return means.get(None, means)
+
+
+def _order_of(loader: Any) -> str:
+    """Return a digest of the first batches of a list; "" for another loader."""
+    if not isinstance(loader, (list, np.ndarray)):
+        return ""
+    return checksum(
+        ascii([label(batch, loader[0]) for batch in loader[:COMPARED_BATCHES]]).encode()
+    )
 
 
 def _describe(batch: int, steps: int) -> str:

@@ -53,6 +53,10 @@ class StepExchange:
         """Ask for a CHECKPOINT or a STOP after this step. Safe in signal handlers and threads."""
         self._requests.add(position)
 
+    def withdraw(self, position: int) -> None:
+        """Take back a request that has not been summed."""
+        self._requests.discard(position)
+
     def log(self, values: Mapping[str, Any]) -> None:
         """Add numbers to this step's. Raises: UsageError."""
         view = self._view

@@ -263,6 +263,8 @@ class LoopHistory:
     def _is_record_of(self, loop: LoopRecord, saved: LoopRecord) -> bool:
         if saved.kind != loop.kind:
             return False
+        if loop.kind == "epochs":  # its `outer` only serves a warning
+            return True
         if loop.is_behind(self._step):
             return saved.total == loop.total
         if not saved.has_batches and saved.end is None:  # a mere counter

@@ -14,9 +14,9 @@ from hpcai.core.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
 from hpcai.run.data_loaders import samples_of
-from hpcai.run.epoch_loop import EpochLoop
+from hpcai.run.epoch_loop import DECIDE_LATER, EpochLoop
 from hpcai.run.epochs import Epochs
-from hpcai.run.exchange import StepExchange
+from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.job import Job
 from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord
 from hpcai.run.steps import Steps
@@ -43,6 +43,11 @@ _OTHER_ROUND = (
     "another round; if the program leaves out finished rounds, make that loop a run.epochs too"
 )
 
+_COUNTS_AGAIN = (
+    "enumerate and zip around run.epochs start again at a resume; the index is run.epoch, and "
+    "pairs belong inside: run.epochs(zip(a, b))"
+)
+
 _finished_folders: set[tuple[str, int]] = set()
 """The checkpoints' location and the rank of each Run that has ended in order in this process."""
 
@@ -62,10 +67,10 @@ class LoopProgram:
         self._job = job
         self._epochs = epochs
         self._warn = job.events.warn_once
-        self._forgotten: forgotten.ForgottenState | None = None
+        self._forgotten: list[forgotten.ForgottenState] = []  # until the first step
+        self._generators: list[forgotten.ForgottenState] = []  # until the end of `Run.epochs`
         self._objects: list[forgotten.ForgottenObjects] | None = None  # of the outermost loop
         self._has_watched = False
-        self._outer_callers: list[FrameType] = []
         self._latest: Any = None  # the record of the latest loop over steps or batches
         self.outer: list[EpochLoop] = []
         self.steps = Steps(job, self._after_step, self._at_end)
@@ -105,7 +110,7 @@ class LoopProgram:
                 f"{self._job.step:,}"
             )
         for outer in (outer for outer in self.outer if not outer.is_left):
-            outer.names |= new.keys() - tracked.values.keys()
+            outer.names |= new.keys()
             outer.tracked_in_epoch |= state.keys()
         if new:
             self._job.require_same_call(f"track({', '.join(sorted(new))})")
@@ -121,7 +126,10 @@ class LoopProgram:
             is_repeated = self.loops.is_catching_up and self.loops.calls and not is_counter
             if not is_repeated or tracked.equals(name, value):
                 tracked.replace(name, value)
-            elif forgotten.discards_result(caller):
+                continue
+            if self.outer:
+                tracked.warn_unless_reset(name, value)
+            if forgotten.discards_result(caller):
                 self._warn(
                     f"{name} keeps the checkpoint's value between finished loops; if the next "
                     f"loop uses it, write {name} = run.track({name}={name})"
@@ -145,6 +153,19 @@ class LoopProgram:
                     )
         yield from ()
 
+    @property
+    def epoch(self) -> int:
+        """As `Run.epoch`."""
+        running = [outer for outer in self.outer if not outer.is_left]
+        return running[-1].done if running and not self.steps.is_in_step else self._epochs.epoch
+
+    def rounds_around(self, caller: FrameType) -> list[int]:
+        """Return the counters of the plain loops around a call of `Run.epochs`, for a warning."""
+        if self._job.folder and forgotten.counts_epochs(caller):
+            self._warn(_COUNTS_AGAIN)
+        site = self._job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
+        return list(site.outer)
+
     def last_end(self) -> int:
         """Return the step that the total of the next loop must exceed; -1 if any total will do."""
         if self.outer and not self.loops.is_catching_up:
@@ -159,7 +180,7 @@ class LoopProgram:
         loops = self.loops
         saved, site = self._record(loop, caller, loader)
         outer = self.outer[-1] if self.outer else None
-        kept = self.tracked.begin_loop(is_finished=loops.is_catching_up)
+        kept = self._note_state(loop, is_finished=loops.is_catching_up)
         self._latest = loop
         self._epochs.outer_epoch = None if outer is None else outer.done
         total = loop.total
@@ -173,7 +194,7 @@ class LoopProgram:
         if loop.has_ended(job.step):
             return job.step
         if self._objects is None:
-            self._watch([caller, *self._outer_callers], kept, has_data)
+            self._watch(caller, kept, has_data)
         is_later = loop.number or loop.outer or outer is not None
         if is_later and (not saved or saved.has_ended(job.step)) and self.steps.first < 0:
             self.tracked.leave_finished_epochs()
@@ -188,16 +209,33 @@ class LoopProgram:
             outer = self._begin_epochs(record, items, caller)
         try:
             while outer in self.outer:
-                depth = self.outer.index(outer)
-                resumption = self.tracked.resumption()
-                saved = None if resumption is None else resumption.saved
-                self.tracked.implicit.begin_epoch(depth, saved, self.tracked.ranks)
+                self._mark(f"{record.place}/")
                 self._epochs.outer_epoch = outer.done
                 yield outer.begin_epoch()
                 with job.errors_of_all_ranks():
                     self._after_epoch(outer)
-        finally:
-            outer.is_left = True  # after `break`; it may be an error, so nothing is collective here
+        except GeneratorExit:  # `break`, or an error of one rank: nothing may be collective here
+            outer.is_left = True
+            self.steps.exchange.withdraw(STOP)
+            self._note_end_of_epochs(outer)
+            raise
+
+    def _mark(self, place: str) -> None:
+        resumption = self.tracked.resumption()
+        self.tracked.implicit.mark(place, None if resumption is None else resumption.saved)
+
+    def _note_end_of_epochs(self, outer: EpochLoop) -> None:
+        if outer is self.outer[0]:
+            self.tracked.implicit.end_epochs()
+        else:
+            self.tracked.implicit.mark(outer.record.place, None)
+
+    def _note_state(self, loop: LoopRecord, is_finished: bool) -> list[Any]:
+        """Tell the tracked state of a loop's start, and return all objects within that state."""
+        kept = self.tracked.begin_loop(is_finished, is_in_epoch=bool(self.outer))
+        if is_finished and self.outer:
+            self._mark(loop.place)
+        return kept
 
     def _record(
         self, loop: LoopRecord, caller: FrameType, loader: Any = None
@@ -212,20 +250,25 @@ class LoopProgram:
                 outer.tracked_before_loop = set(outer.tracked_in_epoch)
             saved = self.outer[-1].begin(loop)
             loops.is_catching_up = bool(self.outer[-1].ahead)
+            if saved is not None and saved.limits != loop.limits:
+                self._warn(
+                    f"this epoch's {saved} is continued by {loop}; unless that is meant, compute "
+                    "its length from the epoch, and not from run.step"
+                )
             return saved, call_site.LoopSite()
 
-        site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
         resumption = self.tracked.resumption()
         if resumption is not None and not loops.calls:
             lengths = {name: len(loader) for name, loader in self.tracked.loaders().items()}
             loops.require_same_epochs(loop, resumption.saved.about.get("batches", {}), lengths)
             if loop.has_batches:
                 self._check_first_batches(loop, loader)
-        if loop.kind == "epochs":  # its site only serves a warning
+        if loop.kind == "epochs":
             number = sum(place.startswith("epochs ") for place in loops.called)
             loop.place = loop.name or f"epochs {number + 1}"
-            return loops.begin(loop, ""), site
+            return loops.begin(loop, ""), call_site.LoopSite()
 
+        site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
         loop.place = loop.name or site.place
         loop.outer = list(site.outer)
         loop.labels = list(site.labels)
@@ -241,12 +284,11 @@ class LoopProgram:
         job = self._job
         loops = self.loops
         saved, site = self._record(record, caller)
-        record.outer = list(site.outer)
         if saved is not None and saved.outer != record.outer and not record.name:
             self._warn(_OTHER_ROUND)
-        outer = EpochLoop(record, items)
+        outer = EpochLoop(record, items, caller)
         job.comm.on_root(outer.require_same_items)
-        self.tracked.begin_loop(is_finished=loops.is_catching_up)
+        self._note_state(record, is_finished=loops.is_catching_up)
         if outer.done >= len(items) and record.end is None:
             record.end = job.step
         is_open = record.end is None and not loops.is_catching_up
@@ -260,7 +302,6 @@ class LoopProgram:
         self._epochs.outer_epoch = max(0, outer.done - 1)
         if is_open:
             self.outer.append(outer)
-            self._outer_callers.append(caller)
             self.steps.is_in_epoch = True
         return outer
 
@@ -287,21 +328,32 @@ class LoopProgram:
                 "loops; track that state before run.epochs, or at the start of every epoch"
             )
         outer.end_epoch()
-        self.tracked.implicit.end_epoch(len(self.outer) - 1)
+        self.tracked.implicit.forget_marks(f"{outer.record.place}/")
         is_stopped = self.steps.vote_after_epoch(counts_as_step=not outer.has_loops)
+        if is_left and is_stopped:  # the request came after the `break`
+            self.steps.exchange.request(STOP)
+        if not outer.has_loops:
+            self.tracked.after_epoch_as_step(self._job.step - self.steps.first)
         if self._objects is None:
-            self._watch(self._outer_callers[-1:], self.tracked.begin_loop(False), has_data=True)
-            self._forgotten = None
+            kept = self._note_state(outer.record, is_finished=False)
+            self._watch(outer.caller, kept, has_data=True)
+            self._forgotten = []
+        self.tracked.is_in_epoch = False
         self._warn_of_forgotten_objects()
+        for state in self._generators:
+            for warning in state.warnings_of_streams():
+                self._warn(warning)
         if not (is_left or is_stopped or outer.done == len(outer.items)):
             return False
         outer.record.end = self._job.step
         outer.write_record()
+        if not is_left:
+            self._note_end_of_epochs(outer)
         self.outer.pop()
-        self._outer_callers.pop()
         if not self.outer:
             self.steps.is_in_epoch = False
             self._objects = None
+            self._generators = []
             self._epochs.leave_outer_loop()
         return True
 
@@ -334,7 +386,7 @@ class LoopProgram:
         is_epoch = loop.outer and any((loop.total or 1) % n == 0 for n in site.sliced_epochs)
         shuffling = [generators.global_ones()["torch"]] if may_skip_batches and is_epoch else []
         put_back = generators.keep(shuffling)
-        self.tracked.seal(call_site.variables_of(caller), is_branch=bool(job.source.origin))
+        self.tracked.seal(call_site.variables_of(caller), bool(job.source.origin), bool(self.outer))
         put_back()
         if may_skip_batches and self.tracked.implicit.streams.members and forgotten.zips(caller):
             self._warn(
@@ -345,13 +397,16 @@ class LoopProgram:
         if is_later:  # drop what the code between finished loops has logged and requested
             self.steps.exchange = StepExchange(job.votes)
 
-    def _watch(self, callers: Sequence[FrameType], kept: list[Any], has_data: bool) -> None:
-        """Begin to look for state that no checkpoint holds, among the variables of these frames."""
+    def _watch(self, caller: FrameType, kept: list[Any], has_data: bool) -> None:
+        """Begin to look for state that no checkpoint holds, among the variables of open loops."""
         self._objects = []
         if self._job.comm.rank == 0 and self._job.folder:
-            self._objects = [forgotten.ForgottenObjects(frame, kept) for frame in set(callers)]
+            around = {outer.caller for outer in self.outer}
+            frames = around | {caller}
+            self._objects = [forgotten.ForgottenObjects(frame, kept) for frame in frames]
+            self._generators = [forgotten.ForgottenState(frame, kept, True) for frame in around]
             if not self._has_watched:
-                self._forgotten = forgotten.ForgottenState(callers[0], kept, has_data)
+                self._forgotten = [forgotten.ForgottenState(one, kept, has_data) for one in frames]
         self._has_watched = True
 
     def _warn_of_forgotten_objects(self) -> None:
@@ -410,7 +465,7 @@ class LoopProgram:
         self._warn_of_forgotten_objects()
         if is_last and self.outer:
             self._epochs.record_position(loop)
-            self.tracked.implicit.end_loop(self.tracked.ranks)
+            self.tracked.implicit.mark(loop.place, None)
         elif is_last:
             self._objects = None
         if made > 2:
@@ -418,10 +473,9 @@ class LoopProgram:
         self.tracked.after_early_step(job.step - self.steps.first, is_saved=job.saver is not None)
         for name in filter(self.unread.get, self.unread):
             self._warn(_not_taken(name))
-        if self._forgotten is not None:
-            for warning in self._forgotten.warnings(self.tracked.values):
+        while self._forgotten:
+            for warning in self._forgotten.pop().warnings(self.tracked.values):
                 self._warn(warning)
-            self._forgotten = None
 
     def _after_error(self, error: BaseException) -> None:
         """Add advice to an error of the program. Not collective."""
@@ -443,7 +497,7 @@ class LoopProgram:
                 self.loops.require_reached()
             self._warn(
                 "no step was made: the program has ended before the loop in which it made step "
-                f"{job.step:,}; {CHANGED_LOOPS}"
+                f"{job.step:,}; {DECIDE_LATER if self.outer else CHANGED_LOOPS}"
             )
             return
         loop = self.loops.records[-1]

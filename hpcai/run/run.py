@@ -137,7 +137,7 @@ class Run:
     @property
     def epoch(self) -> int:
         """The index of the present item of `epochs`, or the epoch of `batches(..., epochs=N)`."""
-        return self._epochs.epoch
+        return self._program.epoch
 
     @property
     def batch_index(self) -> int:
@@ -237,11 +237,13 @@ class Run:
             self._job.require_same_call(f"epochs({len(items)})", name=name)
             _require_name(name)
         caller = sys._getframe(1)
+        rounds = self._program.rounds_around(caller)
 
         def begin() -> Iterator[Any]:
             with self._calling("epochs"):
                 self._steps.require_between_steps("epochs")
             record = epoch_loop.new_record(items, name or None)
+            record.outer = rounds
             return self._program.each_epoch(record, items, caller)
 
         return epoch_loop.EpochItems(begin, len(items))

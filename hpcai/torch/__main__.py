@@ -212,7 +212,7 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     with ending.supervised():
         spawn.install(world)
         user_program.run()
-    if not backends.has_made_group() and not has_made_reducer():
+    if not (backends.has_made_group() or has_made_reducer()):
         say(
             "warning: the program never used the hpcai backend: the ranks made no process group, "
             "and processes that they start use Gloo"

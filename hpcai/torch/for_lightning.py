@@ -91,16 +91,15 @@ class _Fit(WatchedTraining):
             signals.forget_recorded()
             self._handler(signal.SIGUSR1, None)
         else:
-            _save(self._trainer)
-            self.leave(self._step)
+            self.leave(self._step, _save(self._trainer))
 
 
 def _is_of_lightning(handler: Any) -> bool:
     return type(handler).__module__.endswith(".signal_connector")
 
 
-def _save(trainer: Any) -> None:
-    """Write a checkpoint where the program's way to resume finds it. Collective."""
+def _save(trainer: Any) -> str:
+    """Write a checkpoint where the program's resume finds it, and return its path. Collective."""
     keepers = [
         callback
         for callback in trainer.checkpoint_callbacks
@@ -125,6 +124,7 @@ def _save(trainer: Any) -> None:
         elif trainer.is_global_zero:
             os.makedirs(root, exist_ok=True)
             os.symlink(os.path.relpath(os.path.realpath(path), os.path.realpath(root)), link)
+    return path
 
 
 def _save_last(trainer: Any, keeper: Any) -> str:

@@ -52,7 +52,8 @@ class PreemptionCallback(TrainerCallback):
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Exit, unless the evaluation before the checkpoint has ended the training."""
         if self._training and self._has_asked and not control.should_training_stop:
-            self._training.leave(state.global_step)
+            step = state.global_step
+            self._training.leave(step, f"{args.output_dir}/checkpoint-{step}")
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Give the signals back."""

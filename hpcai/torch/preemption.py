@@ -135,8 +135,8 @@ class WatchedTraining(contextlib.ExitStack):
         self._has_stepped = True
         self.is_leaving = self._answers and self._on_any_rank(signals.was_recorded())
 
-    def leave(self, step: int) -> NoReturn:
-        """Exit, once all ranks have written their part of the checkpoint. Collective.
+    def leave(self, step: int, checkpoint: str) -> NoReturn:
+        """Exit, once all ranks have written their part of this checkpoint. Collective.
 
         It raises SystemExit, since a program such as Hydra turns any Exception into exit code 1.
         """
@@ -150,8 +150,8 @@ class WatchedTraining(contextlib.ExitStack):
             )
             sys.exit(UsageError.exit_code)
         self._say(
-            f"asked to leave: left after step {step:,} with a checkpoint (exit code "
-            f"{signals.REQUEUE})"
+            f"preempted: saved {checkpoint} after step {step:,}; a new start can resume from it "
+            f"(exit code {signals.REQUEUE})"
         )
         sys.exit(signals.REQUEUE)
 

@@ -1,7 +1,9 @@
 """`Run.epochs` yields the unfinished epochs, and a program ends alike wherever it is preempted."""
 
+import contextlib
 import itertools
 import random
+import re
 import sys
 from pathlib import Path
 
@@ -13,6 +15,8 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.run import call_site, signals
 from tests.support.run.loops import start
 from tests.support.run.run import lines, saved
+
+OF_LOOP = call_site.of_loop
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +97,37 @@ def phases(run, make):
             run.repeat(lambda *_: make([name, epoch]), 4 + 4 * (name == "b") + 2 * epoch)  # noqa: B023
 
 
+def draws_between_loops(run, make):
+    for epoch in run.epochs(9):
+        for _ in run.batches([1]):
+            make(random.random())
+        if epoch:
+            break
+    split = random.random()
+    for _ in run.epochs(2):
+        drawn = [split]
+        for _ in range(3):
+            drawn.append(random.random())
+            for _ in run.batches([1, 2]):
+                make([*drawn, random.random()])
+
+
+def stops_after_an_inner_break(run, make):
+    indices = run.track(indices=[])
+    for fold in run.epochs(9):
+        for _ in run.epochs(9):
+            for _ in run.batches([1], epochs=2):
+                make([fold, run.epoch, list(indices)])
+            run.request_stop()
+            break
+        indices.append(run.epoch)
+        assert run.epoch == fold < 3
+        if fold == 2:
+            run.request_stop()
+
+
 BODIES = (
+    *(draws_between_loops, stops_after_an_inner_break),
     *(one_flat_loop, code_around_the_loop, two_loops_with_shuffles, folds_of_epochs),
     *(files_of_several_epochs, new_numbers_in_each_epoch, a_plain_loop_within, phases),
 )
@@ -107,13 +141,14 @@ def seeded_start(*arguments, **more):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
-def test_a_program_ends_alike_after_a_preemption_in_any_step_or_in_all(tmp_path, body):
+def test_a_program_ends_alike_after_a_preemption_in_any_step_or_in_all(tmp_path, capsys, body):
     expected = seeded_start(None, body)
     for step in range(len(expected)):
         for folder in ("all", str(step)):
             assert seeded_start(tmp_path / folder, body, leave_at=step) == expected[: step + 1]
         assert seeded_start(tmp_path / str(step), body) == expected
     assert seeded_start(tmp_path / "all", body) == expected
+    assert not re.findall("warning: (?!the resume leaves out|no step).*", capsys.readouterr().err)
 
 
 class Killed(Exception):
@@ -281,3 +316,98 @@ def test_runs_of_folds_that_share_a_folder_get_a_warning(tmp_path, capsys):
 
     assert [fold(tmp_path / name) for name in "ab"] == ["", ""]
     assert "give each fold or trial a folder of its own" in fold(tmp_path / "a")
+
+
+def decays_before_the_loop(run, make):
+    rate = run.track(rate=[8])
+    for _ in run.epochs(2):
+        rate[0] //= 2
+        [make(rate[0]) for _ in run.batches([1, 2])]
+
+
+def splits_a_key(run, make):
+    key = run.track(key=1)
+    for _ in run.epochs(2):
+        key = run.track(key=key + 1)
+        [make(key) for _ in run.batches([1, 2])]
+
+
+def resets_by_assignment(run, make):
+    total = run.track(total=0)
+    for _ in run.epochs(2):
+        total = 0
+        for batch in run.batches([1, 2]):
+            total = run.track(total=total + batch)
+            make(total)
+
+
+def counts_from_now(run, make):
+    for _ in run.epochs(2):
+        [make(step) for step in run.steps(run.step + 2)]
+
+
+def enumerates(run, make):
+    for fold, _ in enumerate(run.epochs(["a", "b"])):
+        [make(fold) for _ in run.batches([1, 2])]
+
+
+def shuffles_in_place(run, make):
+    order = [1, 2]
+    for _ in run.epochs(2):
+        order.reverse()
+        [make(batch) for batch in run.batches(order)]
+
+
+def draws_from_its_own_generator(run, make):
+    rng = random.Random(0)
+    for _ in run.epochs(3):
+        [make(batch) for batch in run.batches([rng.random()] * 2)]
+
+
+def breaks_before_the_loop(run, make):
+    for _ in run.epochs(9):
+        if run.step >= 3:
+            break
+        [make(batch) for batch in run.batches([1, 2])]
+
+
+@pytest.mark.parametrize(
+    "body, words",
+    [
+        (decays_before_the_loop, "has changed rate again"),
+        (splits_a_key, "has changed key again"),
+        (resets_by_assignment, "write total = run.track(total=total)"),
+        (counts_from_now, "not from run.step"),
+        (enumerates, "the index is run.epoch"),
+        (shuffles_in_place, "some may come twice"),
+        (draws_from_its_own_generator, "no checkpoint holds rng"),
+        (breaks_before_the_loop, "decide on a break after the loop"),
+    ],
+)
+def test_code_before_the_loop_that_a_resume_cannot_repeat_is_named(tmp_path, capsys, body, words):
+    start(tmp_path, body, leave_at=2)
+    start(tmp_path, body)
+    assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("skips", [False, True])
+def test_a_plain_loop_around_epochs_gets_a_warning_only_if_it_skips(
+    tmp_path, monkeypatch, capsys, skips
+):
+    def body(run, make):
+        for fold in range(run.step // 2 * skips, 3):
+            for epoch in run.epochs(2):
+                make([fold, epoch])
+
+    monkeypatch.setattr(call_site, "of_loop", OF_LOOP)
+    start(tmp_path, body, leave_at=2)
+    with pytest.raises(CheckpointError) if skips else contextlib.nullcontext():
+        start(tmp_path, body)
+    assert ("in another round" in capsys.readouterr().err) == skips
+
+
+@pytest.mark.parametrize("item", [lambda name: (f"/{name}/x", 1), lambda name: {"f": f"/{name}/x"}])
+def test_paths_within_items_are_compared_too(tmp_path, item):
+    start(tmp_path, over([item("a"), item("b")]), leave_at=2)
+    with pytest.raises(CheckpointError, match="in the same order"):
+        start(tmp_path, over([item("b"), item("a")]))

@@ -456,9 +456,9 @@ def test_state_that_no_checkpoint_holds_is_named(tmp_path, capsys):
 
     start(tmp_path, body, 2)
     assert [line.partition("holds ")[2] for line in capsys.readouterr().err.splitlines()] == [
+        "total, so a resume starts it again; count by run.step, and keep sums in a tracked dict",
         "lost, so a resume starts it again; give it to run.track",
         "batches, so a resume starts it again; loop over run.batches(batches)",
-        "total, so a resume starts it again; count by run.step, and keep sums in a tracked dict",
     ]
 
 

@@ -42,7 +42,7 @@ def result_in(folder):
 
 
 def steps_left_in(log):
-    return re.findall(r"left after step (\d+) with a checkpoint", log)
+    return re.findall(r"preempted: saved \S+ after step (\d+)", log)
 
 
 def own_result(framework, folder, steps, epochs):
@@ -108,6 +108,7 @@ class SlurmJob:
         if why := refused():
             pytest.skip(why)
         self.folder = folder
+        self.restarts = 0
         self.slurm = Cluster()
         submit = [sys.executable, "-m", "hpcai.submit", "--nodes=2", f"--log-dir={folder}", "--"]
         variables = command.environment(EPOCHS=str(epochs), **VARIABLES)
@@ -119,7 +120,8 @@ class SlurmJob:
         self.slurm.run("scancel", "--batch", "--signal=USR1", self.job)
 
     def start_again(self):
-        self.slurm.starts_again(self.job, 150)
+        self.restarts += 1
+        self.slurm.starts_again(self.job, 150, self.restarts)
 
     def has_succeeded(self):
         return self.slurm.ends(self.job, 200) == "COMPLETED"

@@ -49,21 +49,25 @@ class ForgottenState:
             elif _is_one_of(value, *_LOADERS) and not has_data:
                 self._advice[name] = LOOP_OVER_IT
                 has_data = True
-            elif type(value) in (int, float) and value == 0:
+            elif type(value) in (int, float) and value == 0 and name != "_":
                 self._zeros.append(name)
             elif id(value) not in kept_ids and (generators.type_of(value) or is_iterator):
                 self._streams[name] = (value, _progress(value))
 
     def warnings(self, tracked: Container[str]) -> list[str]:
         """Return a line for each such variable. Call it after the first step."""
-        for name, (stream, before) in self._streams.items():
-            if _progress(stream) != before:
-                self._advice[name] = LOOP_OVER_IT if inspect.isgenerator(stream) else TRACK_IT
         variables = variables_of(self._caller)
         for name in self._zeros:
             value = variables.get(name)
             if name not in tracked and type(value) in (int, float) and value:
                 self._advice[name] = "count by run.step, and keep sums in a tracked dict"
+        return self.warnings_of_streams()
+
+    def warnings_of_streams(self) -> list[str]:
+        """Return these lines without those of counters, which may change rightly between steps."""
+        for name, (stream, before) in self._streams.items():
+            if _progress(stream) != before:
+                self._advice[name] = LOOP_OVER_IT if inspect.isgenerator(stream) else TRACK_IT
         return [
             _LOST.format(name=name, advice=advice.format(name=name))
             for name, advice in self._advice.items()
@@ -157,6 +161,12 @@ def zips(caller: FrameType) -> bool:
     return "islice" in code.co_names or "zip(" in linecache.getline(
         code.co_filename, caller.f_lineno
     )
+
+
+def counts_epochs(caller: FrameType) -> bool:
+    """Return whether a call of `Run.epochs` looks as if it stood within enumerate or zip."""
+    line = linecache.getline(caller.f_code.co_filename, caller.f_lineno)
+    return bool(re.search(r"\b(enumerate|zip)\(.*\.epochs\(", line))
 
 
 def discards_result(caller: FrameType) -> bool:

@@ -29,6 +29,9 @@ from hpcai.run.tracked.tree import (
 NAME = "(implicit)"
 """Its name in a checkpoint."""
 
+MARK = "at "
+"""The start of the keys under which it has the generators of earlier places."""
+
 SEEDING = {"torch": "torch.manual_seed", "numpy": "np.random.seed", "random": "random.seed"}
 SEEDING["torch.cuda"] = SEEDING["torch"]
 
@@ -42,7 +45,7 @@ class ImplicitState:
         self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
         self.streams = _NOTHING  # the generators in the latest checkpoint
         self._streams_before = _NOTHING  # and at the end of the loop before this one
-        self._epoch_starts: list[StateNode] = []  # and at the start of each open epoch
+        self._marks: dict[Any, StateNode] = {}  # and at places within the open epochs
         self._tracked_ids: set[int] = set()  # generators that the program tracks itself
         self._first_flags: dict[str, bool] = {}
         self._changed_flags: set[str] = set()
@@ -51,13 +54,14 @@ class ImplicitState:
         self._alike: dict[str, str] = {}  # the digests of generators that all ranks seeded alike
         self.accumulates = False
 
-    def watch(self, trees: Mapping[str, StateNode]) -> None:
+    def watch(self, trees: Mapping[str, StateNode], is_in_epoch: bool) -> None:
         """Note the state at the start of a loop. `trees` has the tracked names."""
         sources = {path: node.source for name in trees for path, node in nodes(trees[name], name)}
         self._tracked_ids = set(map(id, filter(generators.type_of, sources.values())))
         self._holders = dict(_holders(sources))
         self._flags()
-        self._streams_before = self.streams
+        if not is_in_epoch:
+            self._streams_before = self.streams
         self._versions = [(x, x._version) for x in self._tensors().values() if x.requires_grad]
         for name, generator in self._generators().items():
             self._seeds.setdefault(name, digest_of(generator))
@@ -85,9 +89,11 @@ class ImplicitState:
 
     def tree(self, ranks: StateRanks) -> StateNode | None:
         """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""
+        present = self._generators()
+        used = ranks.comm.allreduce_object(self._used(), operator.or_)
         tensors = self._tensors() if self.accumulates else {}
         state = {
-            "generators": self._used(ranks),
+            "generators": {name: present[name] for name in present if name in used},
             "flags": self._flags(),
             "accumulates": self.accumulates,
             "gradients": {
@@ -98,27 +104,30 @@ class ImplicitState:
             return None
         tree = kinds.describe(state | {"seeds": self._seeds}, NAME)
         self.streams = tree.members["generators"]
-        members = {**tree.members, "before": self._streams_before}
-        members |= {f"epoch {depth}": start for depth, start in enumerate(self._epoch_starts)}
+        members = {**tree.members, "before": self._streams_before, **self._marks}
         return on_host(tree._replace(members=members))
 
-    def begin_epoch(self, depth: int, saved: SavedState | None, ranks: StateRanks) -> None:
-        """Note the generators at the start of an epoch. Collective.
+    def mark(self, place: str, saved: SavedState | None) -> None:
+        """Note the generators at an epoch's start, or at the end of a loop within it.
 
-        If the epoch is that of the checkpoint `saved`, first put them back to its start. So the
-        code before its loops draws the same numbers again, such as a shuffle or a fold's split.
+        A resume that passes this place gives its checkpoint, and they are first put back. So the
+        code that follows draws the same numbers again, such as a shuffle or a fold's split. Only
+        then it is collective.
         """
+        key = f"{MARK}{place}"
         if saved is not None and NAME in saved.index:
-            self._set_generators(saved.records(NAME)[0].tree.members[f"epoch {depth}"].members)
-        self._epoch_starts[depth:] = [kinds.describe(self._used(ranks), NAME)]
+            self._set_generators(saved.records(NAME)[0].tree.members.get(key, _NOTHING).members)
+        self._marks[key] = self._drawn()
 
-    def end_epoch(self, depth: int) -> None:
-        """Forget the generators of an epoch's start."""
-        del self._epoch_starts[depth:]
+    def forget_marks(self, place: str) -> None:
+        """Drop the marks of an epoch that has ended."""
+        self._marks = {
+            key: node for key, node in self._marks.items() if not key.startswith(f"{MARK}{place}")
+        }
 
-    def end_loop(self, ranks: StateRanks) -> None:
-        """Note the generators after a loop that ends without a checkpoint. Collective."""
-        self.streams = kinds.describe(self._used(ranks), NAME)
+    def end_epochs(self) -> None:
+        """Note the generators after `Run.epochs`, which a `break` ends without a checkpoint."""
+        self.streams = self._drawn()
 
     def pass_loop(self, saved: SavedState) -> None:
         """Let the code after a finished loop draw as it did before the checkpoint's. Collective.
@@ -144,7 +153,7 @@ class ImplicitState:
             return
         reference, records = saved.records(NAME)
         members = {
-            key: node for key, node in reference.tree.members.items() if "epoch" not in str(key)
+            key: node for key, node in reference.tree.members.items() if MARK not in str(key)
         }
         likes = {path_of(NAME, path): x for path, x in self._tensors().items()}
         distributed = dtensors.within(members["gradients"], NAME)
@@ -180,12 +189,13 @@ class ImplicitState:
             if (grad := grads.get(path, grads.get(bare_path(path)))) is not None:
                 holder.grad = grad.to(holder.device)
 
-    def _used(self, ranks: StateRanks) -> dict[str, Any]:
-        """Return the generators from which any rank has drawn since the first loop. Collective."""
+    def _drawn(self) -> StateNode:
+        """Return the state of the generators from which this rank has drawn."""
+        return kinds.describe({name: self._generators()[name] for name in self._used()}, NAME)
+
+    def _used(self) -> set[str]:
         present = self._generators()
-        used = {name for name in present if digest_of(present[name]) != self._seeds.get(name)}
-        used = ranks.comm.allreduce_object(used, operator.or_)
-        return {name: present[name] for name in present if name in used}
+        return {name for name in present if digest_of(present[name]) != self._seeds.get(name)}
 
     def _set_generators(self, streams: Mapping[Any, StateNode]) -> None:
         for name, generator in self._generators().items():

@@ -69,10 +69,14 @@ class InitialStructure(NamedTuple):
 
 
 class _Restored(NamedTuple):
-    """A name's tree before the resume, and its digests after it and at the next loop."""
+    """A name's tree before the resume, and its digests after it and at the next loop.
+
+    `first_digest` is that before the resume; empty for objects such as models.
+    """
 
     tree: StateNode
     digests: list[str]
+    first_digest: str
 
 
 class TrackedState:
@@ -106,6 +110,7 @@ class TrackedState:
         self._restored: dict[str, _Restored] = {}  # until the loop of the checkpoint
         self._warn = warn
         self._has_looped = False
+        self.is_in_epoch = False  # the rest of an epoch may yet change what its steps do not
         self._began_with_nan = False
         self._had_nan: bool | None = None
 
@@ -161,6 +166,12 @@ class TrackedState:
             objects = structure.objects_of(trees[name])
             self._initial[name] = InitialStructure(current, list(distinct), objects, settings)
 
+        first_digests = {
+            name: digest_of_tree(trees[name])
+            for name in restorations
+            if all(node.kind != kinds.OBJECT for _, node in nodes(trees[name], name))
+        }
+
         def restore_all() -> dict[str, Any]:
             return {name: _apply(name, restoration) for name, restoration in restorations.items()}
 
@@ -182,7 +193,7 @@ class TrackedState:
             self._restore_again(name)
             self._restored[name].digests[:] = self._digests_of([name]).values()
         for name, digest in self._digests_of(restored).items():
-            self._restored[name] = _Restored(trees[name], [digest])
+            self._restored[name] = _Restored(trees[name], [digest], first_digests.get(name, ""))
         return {
             name: bool(array_leaves(trees[name], name))
             and digest_of_tree(trees[name]) != self._restored[name].digests[0]
@@ -210,23 +221,26 @@ class TrackedState:
         self.values[name] = value
         self._replaced.add(name)
 
-    def begin_loop(self, is_finished: bool) -> list[Any]:
+    def begin_loop(self, is_finished: bool, is_in_epoch: bool = False) -> list[Any]:
         """Note the state at the start of a loop, and return all objects within it. Collective.
 
         `is_finished`: a resume passes this loop.
         """
         self._has_looped = True
+        self.is_in_epoch = is_in_epoch
         unseen = [name for name, restored in self._restored.items() if len(restored.digests) == 1]
         for name, digest in self._digests_of(unseen).items():
             self._restored[name].digests.append(digest)
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
         trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
-        self.implicit.watch(trees)
-        if is_finished and self._resumption is not None:
+        self.implicit.watch(trees, is_in_epoch)
+        if is_finished and not is_in_epoch and self._resumption is not None:
             self.implicit.pass_loop(self._resumption.saved)
         return [node.source for tree in trees.values() for _, node in nodes(tree, "")]
 
-    def seal(self, variables: Mapping[str, Any] = {}, is_branch: bool = False) -> None:
+    def seal(
+        self, variables: Mapping[str, Any] = {}, is_branch: bool = False, is_in_epoch: bool = False
+    ) -> None:
         """End the resume, if there is one, at the loop of its checkpoint. Collective.
 
         `variables` are those of the loop's function, for warnings.
@@ -248,7 +262,7 @@ class TrackedState:
                     self._initial[name].objects,
                     resumption.saved.path,
                 )
-            self._undo_repeated_changes(variables)
+            self._undo_repeated_changes(variables, is_in_epoch)
             self.implicit.restore(resumption.saved, self.ranks, is_branch)
             for name in self.values if self.ranks.rank == 0 else ():
                 if saved := resumption.saved.index[name].get("unsaved"):
@@ -269,6 +283,12 @@ class TrackedState:
             )
         if made == 1 and is_saved:
             self._checked_trees()  # only its checks matter here
+
+    def after_epoch_as_step(self, made: int) -> None:
+        """End an epoch that counts as a step. Its changes came before the trial checkpoint."""
+        self._first_digests = {}
+        if made <= 2:
+            self.implicit.after_early_step()
 
     def equals(self, name: str, value: Any) -> bool:
         """Return whether a value has the content of a name's present one. Not collective."""
@@ -294,14 +314,14 @@ class TrackedState:
             if hasattr(loader, "remaining") and not loader.remaining():
                 loader.set_epoch(loader.epoch + 1)
 
-    def _undo_repeated_changes(self, variables: Mapping[str, Any]) -> None:
+    def _undo_repeated_changes(self, variables: Mapping[str, Any], is_in_epoch: bool) -> None:
         """Restore the names again that the code between finished loops has changed. Collective.
 
         A change before a name's first loop stays, since it may be meant, as a new rate is.
         """
         comm = self.ranks.comm
         for name, present in self._digests_of(self._restored).items():
-            tree, (restored, at_first_loop) = self._restored[name]
+            tree, (restored, at_first_loop), _ = self._restored[name]
             value = self.values[name]
             if not votes.any_true(comm, present != restored):
                 pass
@@ -311,6 +331,8 @@ class TrackedState:
                     "numbers; seed an epoch's shuffle with its number, as in default_rng(epoch)"
                 )
             elif votes.any_true(comm, present != at_first_loop):
+                if is_in_epoch:
+                    self.warn_unless_reset(name, value)
                 self._restore_again(name)
                 if self._digests_of([name])[name] != restored:
                     self._warn(_CHANGED_TWICE.format(name))
@@ -327,8 +349,25 @@ class TrackedState:
                 )
             variable = variables.get(name, value)
             is_rebound = variable is not value and type(variable) is type(value)
-            if is_rebound and _digest(variable) not in (restored, digest_of_tree(tree)):
+            if not is_rebound or _digest(variable) == restored:
+                continue
+            if is_in_epoch:
+                self._warn(
+                    f"the variable {name} lacks the checkpoint's value at this epoch's loop; "
+                    f"before that loop, write {name} = run.track({name}={name})"
+                )
+            elif _digest(variable) != digest_of_tree(tree):
                 self._warn(_CHANGED_TWICE.format(name))
+
+    def warn_unless_reset(self, name: str, value: Any) -> None:
+        """Warn of a value that the code before an epoch's loop has computed again in a resume."""
+        first = self._restored[name].first_digest if name in self._restored else ""
+        if first not in ("", _digest(_as_declared(value, None).value)):
+            self._warn(
+                f"the code before this epoch's loop has changed {name} again, now from its value "
+                "within the epoch. That is undone, but what the code has computed from it may be "
+                f"wrong; change {name} after the loop"
+            )
 
     def _restore_again(self, name: str) -> None:
         assert self._resumption is not None
@@ -553,7 +592,7 @@ class TrackedState:
         """
         if self._first_step is not None:
             was_compared = not self._first_digests
-            if was_compared or step <= self._first_step:
+            if was_compared or step <= self._first_step or self.is_in_epoch:
                 return
         present_digests = {
             name: self._watched_digest(name, tree, path_digests[name])

@@ -223,7 +223,7 @@ class Cluster:
             [record, *(f"{log}:\n{log.read_text()[-4000:]}" for log in logs if log.is_file())]
         )
 
-    def starts_again(self, job, limit=120):
+    def starts_again(self, job, limit=120, times=1):
         """Wait until a job is requeued and has started anew, without the two minutes that Slurm may
         hold it.
 
@@ -241,7 +241,7 @@ class Cluster:
             if (
                 state is None
                 or restarts is None
-                or restarts[1] == "0"
+                or int(restarts[1]) < times
                 or state[1] in ("COMPLETING", "REQUEUED")
             ):
                 return False
