@@ -20,6 +20,7 @@ from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.loops import LoopRecord, misfit
 from hpcai.run.tracked import arrays
+from hpcai.run.tracked.forgotten import CarriedNumbers
 
 DECIDE_LATER = (
     "at a resume the code before an epoch's loop sees the state within the epoch, so decide on a "
@@ -88,6 +89,7 @@ class EpochLoop:
         self.record = record
         self.items = items
         self.caller = caller  # for warnings
+        self.numbers = CarriedNumbers(caller)
         self.done: int = data["done"]
         self.loops: list[LoopRecord] = []
         self.ahead = [LoopRecord(**fields) for fields in data["loops"]]

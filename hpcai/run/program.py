@@ -115,6 +115,8 @@ class LoopProgram:
         if new:
             self._job.require_same_call(f"track({', '.join(sorted(new))})")
             replaced = tracked.add(new)
+            if self.outer:  # what the epoch does to it before its loop, the checkpoint has already
+                tracked.note_restored()
             if replaced and forgotten.discards_result(caller):
                 self.unread |= replaced
         for name in state.keys() - new.keys():
@@ -340,6 +342,8 @@ class LoopProgram:
             self._forgotten = []
         self.tracked.is_in_epoch = False
         self._warn_of_forgotten_objects()
+        for warning in outer.numbers.warnings(self.tracked.values) if self._job.folder else ():
+            self._warn(warning)
         for state in self._generators:
             for warning in state.warnings_of_streams():
                 self._warn(warning)
@@ -386,7 +390,10 @@ class LoopProgram:
         is_epoch = loop.outer and any((loop.total or 1) % n == 0 for n in site.sliced_epochs)
         shuffling = [generators.global_ones()["torch"]] if may_skip_batches and is_epoch else []
         put_back = generators.keep(shuffling)
-        self.tracked.seal(call_site.variables_of(caller), bool(job.source.origin), bool(self.outer))
+        variables = call_site.variables_of(caller)
+        for outer in reversed(self.outer):
+            variables = call_site.variables_of(outer.caller) | variables
+        self.tracked.seal(variables, bool(job.source.origin), bool(self.outer))
         put_back()
         if may_skip_batches and self.tracked.implicit.streams.members and forgotten.zips(caller):
             self._warn(

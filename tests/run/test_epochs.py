@@ -1,6 +1,5 @@
 """`Run.epochs` yields the unfinished epochs, and a program ends alike wherever it is preempted."""
 
-import contextlib
 import itertools
 import random
 import re
@@ -55,6 +54,7 @@ def folds_of_epochs(run, make):
     for fold in run.epochs([(0, 1), (1, 0)]):
         split = random.random()
         weights = run.track(weights=np.zeros(1))
+        weights[:] = 0
         for epoch in run.epochs(5):
             for batch in run.batches([1, 2]):
                 weights += batch + random.random()
@@ -364,6 +364,13 @@ def draws_from_its_own_generator(run, make):
         [make(batch) for batch in run.batches([rng.random()] * 2)]
 
 
+def forgets_its_rate(run, make):
+    rate = 8
+    for _ in run.epochs(3):
+        [make(rate) for _ in run.batches([1, 2])]
+        rate //= 2
+
+
 def breaks_before_the_loop(run, make):
     for _ in run.epochs(9):
         if run.step >= 3:
@@ -381,6 +388,7 @@ def breaks_before_the_loop(run, make):
         (enumerates, "the index is run.epoch"),
         (shuffles_in_place, "some may come twice"),
         (draws_from_its_own_generator, "no checkpoint holds rng"),
+        (forgets_its_rate, "no checkpoint holds rate"),
         (breaks_before_the_loop, "decide on a break after the loop"),
     ],
 )
@@ -401,8 +409,7 @@ def test_a_plain_loop_around_epochs_gets_a_warning_only_if_it_skips(
 
     monkeypatch.setattr(call_site, "of_loop", OF_LOOP)
     start(tmp_path, body, leave_at=2)
-    with pytest.raises(CheckpointError) if skips else contextlib.nullcontext():
-        start(tmp_path, body)
+    start(tmp_path, body)
     assert ("in another round" in capsys.readouterr().err) == skips
 
 

@@ -39,12 +39,12 @@ class ForgottenState:
         self._caller = caller
         self._zeros: list[str] = []  # a counter or a sum, if the step changes it
         kept_ids = set(map(id, [*kept, *generators.global_ones().values()]))
-        has_scheduler = any(_is_one_of(value, _SCHEDULER) for value in kept)
+        scheduled = [_optimizer_of(value) for value in kept if _is_one_of(value, _SCHEDULER)]
         self._advice: dict[str, str] = {}
         self._streams: dict[str, tuple[Any, str]] = {}
         for name, value in variables_of(caller).items():
             is_iterator = type(value) is GeneratorType and not has_data
-            if _is_one_of(value, _SCHEDULER) and not has_scheduler:
+            if _is_one_of(value, _SCHEDULER) and _optimizer_of(value) not in scheduled:
                 self._advice[name] = TRACK_IT
             elif _is_one_of(value, *_LOADERS) and not has_data:
                 self._advice[name] = LOOP_OVER_IT
@@ -124,6 +124,33 @@ class ForgottenObjects:
         return digest_of_text(" ".join(found))
 
 
+class CarriedNumbers:
+    """Watches the numbers that a loop over `Run.epochs` reads before it assigns them."""
+
+    def __init__(self, caller: FrameType):
+        self._caller = caller
+        first_use: dict[Any, str] = {}
+        for one in dis.get_instructions(caller.f_code):
+            if one.offset > caller.f_lasti and re.search("FAST|NAME|GLOBAL|DEREF", one.opname):
+                names = one.argval if isinstance(one.argval, tuple) else [one.argval]
+                for name, use in zip(names, re.findall("LOAD|STORE", one.opname), strict=False):
+                    first_use.setdefault(name, use)
+        self._numbers = {
+            name: value
+            for name, value in variables_of(caller).items()
+            if type(value) in (int, float) and first_use.get(name) == "LOAD"
+        }
+
+    def warnings(self, tracked: Container[str]) -> list[str]:
+        """Return a line for each that has changed."""
+        variables = variables_of(self._caller)
+        return [
+            _LOST.format(name=name, advice="keep it in a tracked dict")
+            for name, value in self._numbers.items()
+            if variables.get(name, value) is not value and name not in tracked
+        ]
+
+
 def _arrays_in(value: Any, depth: int = 4) -> Iterator[Any]:
     """Yield the arrays of a module or a container. A `state_dict` might be collective."""
     cls: type = type(value)
@@ -173,6 +200,10 @@ def discards_result(caller: FrameType) -> bool:
     """Return whether the call that this frame is making is a statement of its own."""
     later = (one for one in dis.get_instructions(caller.f_code) if one.offset > caller.f_lasti)
     return next(later).opname == "POP_TOP"
+
+
+def _optimizer_of(scheduler: Any) -> int:
+    return id(getattr(scheduler, "optimizer", None))
 
 
 def _is_one_of(value: Any, *classes: tuple[str, str]) -> bool:

@@ -221,6 +221,12 @@ class TrackedState:
         self.values[name] = value
         self._replaced.add(name)
 
+    def note_restored(self) -> None:
+        """Note the restored names' present values. `seal` undoes all later changes. Collective."""
+        unseen = [name for name, restored in self._restored.items() if len(restored.digests) == 1]
+        for name, digest in self._digests_of(unseen).items():
+            self._restored[name].digests.append(digest)
+
     def begin_loop(self, is_finished: bool, is_in_epoch: bool = False) -> list[Any]:
         """Note the state at the start of a loop, and return all objects within it. Collective.
 
@@ -228,9 +234,7 @@ class TrackedState:
         """
         self._has_looped = True
         self.is_in_epoch = is_in_epoch
-        unseen = [name for name, restored in self._restored.items() if len(restored.digests) == 1]
-        for name, digest in self._digests_of(unseen).items():
-            self._restored[name].digests.append(digest)
+        self.note_restored()
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
         trees = self.ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
         self.implicit.watch(trees, is_in_epoch)
