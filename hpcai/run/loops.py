@@ -157,7 +157,8 @@ class LoopHistory:
             self.is_catching_up = loop.is_behind(self._step)
         elif loop.name in self._skipped_names and not loop.outer and loop.name not in self.called:
             raise misfit(self._skipped_names[loop.name], loop)
-        has_twin = saved is not None and any(other.round == saved.round for other in self.ahead)
+        is_first_call = loop.place not in self.called
+        has_twin = is_first_call and saved and saved.round in (other.round for other in self.ahead)
         if self._is_saved and (has_twin or loop.round in self._rounds):
             self._warn(ALIKE_ROUNDS)
         self._rounds.add(loop.round)

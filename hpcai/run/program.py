@@ -18,6 +18,7 @@ from hpcai.run.epoch_loop import DECIDE_LATER, EpochLoop
 from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.job import Job
+from hpcai.run.lookout import Lookout
 from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
@@ -67,15 +68,12 @@ class LoopProgram:
         self._job = job
         self._epochs = epochs
         self._warn = job.events.warn_once
-        self._forgotten: list[forgotten.ForgottenState] = []  # until the first step
-        self._generators: list[forgotten.ForgottenState] = []  # until the end of `Run.epochs`
-        self._objects: list[forgotten.ForgottenObjects] | None = None  # of the outermost loop
-        self._has_watched = False
         self._latest: Any = None  # the record of the latest loop over steps or batches
         self.outer: list[EpochLoop] = []
         self.steps = Steps(job, self._after_step, self._at_end)
         self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
+        self._lookout = Lookout(job, self.tracked.values)
         self.entered: call_site.CallStack = {}
         self.unread: dict[str, bool] = {}
         self.has_guard = False
@@ -115,7 +113,7 @@ class LoopProgram:
         if new:
             self._job.require_same_call(f"track({', '.join(sorted(new))})")
             replaced = tracked.add(new)
-            if self.outer:  # what the epoch does to it before its loop, the checkpoint has already
+            if self.outer:  # the checkpoint includes what the code before the epoch's loop does
                 tracked.note_restored()
             if replaced and forgotten.discards_result(caller):
                 self.unread |= replaced
@@ -195,7 +193,7 @@ class LoopProgram:
         self._arrive(loop, site, caller, has_data)
         if loop.has_ended(job.step):
             return job.step
-        if self._objects is None:
+        if not self._lookout.is_watching:
             self._watch(caller, kept, has_data)
         is_later = loop.number or loop.outer or outer is not None
         if is_later and (not saved or saved.has_ended(job.step)) and self.steps.first < 0:
@@ -227,7 +225,7 @@ class LoopProgram:
         self.tracked.implicit.mark(place, None if resumption is None else resumption.saved)
 
     def _note_end_of_epochs(self, outer: EpochLoop) -> None:
-        if outer is self.outer[0]:
+        if self.outer[:1] == [outer]:
             self.tracked.implicit.end_epochs()
         else:
             self.tracked.implicit.mark(outer.record.place, None)
@@ -336,17 +334,10 @@ class LoopProgram:
             self.steps.exchange.request(STOP)
         if not outer.has_loops:
             self.tracked.after_epoch_as_step(self._job.step - self.steps.first)
-        if self._objects is None:
-            kept = self._note_state(outer.record, is_finished=False)
-            self._watch(outer.caller, kept, has_data=True)
-            self._forgotten = []
+        if not self._lookout.is_watching:
+            self._watch(None, self._note_state(outer.record, is_finished=False), has_data=True)
+        self._lookout.after_epoch(outer.numbers)
         self.tracked.is_in_epoch = False
-        self._warn_of_forgotten_objects()
-        for warning in outer.numbers.warnings(self.tracked.values) if self._job.folder else ():
-            self._warn(warning)
-        for state in self._generators:
-            for warning in state.warnings_of_streams():
-                self._warn(warning)
         if not (is_left or is_stopped or outer.done == len(outer.items)):
             return False
         outer.record.end = self._job.step
@@ -356,8 +347,7 @@ class LoopProgram:
         self.outer.pop()
         if not self.outer:
             self.steps.is_in_epoch = False
-            self._objects = None
-            self._generators = []
+            self._lookout.end()
             self._epochs.leave_outer_loop()
         return True
 
@@ -404,22 +394,8 @@ class LoopProgram:
         if is_later:  # drop what the code between finished loops has logged and requested
             self.steps.exchange = StepExchange(job.votes)
 
-    def _watch(self, caller: FrameType, kept: list[Any], has_data: bool) -> None:
-        """Begin to look for state that no checkpoint holds, among the variables of open loops."""
-        self._objects = []
-        if self._job.comm.rank == 0 and self._job.folder:
-            around = {outer.caller for outer in self.outer}
-            frames = around | {caller}
-            self._objects = [forgotten.ForgottenObjects(frame, kept) for frame in frames]
-            self._generators = [forgotten.ForgottenState(frame, kept, True) for frame in around]
-            if not self._has_watched:
-                self._forgotten = [forgotten.ForgottenState(one, kept, has_data) for one in frames]
-        self._has_watched = True
-
-    def _warn_of_forgotten_objects(self) -> None:
-        for objects in self._objects or ():
-            for warning in objects.warnings(self.tracked.values):
-                self._warn(warning)
+    def _watch(self, caller: FrameType | None, kept: list[Any], has_data: bool) -> None:
+        self._lookout.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
 
     def _folder_key(self) -> tuple[str, int]:
         return os.path.abspath(self._job.source.location), self._job.comm.rank
@@ -469,20 +445,17 @@ class LoopProgram:
         loop = self._latest
         if is_last and not loop.has_ended(job.step):
             loop.end = job.step
-        self._warn_of_forgotten_objects()
+        self._lookout.after_step()
         if is_last and self.outer:
             self._epochs.record_position(loop)
             self.tracked.implicit.mark(loop.place, None)
         elif is_last:
-            self._objects = None
+            self._lookout.end()
         if made > 2:
             return
         self.tracked.after_early_step(job.step - self.steps.first, is_saved=job.saver is not None)
         for name in filter(self.unread.get, self.unread):
             self._warn(_not_taken(name))
-        while self._forgotten:
-            for warning in self._forgotten.pop().warnings(self.tracked.values):
-                self._warn(warning)
 
     def _after_error(self, error: BaseException) -> None:
         """Add advice to an error of the program. Not collective."""

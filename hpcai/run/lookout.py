@@ -1,0 +1,71 @@
+"""`Lookout`: decides when tracked/forgotten.py looks at the program, and prints what it finds."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Iterable
+from types import FrameType
+from typing import Any
+
+from hpcai.run.job import Job
+from hpcai.run.tracked.forgotten import CarriedNumbers, ForgottenObjects, ForgottenState
+
+
+class Lookout:
+    """Warns of state that no checkpoint holds. It looks only on rank 0 of a run that saves.
+
+    Attributes:
+        is_watching: whether the outermost loop has had its `begin`; the same on all ranks.
+    """
+
+    def __init__(self, job: Job, tracked: Container[str]):
+        self.is_watching = False
+        self._job = job
+        self._tracked = tracked
+        self._is_first_loop = True
+        self._in_first_step: list[ForgottenState] = []
+        self._between_epochs: list[ForgottenState] = []
+        self._objects: list[ForgottenObjects] = []
+
+    def begin(
+        self,
+        caller: FrameType | None,
+        outer: Collection[FrameType],
+        kept: list[Any],
+        has_data: bool,
+    ) -> None:
+        """Note the variables of a loop's caller, and of the callers of `Run.epochs` around it.
+
+        `caller` is None if the epochs have no loop. `kept` has the objects that checkpoints hold.
+        """
+        frames = {*outer, caller} if caller else set(outer)
+        if self._job.comm.rank == 0 and self._job.folder:
+            self._objects = [ForgottenObjects(frame, kept) for frame in frames]
+            self._between_epochs = [ForgottenState(frame, kept, True) for frame in set(outer)]
+            if caller and self._is_first_loop:
+                self._in_first_step = [ForgottenState(frame, kept, has_data) for frame in frames]
+        self.is_watching = True
+        self._is_first_loop = False
+
+    def after_step(self) -> None:
+        """Warn after a loop's first steps, at its checkpoints and at its end."""
+        for watched in (*self._in_first_step, *self._objects):
+            self._warn(watched.warnings(self._tracked))
+        self._in_first_step = []
+
+    def after_epoch(self, numbers: CarriedNumbers) -> None:
+        """Warn also of what the code around an epoch's loop has changed."""
+        self.after_step()
+        for watched in self._between_epochs:
+            self._warn(watched.warnings_of_streams())
+        if self._job.folder:
+            self._warn(numbers.warnings(self._tracked))
+
+    def end(self) -> None:
+        """Let go of the frames, after the outermost loop."""
+        self.is_watching = False
+        self._objects = []
+        self._between_epochs = []
+
+    def _warn(self, warnings: Iterable[str]) -> None:
+        for warning in warnings:
+            self._job.events.warn_once(warning)
