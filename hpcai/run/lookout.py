@@ -48,8 +48,10 @@ class Lookout:
 
     def after_step(self) -> None:
         """Warn after a loop's first steps, at its checkpoints and at its end."""
-        for watched in (*self._in_first_step, *self._objects):
-            self._warn(watched.warnings(self._tracked))
+        for state in self._in_first_step:
+            self._warn(state.warnings(self._tracked))
+        for objects in self._objects:
+            self._warn(objects.warnings(self._tracked))
         self._in_first_step = []
 
     def after_epoch(self, numbers: CarriedNumbers) -> None:
