@@ -504,9 +504,14 @@ def test_the_work_of_a_gpu_does_not_grow_with_the_arrays(compress):
         reducer.mean(grads)
         with device.calls() as calls:
             reducer.mean(grads)
-        return len(calls)
+        return [call.kind for call in calls]
 
-    assert threads.run(1, count_calls, 150) <= threads.run(1, count_calls, 10)
+    (many,), (few,) = (threads.run(1, count_calls, arrays) for arrays in (150, 10))
+    of_pools = ("poll", "allocation")  # their number depends on what earlier tests have left
+    assert [kind for kind in many if kind not in of_pools] == [
+        kind for kind in few if kind not in of_pools
+    ]
+    assert len(many) < 2 * len(few)
 
 
 def test_state_dict():
