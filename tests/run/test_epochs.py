@@ -126,8 +126,17 @@ def stops_after_an_inner_break(run, make):
             run.request_stop()
 
 
+def tracks_one_array_in_each_epoch(run, make):
+    weights = np.zeros(1)
+    for _ in run.epochs(3):
+        run.track(weights=weights)
+        for batch in run.batches([1, 2]):
+            weights += batch
+            make(weights[0])
+
+
 BODIES = (
-    *(draws_between_loops, stops_after_an_inner_break),
+    *(tracks_one_array_in_each_epoch, draws_between_loops, stops_after_an_inner_break),
     *(one_flat_loop, code_around_the_loop, two_loops_with_shuffles, folds_of_epochs),
     *(files_of_several_epochs, new_numbers_in_each_epoch, a_plain_loop_within, phases),
 )
