@@ -28,6 +28,7 @@ LIBRARIES = {
     "mpi4py": {"comm/transport/mpi/library.py"},
     "numba": {"ops/numba_compiler.py"},
     "cupy": {"ops/gpu/dispatch.py"},
+    "cudnn": {"ops/gpu/cudnn.py"},
     "ml_dtypes": {"core/xp.py"},
     "threadpoolctl": {"ops/blas.py"},
     "yaml": {"train/options/config_file.py"},

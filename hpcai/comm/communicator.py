@@ -98,6 +98,7 @@ class Communicator:
         parent: Communicator | None = None,
         number: int = 0,
         is_node: bool = False,
+        is_flat: bool = False,
     ):
         """Make a communicator on a transport. Collective.
 
@@ -106,6 +107,7 @@ class Communicator:
             parent: the communicator from which this one is split.
             number: identifies this one among the children of `parent`.
             is_node: whether this is the `split_by_node` of `parent`.
+            is_flat: whether each rank counts as a node.
         """
         self.transport = transport
         self.rank = transport.rank
@@ -127,7 +129,7 @@ class Communicator:
         is_whole = parent is None or (
             parent.layout.is_whole and (is_node or self.size == parent.size)
         )
-        self.dispatch.connect(is_whole)
+        self.dispatch.connect(is_whole, is_flat)
         self.layout: NodeLayout = self.dispatch.layout
         self.guard: CallGuard = self.dispatch.guard
         self.messages: list[message.Message] = []

@@ -78,6 +78,7 @@ VARIABLES: dict[str, Variable] = {
     "BARRIER": _one_of(*BARRIERS),
     "CACHE": _TEXT,
     "CONNECTIONS": _one_of("0", "1"),
+    "CUDNN": _one_of("auto", "0"),
     "EXECUTOR": _one_of("auto", "python"),
     "DATA": _TEXT,
     "ENCRYPT": _one_of("0", "1"),

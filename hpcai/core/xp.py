@@ -116,6 +116,14 @@ def to_library(x: Array, xp: Any) -> Array:
     return xp.asarray(x)
 
 
+def constant(x: Array, xp: Any) -> Array:
+    """As `to_library`, for an array that is kept, and that later calls may read on any stream."""
+    x = to_library(x, xp)
+    if xp is not np:
+        xp.cuda.get_current_stream().synchronize()
+    return x
+
+
 def copy_into(out: Array, x: Array) -> None:
     """Copy `x` into `out`, of the same shape and dtype. Each may be on a device or on the host."""
     xp = namespace(out)

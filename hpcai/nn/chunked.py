@@ -15,12 +15,16 @@ import numpy as np
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import models
-from hpcai.nn.layers import Addends, Cache, Params, to_f32
+from hpcai.nn.layers import Addends, Cache, Params, takes_16_bits, to_f32
 from hpcai.nn.models import GradientViews, Model
 from hpcai.nn.sequence import BatchPosition
+from hpcai.ops.shapes import HALVES
 
 MAX_LOGITS = 5 << 22
 """The elements of a chunk's logits, unless it would have fewer than MIN_ROWS."""
+
+MAX_LOGITS_ON_GPU = 1 << 28
+"""The same on a GPU, which has no cache to fit into, and where each chunk costs launches."""
 
 MIN_ROWS = 256
 """Each chunk reads the head's matrix again, which fewer rows would not pay for."""
@@ -32,9 +36,9 @@ def head_span(model: Model) -> slice | None:
     return slice(names.index(model.loss.head), len(names)) if model.loss.head in names else None
 
 
-def rows_of_chunk(rows: int, columns: int) -> int:
+def rows_of_chunk(rows: int, columns: int, on_gpu: bool = False) -> int:
     """Return the length of the equal chunks into which so many rows of logits are cut."""
-    most = max(MIN_ROWS, MAX_LOGITS // columns)
+    most = max(MIN_ROWS, (MAX_LOGITS_ON_GPU if on_gpu else MAX_LOGITS) // columns)
     return ceil_div(rows, ceil_div(rows, most)) if rows else 1
 
 
@@ -94,7 +98,7 @@ def backward(
 
 def _chunks(model: Model, x: Array, target: Array) -> Iterator[tuple[slice, Array]]:
     """Yield the rows of each chunk, and its targets as one window. An empty batch has one chunk."""
-    length = rows_of_chunk(len(x), model.loss.columns)
+    length = rows_of_chunk(len(x), model.loss.columns, on_gpu=namespace(x) is not np)
     if length >= len(x):
         yield slice(None), target
         return
@@ -115,6 +119,11 @@ def _logits(
     assert span is not None
     # Only on a CPU does the head of packed windows need the targets (see packed.py).
     needed_target = target if namespace(x) is np else None
+    # Tensor cores need rows of whole 16 bytes. Of the work on logits, only the loss takes padding.
+    is_last = span.stop - span.start == 1
+    caches[span.start]["pads_rows"] = (
+        x.dtype in HALVES and is_last and takes_16_bits(model.loss.evaluate)
+    )
     return models.forward(model, params, caches, x, span, position, needed_target)
 
 

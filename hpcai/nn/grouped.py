@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library
+from hpcai.core.xp import Array, accumulation_dtype, constant, namespace
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, supports_16_bits
 from hpcai.nn.rotary import Rotary
 from hpcai.nn.split import Split
@@ -64,7 +64,7 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
     @functools.cache
     def angles(dtype: np.dtype, xp: Any) -> list[Array]:
         """Return the cosines and the sines of all positions, as arrays of the library `xp`."""
-        return [to_library(table, xp) for table in heads.rotary.at(np.arange(context), dtype)]
+        return [constant(table, xp) for table in heads.rotary.at(np.arange(context), dtype)]
 
     def forward_on_gpu(cache: Cache, x: Array) -> Array:
         """Rotate queries and keys, and return the attention's output, without copying heads."""

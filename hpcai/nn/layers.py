@@ -263,6 +263,11 @@ def matmul(
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
         b = params["bias"] if bias and adds_bias else None
+        if cache.get("pads_rows") and b is None and not callable(params[key]):  # see chunked.py
+            from hpcai.ops.gpu import cublas
+
+            y = cublas.with_padded_rows(len(x), outputs, x)
+            return cublas.gemm(y, x, _transposed_if(params[key], transposed))
         return apply_linear(x, params[key], outputs, transposed, b)
 
     @takes_addends

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype, namespace, to_host, to_library
+from hpcai.core.xp import Array, accumulation_dtype, constant, namespace, to_host
 from hpcai.errors import UsageError
 from hpcai.nn.layers import mark_16_bits
 from hpcai.nn.split import UNSPLIT, Split
@@ -105,7 +104,7 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
         xp = namespace(y)
         if xp not in copies:
-            copies[xp] = to_library(class_weights, xp)
+            copies[xp] = constant(class_weights, xp)
         return call_converting(
             ops.weighted_softmax_cross_entropy_into, dy, y, target, copies[xp], scale
         )
@@ -170,11 +169,15 @@ def targets_in(target: Array) -> int:
     return int(target.size) if target.ndim == 2 and target.dtype.kind == "i" else len(target)
 
 
+@mark_16_bits
+def squared_error(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
+    """Evaluate `mean_squared_error`."""
+    return call_converting(ops.mean_squared_error_into, dy, y, target, scale)
+
+
 def mean_squared_error() -> Loss:
     """Mean over columns of (y - target)**2 for each row; y, target (b, k)."""
-    return Loss(
-        "mean_squared_error", partial(call_converting, ops.mean_squared_error_into), counts=False
-    )
+    return Loss("mean_squared_error", squared_error, counts=False)
 
 
 def token_cross_entropy(split: Split = UNSPLIT, tokens: int = 256) -> Loss:
@@ -194,6 +197,7 @@ def token_cross_entropy(split: Split = UNSPLIT, tokens: int = 256) -> Loss:
         target="i64 b context",
         writes="dy",
         same="dy y",
+        strided="dy y",
         where={"rows == b * context": "as many targets as rows"},
     )
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:

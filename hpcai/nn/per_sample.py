@@ -252,9 +252,8 @@ def _is_known_layer(layer: Layer) -> bool:
 
 def _is_known_loss(loss: losses.Loss) -> bool:
     return (
-        loss.evaluate is losses.unweighted
+        loss.evaluate in (losses.unweighted, losses.squared_error)
         or maker(loss.evaluate) == "hpcai.nn.losses.token_cross_entropy"
-        or getattr(loss.evaluate, "args", ()) == (ops.mean_squared_error_into,)
     )
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.core.xp import Array, constant, namespace
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer
 from hpcai.nn.split import Split
 
@@ -41,7 +41,7 @@ def _embedding(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, spl
     """Return a frozen embedding that adds a trained row for each of these tokens."""
     row_of = np.full(vocabulary, -1)
     row_of[tokens] = np.arange(len(tokens))
-    row_of = to_library(row_of, namespace(frozen.get("token")))
+    row_of = constant(row_of, namespace(frozen.get("token")))
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = layer.forward(frozen, cache, x)
@@ -64,8 +64,8 @@ def _head(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, split: S
     local = np.flatnonzero((share.start <= tokens) & (tokens < share.stop))
     columns = tokens[local] - share.start
     xp = namespace(frozen.get("token"))
-    local = to_library(local, xp)
-    columns = to_library(columns, xp)
+    local = constant(local, xp)
+    columns = constant(columns, xp)
 
     def logit_rows(cache: Cache) -> Array | slice:
         """Return the rows that get logits: in packed windows on a CPU, those with a target."""

@@ -13,8 +13,9 @@ import ctypes
 import importlib
 import sys
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -38,6 +39,11 @@ NOT_WRITABLE = "its library does not export it as writable"
 
 EXPORT_ERRORS = (AttributeError, BufferError, KeyError, RuntimeError, TypeError, ValueError)
 """Libraries refuse to export an array with any of these."""
+
+MAX_VIEWS_PER_TENSOR = 8
+
+_kind_of_tensor = attrgetter("device", "layout", "requires_grad")
+_shape_and_dtype = attrgetter("shape", "dtype")
 
 viewed: Callable[[Any], Any] = getattr(native.kernels(), "viewed", lambda x: x)
 """Returns the kernels' view of a plain CPU tensor, and any other value as it is.
@@ -115,6 +121,40 @@ class Borrowed:
         with gpu_of(self.view):
             yield self.view
         self.give_back()
+
+
+class TensorViews:
+    """Cached cupy views of PyTorch's GPU tensors. They keep no tensor alive.
+
+    DLPack takes some 10 us a tensor, and gradients return to the same addresses step after step.
+    """
+
+    def __init__(self) -> None:
+        self._views: dict[tuple[Any, ...], Array] = {}
+
+    def of(self, tensors: list[Any]) -> list[Array] | None:
+        """Return views, without ordering streams; None unless all are plain tensors on one GPU."""
+        torch = sys.modules.get("torch")
+        if torch is None or set(map(type, tensors)) != {torch.Tensor} or not is_on_gpu(tensors[0]):
+            return None
+        plain = {(tensors[0].device, torch.strided, False)}
+        if set(map(_kind_of_tensor, tensors)) != plain or any(map(torch.Tensor.is_neg, tensors)):
+            return None
+        addresses = map(torch.Tensor.data_ptr, tensors)
+        layouts = map(torch.Tensor.stride, tensors), map(_shape_and_dtype, tensors)
+        keys = list(zip(addresses, *layouts, strict=True))
+        views = list(map(self._views.get, keys))
+        if len(self._views) > MAX_VIEWS_PER_TENSOR * len(tensors):
+            self._views.clear()
+        cupy = sys.modules["cupy"]
+        for i, key in enumerate(keys):
+            if views[i] is None:
+                view = views[i] = cupy.from_dlpack(tensors[i])
+                if view.data.ptr and view.data.ptr == key[0]:
+                    memory = cupy.cuda.UnownedMemory(key[0], 0, None, view.device.id)
+                    pointer = cupy.cuda.MemoryPointer(memory, 0)
+                    self._views[key] = cupy.ndarray(view.shape, view.dtype, pointer, view.strides)
+        return cast(list[Array], views)
 
 
 def is_foreign(x: Any) -> bool:

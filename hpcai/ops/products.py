@@ -112,7 +112,7 @@ def relu_into(out: Array, x: Array) -> Array:
     return x.clip(0, np.inf, out=out)  # a quarter of the time of np.maximum
 
 
-@takes(dy="T b k", y="T b k", target="f32|f64 b k", writes="dy", where={"k": "at least one column"})
+@takes(dy="S b k", y="S b k", target="f32|f64 b k", writes="dy", where={"k": "at least one column"})
 def mean_squared_error_into(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
     """dy = scale * the gradient of each row's mean squared error. Returns (their sum, 0)."""
     factor = 2 / y.shape[1] * scale

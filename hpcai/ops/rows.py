@@ -45,7 +45,13 @@ def column_sums_into(sums: Array, x: Array) -> Array:
     return rows.column_sums_into(sums, x)
 
 
-@takes(top="T rows", x="S rows columns", writes="top", where={"columns": "at least one column"})
+@takes(
+    top="T rows",
+    x="S rows columns",
+    writes="top",
+    strided="x",
+    where={"columns": "at least one column"},
+)
 def row_max_into(top: Array, x: Array) -> Array:
     """top = the largest element of each row; undefined for a row with NaN. Returns top."""
     if _has_kernel(x):
@@ -63,6 +69,7 @@ def row_max_into(top: Array, x: Array) -> Array:
     labels="i64 rows",
     writes="out sums picked",
     same="out x",
+    strided="out x",
     where={"first >= 0": "a first class of at least 0", "columns": "at least one column"},
 )
 def exponentials_into(
@@ -200,7 +207,7 @@ def layer_norm_gradients_into(
 
 
 def _has_kernel(x: Array) -> bool:
-    return native.is_native() and x.dtype == np.float32
+    return native.is_native() and x.dtype == np.float32 and x.flags.c_contiguous
 
 
 @takes(

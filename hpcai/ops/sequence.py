@@ -357,6 +357,7 @@ def _cross_entropy_backward(out, sums, labels, first, scale):
     sums="f64 rows",
     labels="i64 rows",
     writes="out",
+    strided="out",
     where={"first >= 0": "a first class of at least 0"},
 )
 def cross_entropy_backward_into(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from time import monotonic, perf_counter
 
-from hpcai.comm import Communicator, timeouts, votes
+from hpcai.comm import Communicator, stacks, timeouts, votes
 from hpcai.comm import job as processes
 from hpcai.errors import UsageError
 from hpcai.run import recovery, step_log
@@ -181,7 +181,7 @@ class Steps:
     def _remaining(self) -> Generator[int, None, None]:
         """Yield the loop's remaining steps, during which signals cast votes."""
         job = self.job
-        with job.voting(), job.errors_of_all_ranks():
+        with job.voting(), job.errors_of_all_ranks(), self._watched():
             if self._outcome is not None:  # a failure may have interrupted the work after a step
                 self._conclude_step()
             elif self.is_in_epoch and job.step >= self._total:
@@ -198,6 +198,15 @@ class Steps:
                 self._count_step(self.exchange.sum(job.comm))
                 if job.step >= due_step or any(job.summed_votes):
                     due_step = self._conclude_step()
+
+    @contextlib.contextmanager
+    def _watched(self) -> Iterator[None]:
+        """Show the step to the watchdog, which warns if it stalls in another library."""
+        stacks.details["step"] = lambda: self.job.step if self.is_in_step else None
+        try:
+            yield
+        finally:
+            stacks.details.pop("step", None)
 
     def _count_step(self, outcome: StepOutcome) -> None:
         """Count one more step as done, keep its summed votes, and report its logged means."""

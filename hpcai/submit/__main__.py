@@ -19,6 +19,7 @@ import argparse
 import contextlib
 import dataclasses
 import os
+import re
 import shutil
 import sys
 import sysconfig
@@ -32,7 +33,7 @@ from hpcai.core.options import option
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import checks, gpus, launchers, schedulers, script, sweep
+from hpcai.submit import checks, gpus, launchers, schedulers, script, slurm, sweep
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
 from hpcai.submit.walltime import seconds
@@ -153,6 +154,7 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
     tasks = [flags for flags, _ in runs if flags]
     job = _job(args, training, folder, base_options.elastic, tasks)
     job, notes = _with_gpus(job, ["-m", "hpcai.train"])
+    job, notes = _with_cores(job, notes)
     if job.arguments != training:
         runs = sweep.runs(job.arguments, args.sweep)
     ranks = args.nodes * args.ranks_per_node
@@ -180,7 +182,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
             "the job is queued"
         )
     job = _job(args, command, folder, None, sweep.program_flags(args.sweep))
-    job, gpu_notes = _with_gpus(job, [])
+    job, gpu_notes = _with_cores(*_with_gpus(job, []))
     text = script.program(job)
     checks.check_program(folder, args.time, args.signal_seconds)
     return _Submission(job, "program", text, [*notes, *gpu_notes])
@@ -211,6 +213,19 @@ def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[st
     return job, notes
 
 
+def _with_cores(job: BatchJob, notes: list[str]) -> tuple[BatchJob, list[str]]:
+    """Return the job with the cores that its GPUs need, unless the user has chosen, and notes."""
+    gpus_per_rank = min(1, SCHEDULERS[job.scheduler].reservation(job).per_rank)
+    if gpus_per_rank and job.cpus_per_rank == 1:
+        return job, [*notes, gpus.ONE_CORE]
+    options = " ".join([*job.more, job.select, *filter(os.environ.get, slurm.CPU_VARIABLES)])
+    cpus = round(gpus.CORES_PER_GPU * gpus_per_rank * job.ranks_per_node)
+    if job.cpus_per_rank or cpus <= job.ranks_per_node or re.search("(?i)cpus|excl", options):
+        return job, notes
+    note = f"each GPU gets at least {gpus.CORES_PER_GPU} cores; --cpus-per-rank changes that"
+    return job._replace(min_cpus=cpus), [*notes, note]
+
+
 def _submit(args: SubmitOptions, words: list[str]) -> int:
     """Write the batch script and queue it; with --dry-run only print it.
 
@@ -238,13 +253,19 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
         )
     if args.dry_run:
         for note in submission.notes:
-            if note.startswith("warning:"):
+            if note.startswith("warning:") or "--cpus-per-rank" in note:
                 _say(note)
         _print(submission.text)
         return 0
 
+    try:
+        scheduler.trial(submission.job, submission.text)  # raises if the scheduler would refuse it
+    except UsageError:
+        if not submission.job.min_cpus:
+            raise
+        submission = prepare(dataclasses.replace(args, cpus_per_rank=1), words)  # for small nodes
+        scheduler.trial(submission.job, submission.text)
     job = submission.job
-    scheduler.trial(job, submission.text)  # raises if the scheduler would refuse the script
     folder = Path(str(job.folder))
     with _writing_script(folder / f"{submission.stem}{scheduler.suffix}", submission.text) as path:
         job_number, address = scheduler.enqueue(path)

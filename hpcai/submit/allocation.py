@@ -152,11 +152,14 @@ def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: boo
     whole_nodes = whole_nodes or cpus >= seen.machine_cpus
     owns_visible_cpus = whole_nodes or cpus >= seen.visible_cpus
     cores_per_rank = seen.cores // max(tasks)
-    asked_for_cores = cpus > max(tasks)  # more than one for each rank
+    chunk_gpus = count(chunk.get("ngpus"))
+    # hpcai.submit asks for so many by itself
+    default_cpus = max(chunk_ranks, gpus.CORES_PER_GPU * min(chunk_gpus, chunk_ranks))
+    asked_for_cores = cpus > max(tasks) and count(chunk.get("ncpus")) != default_cpus
     if asked_for_cores or not owns_visible_cpus:
         cores_per_rank = min(cores_per_rank, cpus // max(tasks))
     reservation = gpus.Reservation(whole_nodes=whole_nodes)
-    if chunk_gpus := count(chunk.get("ngpus")):
+    if chunk_gpus:
         reservation = gpus.Reservation(chunk_gpus / chunk_ranks, f"ngpus={chunk_gpus}")
     return Allocation(
         tasks, len(tasks), cores_per_rank, owns_visible_cpus, reservation if select else None

@@ -16,6 +16,14 @@ from hpcai.core.commands import module_of
 MODULES = ("hpcai.train", "hpcai.bench")
 """The programs that take --device and use one GPU per rank. Of other programs nothing is known."""
 
+CORES_PER_GPU = 4
+"""One core launches kernels, two poll for hpcai and for NCCL, and one loads data."""
+
+ONE_CORE = (
+    "warning: a rank with a GPU keeps three threads busy, but has one core; submit with "
+    f"--cpus-per-rank {CORES_PER_GPU} or more"
+)
+
 
 class Reservation(NamedTuple):
     """The GPUs that a job asks for."""

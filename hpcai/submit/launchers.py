@@ -14,6 +14,9 @@ from hpcai.submit.allocation import Allocation, Processors, count
 PASSED_VARIABLES = (
     *("PATH", "LD_LIBRARY_PATH", "PYTHON", "HPCAI_", "OMP_", "UCX_", "FI_"),
     *("PBS_JOBID", "PBS_ARRAY_INDEX"),
+    # For GPUs; CUDA_VISIBLE_DEVICES differs between nodes.
+    *("NCCL_", "EBROOTNCCL", "OFI_NCCL_", "CUPY_", "CUDNN_", "CUBLAS_", "TORCH_", "PYTORCH_"),
+    *("CUDA_HOME", "CUDA_PATH", "CUDA_CACHE_", "CUDA_DEVICE_", "CUDA_MODULE_", "CUDA_MPS_"),
 )
 """Prefixes of the variables that Open MPI is told to pass to its ranks under PBS."""
 

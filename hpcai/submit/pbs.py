@@ -137,7 +137,7 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
             f"{short_repr(job.name)}"
         )
     chunk = {
-        "ncpus": str(job.ranks_per_node * (job.cpus_per_rank or 1)),
+        "ncpus": str(job.min_cpus or job.ranks_per_node * (job.cpus_per_rank or 1)),
         "mpiprocs": str(job.ranks_per_node),
     }
     if job.gpus_per_rank:

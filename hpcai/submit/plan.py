@@ -79,6 +79,9 @@ def statements(
             notes += gpus.warnings(given_device, reserved)
         has_gpus = "cuda" in (given_device, *device_flags) or (has_gpus and given_device == "auto")
 
+    if has_gpus and job_allocation.cores_per_rank == 1:
+        notes.append(gpus.ONE_CORE)
+
     yield f"launcher={shlex.quote(launcher)}"
     yield f"launch=({shlex.join(planned.command)})"
     yield f"device=({shlex.join(device_flags)})"

@@ -16,6 +16,8 @@ class BatchJob(NamedTuple):
     partition: str | None = None
     account: str | None = None
     cpus_per_rank: int | None = None
+    min_cpus: int | None = None
+    """The cores that each node must give at least. A site's own default may be more."""
     gpus_per_rank: int | None = None
     signal_seconds: int = 120
     max_restarts: int = 100

@@ -26,6 +26,8 @@ GPU_VARIABLES = (
 )
 """sbatch reads these options also from variables with the prefix SBATCH_."""
 
+CPU_VARIABLES = ("SBATCH_CPUS_PER_GPU", "SBATCH_EXCLUSIVE")
+
 GONE_AFTER = 5
 """Following stops after this many answers in a row that do not list the job."""
 
@@ -129,6 +131,7 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
         "nodes": job.nodes,
         "ntasks-per-node": job.ranks_per_node,
         "cpus-per-task": job.cpus_per_rank,
+        "mincpus": job.min_cpus,
         "gpus-per-task": job.gpus_per_rank,
         "time": job.time,
         "partition": job.partition,

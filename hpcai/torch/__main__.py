@@ -8,7 +8,6 @@ mpirun -n 4 hpcai torch --compare gloo      # is it faster on these nodes?
 from __future__ import annotations
 
 import argparse
-import atexit
 import functools
 import os
 import sys
@@ -28,6 +27,7 @@ from hpcai.torch import (
     compare,
     cuda_as_cpu,
     ending,
+    every_model,
     preemption,
     program,
     spawn,
@@ -43,10 +43,6 @@ RANK_0_PRINT_S = 1.0
 """How long the other ranks stay after an error at start-up, so that rank 0 can print it."""
 MAX_THREADS = 4096
 TORCHRUN_OPTIONS = ("--nproc", "--nnodes", "--standalone", "--rdzv", "--master", "--node-rank")
-UNUSED_HOOK = (
-    "warning: --compress and --symmetric had no effect: the program made no "
-    "DistributedDataParallel or FSDP2 model over hpcai"
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -200,13 +196,7 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     if local_rank_flag:
         say(f"each rank's program gets {local_rank_flag}, as from torch.distributed.launch")
     if options.compress or options.symmetric:
-        has_hooked = program.hook_every_model(options.compress or "none", options.symmetric)
-        atexit.register(lambda: has_hooked() or say(UNUSED_HOOK))
-    if options.compress not in (None, "none"):
-        say(
-            f"FSDP2 and DDP models compress gradients with {options.compress}; the program's "
-            "checkpoints do not hold the residuals"
-        )
+        every_model.install(options.compress or "none", options.symmetric, say)
     preemption.install()
     preemption.hold_signal(world)
     with ending.supervised():

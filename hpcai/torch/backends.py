@@ -17,6 +17,7 @@ Python has one backend.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import os
@@ -29,6 +30,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from hpcai.comm import stacks
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
@@ -188,6 +190,8 @@ def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]
             _, group_store = pg_map[group]
             # get_backend() reads this entry, and must return what the program asked for.
             pg_map[group] = (requested, group_store)
+        if substitute != "hpcai" and not arguments["global_ranks_in_group"]:
+            stacks.details["collectives"] = _collectives_so_far
         _replacement.has_group = True
         while _replacement.listeners:
             listener = _replacement.listeners.pop()
@@ -195,6 +199,15 @@ def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]
         return group, store
 
     return wrapper
+
+
+def _collectives_so_far() -> int | None:
+    """Return how many collectives the default group has begun, for a stall report, if it tells."""
+    with contextlib.suppress(AttributeError, IndexError, RuntimeError):
+        group: Any = dist.group.WORLD
+        backends = map(group._get_backend, group._device_types)
+        return sum(backend._get_sequence_number_for_group() for backend in backends)
+    return None
 
 
 def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:

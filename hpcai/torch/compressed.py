@@ -164,7 +164,7 @@ class ParameterReducers:
         arrays = GradientArrays(names, list(gradients.values()))
         key = (*names, *(x.dtype for x in gradients.values()))
         if key not in self._engine.groups:
-            self._engine.add(key, arrays.describe(), comm, np)
+            self._engine.add(key, arrays.describe(), comm, namespace(arrays.arrays[0]))
         with np.errstate(all="ignore"):
             self._engine.groups[key].reduce(arrays)
 

@@ -11,11 +11,13 @@ the first step after a resume may round differently.
 from __future__ import annotations
 
 import weakref
+from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
@@ -23,7 +25,8 @@ from hpcai.comm import background
 from hpcai.compress.codec import Codec
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
-from hpcai.torch import ddp, reductions
+from hpcai.ops import wire
+from hpcai.torch import ddp, other_groups, reductions
 from hpcai.torch.calls import profiled, refusals_as_invalid_call
 from hpcai.torch.compressed import ParameterReducers, ReducerFactory, by_name, views
 from hpcai.torch.fsdp import ShardedHook
@@ -49,7 +52,8 @@ def hook(
     gradient_as_bucket_view=True, so that gradients are not copied either.
 
     Args:
-        model: a DistributedDataParallel or a model of `fully_shard`, over the backend "hpcai".
+        model: a DistributedDataParallel over any backend, or a model of `fully_shard` over the
+            backend "hpcai". GPU tensors need cupy.
         compress: as for `GradientReducer`, such as "int8" or "auto"; or a function that returns a
             reducer (see hpcai.reduce) for a parameter's name and shape. A sharded model keeps no
             residuals, and takes bf16, fp16, fp8, and int8 or int4 with stochastic rounding.
@@ -57,7 +61,7 @@ def hook(
         feedback: use error feedback: add the residual of earlier steps to each gradient.
         seed: of random choices.
     Returns: the hook, whose `state_dict` goes into checkpoints.
-    Raises: UsageError (another backend; no such compression; a model that has a hook).
+    Raises: UsageError (no such compression; a model that has a hook; ranks without MPI).
     """
     is_ddp = isinstance(model, DistributedDataParallel)
     if not is_ddp and isinstance(model, torch.nn.Module):
@@ -67,22 +71,29 @@ def hook(
             for module in sharded:
                 module.set_custom_reduce_scatter(sharded_hook)
             return sharded_hook
-    if not is_ddp or not isinstance(model.process_group, ProcessGroupHpcai):
+    if not is_ddp:
         raise UsageError(
             "hook expected a DistributedDataParallel, or a model of fully_shard with "
-            f'set_custom_reduce_scatter, over the backend "hpcai", got {type(model).__name__}; '
-            'call init_process_group("hpcai"), and then wrap the model'
+            f"set_custom_reduce_scatter, got {type(model).__name__}; wrap the model first"
         )
-    group: ProcessGroupHpcai = model.process_group
+    group = model.process_group
+    on_gpu = model.device.type != "cpu"
+    if on_gpu and callable(compress):
+        raise UsageError("compress: expected a name or a Codec for GPU tensors, got a function")
     if callable(compress):
         factory = compress
         smallest = 0  # the function decides what to compress
     else:
-        factory = by_name(compress, group.comm.size, seed=seed, feedback=feedback)
+        factory = by_name(compress, group.size(), seed=seed, feedback=feedback)
+    if not isinstance(group, ProcessGroupHpcai):
+        # Other codecs would call collectives on a part of the ranks, which the group cannot carry.
+        is_wire = isinstance(compress, str) and compress in (*wire.BITS, "auto")
+        group = other_groups.twin(group, model.device, is_flat=on_gpu and not is_wire)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
     reducers = ParameterReducers(group.enter, names, factory, smallest, model.bucket_bytes_cap)
     plain = compress in (None, "none") or (compress == "auto" and len(group.comm.layout.nodes) == 1)
-    new_hook = Hook(group, reducers, plain, model, regroups=not callable(compress))
+    kind = GpuHook if on_gpu else Hook
+    new_hook = kind(group, reducers, plain, model, regroups=not callable(compress))
     try:
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
@@ -92,6 +103,8 @@ def hook(
 
 class Hook:
     """A communication hook, with this rank's residuals of compression."""
+
+    _array = staticmethod(array)
 
     def __init__(
         self,
@@ -152,7 +165,7 @@ class Hook:
         self._buckets.move(self._group, x, is_last)
         is_regrouped = self._regroups and self._compresses(x, parameters)
         if is_regrouped:
-            self._ready |= views(array(x), parameters)
+            self._ready |= views(self._array(x), parameters)
         if is_regrouped or not self._group.uses_thread:
             future = Future()
             self._waiting.append((future, x, parameters))
@@ -213,15 +226,19 @@ class Hook:
 
     def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
         """Replace a bucket by its mean over the ranks, unless `_start_own_buckets` does that."""
-        if x.is_sparse:
-            reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
-        elif not self._compresses(x, parameters):
-            self._group.enter().allreduce(array(x), "mean")
+        if not self._compresses(x, parameters):
+            self._average_exactly(x)
         elif not self._regroups:
             x_f32 = x.float()
-            self._compressed.reduce(array(x_f32), parameters)
+            self._compressed.reduce(self._array(x_f32), parameters)
             if x_f32 is not x:
                 x.copy_(x_f32)
+
+    def _average_exactly(self, x: torch.Tensor) -> None:
+        if x.is_sparse:
+            reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
+        else:
+            self._group.enter().allreduce(array(x), "mean")
 
     def state_dict(self) -> dict[str, Any]:
         """Return the residuals of all ranks, by parameter.
@@ -241,3 +258,51 @@ class Hook:
         Raises: CheckpointError (residuals of parameters that the model does not have).
         """
         self._compressed.load_state_dict(saved)
+
+
+class GpuHook(Hook):
+    """A hook for GPU tensors, whose reductions run on a stream of their own.
+
+    They are queued by autograd's thread, so that they have one order with the program's other
+    collectives on all ranks. Before it compresses, the host waits to learn whether the gradients
+    are finite. So each reduction is queued one bucket late, and the GPU has work meanwhile.
+    """
+
+    def __init__(
+        self,
+        group: ProcessGroupHpcai,
+        compressed: ParameterReducers,
+        plain: bool,
+        model: Any,
+        regroups: bool,
+    ):
+        """As for `Hook`. group: the twin of the model's."""
+        super().__init__(group, compressed, plain, model, regroups)
+        group.uses_thread = True  # so buckets are submitted as they come
+        self._program_group = model.process_group
+        self._stream = other_groups.SharedStream(model.device)
+        self._array = self._stream.cupy.from_dlpack
+        self._queued: deque[tuple[Any, Callable[[], None], Future, Any]] = deque()
+
+    def _start(self, bucket: Any) -> Future:
+        if id(bucket.parameters()[0]) in self._seen:  # a backward pass has failed
+            self._queued.clear()
+        future = super()._start(bucket)
+        has_step_ended = not self._seen
+        while len(self._queued) > (0 if has_step_ended else 1):
+            ready, call, call_future, written = self._queued.popleft()
+            with self._stream.after(ready):
+                call()
+            call_future.set_result(written)
+        if has_step_ended:
+            self._stream.join()
+        return future
+
+    def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
+        future: Future = Future()
+        ready = self._stream.mark()
+        self._queued.append((ready, partial(call, written, *arguments), future, written))
+        return future
+
+    def _average_exactly(self, x: torch.Tensor) -> None:
+        dist.all_reduce(x.div_(self._group.comm.size), group=self._program_group)

@@ -7,7 +7,6 @@ import atexit
 import builtins
 import functools
 import importlib.util
-import inspect
 import io
 import os
 import pkgutil
@@ -17,14 +16,11 @@ import socket
 import sys
 import traceback
 import types
-import warnings
-import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoader
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator
@@ -33,8 +29,6 @@ from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.reduce import has_made_reducer
 from hpcai.torch import backends, start
-from hpcai.torch.group import ProcessGroupHpcai
-from hpcai.torch.hooks import hook
 
 LAUNCHERS = re.compile(
     r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|launch)|accelerate\.commands\.\w+"
@@ -268,61 +262,3 @@ def warn_if_ranks_train_alone(world: Communicator) -> None:
     if world.rank == 0 and world.size > 1:
         # Making a group removes the hook, so that it runs only while there is none.
         backends.after_first_group(register_optimizer_step_pre_hook(warn).remove)
-
-
-def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
-    """Register hpcai's communication hook on every DDP and FSDP2 model made from now on.
-
-    Args:
-        compress: as for `hook`.
-        symmetric: whether gradients become views of the buckets.
-    Returns: a function that tells whether any model got the hook.
-    """
-    from torch.distributed import fsdp  # takes a second
-
-    shard = fsdp.fully_shard
-    construct = DistributedDataParallel.__init__
-    register = DistributedDataParallel.register_comm_hook
-    signature = inspect.signature(construct)
-    hooked: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
-    count = 0
-
-    @functools.wraps(construct)
-    def init_with_hook(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-        """Construct the model, and register the hook if its process group is hpcai's."""
-        nonlocal count
-        bound = signature.bind(model, *args, **kwargs)
-        if symmetric:
-            bound.arguments["gradient_as_bucket_view"] = True
-        construct(*bound.args, **bound.kwargs)
-        if isinstance(model.process_group, ProcessGroupHpcai):
-            hook(model, compress)
-            hooked.add(model)
-            count += 1
-
-    @functools.wraps(register)
-    def register_unless_hooked(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-        if model in hooked:
-            error = UsageError(
-                "the program registers its own communication hook: omit --compress and --symmetric"
-            )
-            error.everywhere = True
-            raise error
-        register(model, *args, **kwargs)
-
-    @functools.wraps(shard)
-    def shard_with_hook(module: Any, *args: Any, **kwargs: Any) -> Any:
-        nonlocal count
-        result = shard(module, *args, **kwargs)
-        try:
-            hook(module[0] if isinstance(module, list) else module, compress)
-            count += 1
-        except (UsageError, ValueError) as error:
-            warnings.warn(f"--compress has no effect on this model: {error}", stacklevel=1)
-        return result
-
-    if compress != "none":
-        fsdp.fully_shard = shard_with_hook
-    DistributedDataParallel.__init__ = init_with_hook
-    DistributedDataParallel.register_comm_hook = register_unless_hooked
-    return lambda: count > 0

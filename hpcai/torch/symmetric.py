@@ -34,7 +34,7 @@ class BucketMover:
         step = self._steps
         if is_last:
             self._steps += 1
-        if x.is_sparse or not CAN_MOVE:
+        if x.is_sparse or not x.is_cpu or not CAN_MOVE:
             return
         storage = x.untyped_storage()
         if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch

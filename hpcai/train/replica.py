@@ -215,6 +215,8 @@ def new_replica(
         user_objects.require_supported(
             full_model, settings.recompute, settings.dtype, settings.device
         )
+    if xp is not np:
+        device.choose_cudnn(settings, full_model, comm, xp)
     teacher_record = None
     if settings.teacher:
         from hpcai.train.builders import teacher

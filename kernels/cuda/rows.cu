@@ -14,15 +14,19 @@
 //       bias may be null: RMSNorm
 //   layer_norm_backward_S(dx, dy, x, mean, inverse, weight, rows, columns, bool centered,
 //       float offset)
-//   row_max_S(top, x, rows, columns)
+//   row_max_S(top, x, rows, columns, long stride)
+//       here and in the next two, rows begin every `stride` elements
 //   exponentials_S(out, double* sums, double* picked, x, top, const long* labels, rows, columns,
-//       long first)
+//       long stride, long first)
 //   cross_entropy_backward_S(out, const double* sums, const long* labels, rows, columns,
-//       long first, float scale)
+//       long stride, long first, float scale)
 //   softmax_cross_entropy_S(dlogits, logits, const long* labels, const double* weights,
 //       double* losses, long* right, rows, columns, double scale)
 //       a row's loss and whether its largest logit is the label's; weights may be null. NaN where a
 //       label is no class.
+//   squared_errors_S(dy, y, const float* target, double* losses, long* right, n, long part_size,
+//       float factor, double weight)
+//       dy = factor * (y - target); a part's loss is its sum of squares times weight
 //   sum_losses(double* total, long* correct, losses, right, rows)
 //       one block
 //   cross_entropy_totals(double* total, long* correct, sums, picked, rows)
@@ -284,9 +288,9 @@ HPCAI_TILE void layer_norm_backward(T* dx, const T* dy, const T* x, const float*
 }
 
 template <class T>
-HPCAI_TILE void row_max(float* top, const T* x, long rows, long columns) {
+HPCAI_TILE void row_max(float* top, const T* x, long rows, long columns, long stride) {
     each_row(rows, [&](long i) {
-        const Row<const T> in(x, i, columns);
+        const Row<const T> in(x, i, columns, stride);
         float local[kColumns];
         float maximum = to_f32(in.x[0]);
         each_column(columns, [&](long at) {
@@ -304,10 +308,10 @@ HPCAI_TILE double not_counted() { return double(bits_as<float>(0x7f800000u)); }
 
 template <class T>
 HPCAI_TILE void exponentials(T* out, double* sums, double* picked, const T* x, const float* top,
-                             const long* labels, long rows, long columns, long first) {
+                             const long* labels, long rows, long columns, long stride, long first) {
     each_row(rows, [&](long i) {
-        const Row<const T> in(x, i, columns);
-        const Row<T> to(out, i, columns);
+        const Row<const T> in(x, i, columns, stride);
+        const Row<T> to(out, i, columns, stride);
         const float maximum = top[i];
         const long label = labels[i] - first;
         if (threadIdx.x == 0)
@@ -331,9 +335,9 @@ HPCAI_TILE void exponentials(T* out, double* sums, double* picked, const T* x, c
 
 template <class T>
 HPCAI_TILE void cross_entropy_backward(T* out, const double* sums, const long* labels, long rows,
-                                       long columns, long first, float scale) {
+                                       long columns, long stride, long first, float scale) {
     each_row(rows, [&](long i) {
-        const Row<T> to(out, i, columns);
+        const Row<T> to(out, i, columns, stride);
         const float factor = float(double(scale) / sums[i]);
         const long label = labels[i] - first;
         each_column(columns, [&](long at) {
@@ -343,6 +347,35 @@ HPCAI_TILE void cross_entropy_backward(T* out, const double* sums, const long* l
                 local[k] = local[k] * factor - (at + k == label ? scale : 0.0f);
             to.put(local, at);
         });
+    });
+}
+
+// A block takes a part of the flat arrays, since a field is one long row.
+template <class T>
+HPCAI_TILE void squared_errors(T* dy, const T* y, const float* target, double* losses, long* right,
+                               long n, long part_size, float factor, double weight) {
+    each_row((n + part_size - 1) / part_size, [&](long i) {
+        const long length = n - i * part_size < part_size ? n - i * part_size : part_size;
+        const Row<const T> predicted(y, i, length, part_size);
+        const Row<const float> wanted(target, i, length, part_size);
+        const Row<T> to(dy, i, length, part_size);
+        float sum = 0.0f;
+        each_column(length, [&](long at) {
+            float local[kColumns], goal[kColumns];
+            predicted.get(local, at);
+            wanted.get(goal, at);
+            for (int k = 0; k < kColumns; ++k) {
+                const float error = local[k] - goal[k];
+                sum += error * error;
+                local[k] = error * factor;
+            }
+            to.put(local, at);
+        });
+        const double total = block_reduce<Add>(double(sum));
+        if (threadIdx.x == 0) {
+            losses[i] = total * weight;
+            right[i] = 0;
+        }
     });
 }
 
@@ -470,70 +503,76 @@ extern "C" __global__ void cross_entropy_totals(double* total, long* correct, co
 }
 
 #define PARTS float *partial, unsigned *ended, long part_size
-#define KERNELS(S, T)                                                                              \
-    extern "C" __global__ void relu_##S(T* out, const T* x, long n) {                              \
-        map_elements(out, n, Relu{}, x);                                                           \
-    }                                                                                              \
-    extern "C" __global__ void relu_backward_##S(T* dx, const T* dy, const T* y, long n) {         \
-        map_elements(dx, n, Relu{}, dy, y);                                                        \
-    }                                                                                              \
-    extern "C" __global__ void gelu_##S(T* out, const T* x, long n) {                              \
-        map_elements(out, n, Gelu{}, x);                                                           \
-    }                                                                                              \
-    extern "C" __global__ void gelu_backward_##S(T* dx, const T* dy, const T* x, long n) {         \
-        map_elements(dx, n, Gelu{}, dy, x);                                                        \
-    }                                                                                              \
-    extern "C" __global__ void add_##S(T* out, const T* a, const T* b, long n) {                   \
-        map_elements(out, n, Add{}, a, b);                                                         \
-    }                                                                                              \
-    extern "C" __global__ void repeat_row_##S(T* out, const T* row, long rows, long columns) {     \
-        repeat_row(out, row, rows, columns);                                                       \
-    }                                                                                              \
-    extern "C" __global__ void bias_gelu_##S(T* y, T* slope, const T* bias, long rows,             \
-                                             long columns, bool by_tanh) {                         \
-        bias_gelu(y, slope, bias, rows, columns, by_tanh);                                         \
-    }                                                                                              \
-    extern "C" __global__ void layer_norm_##S(T* y, float* mean, float* inverse, const T* x,       \
-                                              const T* weight, const T* bias, long rows,           \
-                                              long columns, float epsilon, float offset) {         \
-        layer_norm(y, mean, inverse, x, weight, bias, rows, columns, epsilon, offset);             \
-    }                                                                                              \
-    extern "C" __global__ void layer_norm_backward_##S(                                            \
-        T* dx, const T* dy, const T* x, const float* mean, const float* inverse, const T* weight,  \
-        long rows, long columns, bool centered, float offset) {                                    \
-        layer_norm_backward(dx, dy, x, mean, inverse, weight, rows, columns, centered, offset);    \
-    }                                                                                              \
-    extern "C" __global__ void row_max_##S(float* top, const T* x, long rows, long columns) {      \
-        row_max(top, x, rows, columns);                                                            \
-    }                                                                                              \
-    extern "C" __global__ void exponentials_##S(T* out, double* sums, double* picked, const T* x,  \
-                                                const float* top, const long* labels, long rows,   \
-                                                long columns, long first) {                        \
-        exponentials(out, sums, picked, x, top, labels, rows, columns, first);                     \
-    }                                                                                              \
-    extern "C" __global__ void cross_entropy_backward_##S(T* out, const double* sums,              \
-                                                          const long* labels, long rows,           \
-                                                          long columns, long first, float scale) { \
-        cross_entropy_backward(out, sums, labels, rows, columns, first, scale);                    \
-    }                                                                                              \
-    extern "C" __global__ void softmax_cross_entropy_##S(                                          \
-        T* dlogits, const T* logits, const long* labels, const double* weights, double* losses,    \
-        long* right, long rows, long columns, double scale) {                                      \
-        softmax_cross_entropy(dlogits, logits, labels, weights, losses, right, rows, columns,      \
-                              scale);                                                              \
-    }                                                                                              \
-    extern "C" __global__ void __launch_bounds__(256)                                              \
-        column_sums_##S(float* sums, const T* x, long rows, long columns, PARTS) {                 \
-        column_sums(sums, x, rows, columns, {partial, ended, part_size});                          \
-    }                                                                                              \
-    extern "C" __global__ void __launch_bounds__(256)                                              \
-        multiply_and_sum_##S(T* x, const T* by, float* sums, long rows, long columns, PARTS) {     \
-        multiply_and_sum(x, by, sums, rows, columns, {partial, ended, part_size});                 \
-    }                                                                                              \
-    extern "C" __global__ void __launch_bounds__(256) layer_norm_gradients_##S(                    \
-        float* dweight, float* dbias, const T* dy, const T* x, const float* mean,                  \
-        const float* inverse, long rows, long columns, PARTS) {                                    \
-        layer_norm_gradients(dweight, dbias, dy, x, mean, inverse, rows, columns,                  \
-                             {partial, ended, part_size});                                         \
+#define KERNELS(S, T)                                                                             \
+    extern "C" __global__ void relu_##S(T* out, const T* x, long n) {                             \
+        map_elements(out, n, Relu{}, x);                                                          \
+    }                                                                                             \
+    extern "C" __global__ void relu_backward_##S(T* dx, const T* dy, const T* y, long n) {        \
+        map_elements(dx, n, Relu{}, dy, y);                                                       \
+    }                                                                                             \
+    extern "C" __global__ void gelu_##S(T* out, const T* x, long n) {                             \
+        map_elements(out, n, Gelu{}, x);                                                          \
+    }                                                                                             \
+    extern "C" __global__ void gelu_backward_##S(T* dx, const T* dy, const T* x, long n) {        \
+        map_elements(dx, n, Gelu{}, dy, x);                                                       \
+    }                                                                                             \
+    extern "C" __global__ void add_##S(T* out, const T* a, const T* b, long n) {                  \
+        map_elements(out, n, Add{}, a, b);                                                        \
+    }                                                                                             \
+    extern "C" __global__ void repeat_row_##S(T* out, const T* row, long rows, long columns) {    \
+        repeat_row(out, row, rows, columns);                                                      \
+    }                                                                                             \
+    extern "C" __global__ void bias_gelu_##S(T* y, T* slope, const T* bias, long rows,            \
+                                             long columns, bool by_tanh) {                        \
+        bias_gelu(y, slope, bias, rows, columns, by_tanh);                                        \
+    }                                                                                             \
+    extern "C" __global__ void layer_norm_##S(T* y, float* mean, float* inverse, const T* x,      \
+                                              const T* weight, const T* bias, long rows,          \
+                                              long columns, float epsilon, float offset) {        \
+        layer_norm(y, mean, inverse, x, weight, bias, rows, columns, epsilon, offset);            \
+    }                                                                                             \
+    extern "C" __global__ void layer_norm_backward_##S(                                           \
+        T* dx, const T* dy, const T* x, const float* mean, const float* inverse, const T* weight, \
+        long rows, long columns, bool centered, float offset) {                                   \
+        layer_norm_backward(dx, dy, x, mean, inverse, weight, rows, columns, centered, offset);   \
+    }                                                                                             \
+    extern "C" __global__ void row_max_##S(float* top, const T* x, long rows, long columns,       \
+                                           long stride) {                                         \
+        row_max(top, x, rows, columns, stride);                                                   \
+    }                                                                                             \
+    extern "C" __global__ void exponentials_##S(T* out, double* sums, double* picked, const T* x, \
+                                                const float* top, const long* labels, long rows,  \
+                                                long columns, long stride, long first) {          \
+        exponentials(out, sums, picked, x, top, labels, rows, columns, stride, first);            \
+    }                                                                                             \
+    extern "C" __global__ void cross_entropy_backward_##S(                                        \
+        T* out, const double* sums, const long* labels, long rows, long columns, long stride,     \
+        long first, float scale) {                                                                \
+        cross_entropy_backward(out, sums, labels, rows, columns, stride, first, scale);           \
+    }                                                                                             \
+    extern "C" __global__ void squared_errors_##S(T* dy, const T* y, const float* target,         \
+                                                  double* losses, long* right, long n,            \
+                                                  long part_size, float factor, double weight) {  \
+        squared_errors(dy, y, target, losses, right, n, part_size, factor, weight);               \
+    }                                                                                             \
+    extern "C" __global__ void softmax_cross_entropy_##S(                                         \
+        T* dlogits, const T* logits, const long* labels, const double* weights, double* losses,   \
+        long* right, long rows, long columns, double scale) {                                     \
+        softmax_cross_entropy(dlogits, logits, labels, weights, losses, right, rows, columns,     \
+                              scale);                                                             \
+    }                                                                                             \
+    extern "C" __global__ void __launch_bounds__(256)                                             \
+        column_sums_##S(float* sums, const T* x, long rows, long columns, PARTS) {                \
+        column_sums(sums, x, rows, columns, {partial, ended, part_size});                         \
+    }                                                                                             \
+    extern "C" __global__ void __launch_bounds__(256)                                             \
+        multiply_and_sum_##S(T* x, const T* by, float* sums, long rows, long columns, PARTS) {    \
+        multiply_and_sum(x, by, sums, rows, columns, {partial, ended, part_size});                \
+    }                                                                                             \
+    extern "C" __global__ void __launch_bounds__(256) layer_norm_gradients_##S(                   \
+        float* dweight, float* dbias, const T* dy, const T* x, const float* mean,                 \
+        const float* inverse, long rows, long columns, PARTS) {                                   \
+        layer_norm_gradients(dweight, dbias, dy, x, mean, inverse, rows, columns,                 \
+                             {partial, ended, part_size});                                        \
     }
 HPCAI_EACH_STORAGE(KERNELS)

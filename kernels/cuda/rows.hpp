@@ -7,16 +7,17 @@ namespace hpcai {
 
 constexpr int kColumns = 4;
 
-// A row of a contiguous matrix of float, bf16 or fp16, which is read and written as f32.
+// A row of a matrix of float, bf16 or fp16, which is read and written as f32.
 template <class T>
 struct Row {
     T* x;
     long columns;
     bool aligned;
-    HPCAI_TILE Row(T* matrix, long row, long columns)
-        : x(matrix + row * columns),
+    HPCAI_TILE Row(T* matrix, long row, long columns, long stride)
+        : x(matrix + row * stride),
           columns(columns),
-          aligned(columns % kColumns == 0 && phase<kColumns>(matrix) == 0) {}
+          aligned(stride % kColumns == 0 && phase<kColumns>(matrix) == 0) {}
+    HPCAI_TILE Row(T* matrix, long row, long columns) : Row(matrix, row, columns, columns) {}
     HPCAI_TILE void get(float* local, long at) const {
         load_f32<kColumns>(local, x, at, columns, aligned);
     }

@@ -111,7 +111,7 @@ OBJECT_CALLS = {
 MAX_NAMED_RANKS = 8
 """The maximum number of ranks that an error message lists."""
 
-NCCL_KINDS = ("allreduce", "reduce_scatter", "allgather")
+NCCL_KINDS = ("allreduce", "reduce_scatter", "allgather", "alltoall")
 _ALGORITHMS_OF_ALL_KINDS = [name for name in ALGORITHMS if name in ("auto", "node", "ring")]
 
 

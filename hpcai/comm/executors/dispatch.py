@@ -93,9 +93,11 @@ class Dispatch:
         self._owner = owner
         self.rooted_path = _no_fast_path
 
-    def connect(self, is_whole: bool) -> None:
+    def connect(self, is_whole: bool, is_flat: bool = False) -> None:
         """Find the nodes, and attach their memory. Collective; the watchdog may look meanwhile."""
         self.layout = splitting.find_layout(self.transport, is_whole)
+        if is_flat:
+            self.layout = self.layout.flat
         if len(self.layout.nodes) == 1:
             self.memory = node.attach(self.transport, self.layout.domains)
         if self.memory is not None:

@@ -33,7 +33,7 @@ from hpcai.comm.executors.runner import call_of
 from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, winners
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.executor import GpuExecutor
-from hpcai.comm.gpu.nccl import Nccl, network_warning
+from hpcai.comm.gpu.nccl import STALL_ADVICE, Carrier, Nccl, network_warning
 from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import streams
@@ -159,9 +159,16 @@ class Device:
                 self._nccl = f"{error}{hint}"
             else:
                 self._last_work.check = self._nccl.check
+                self._last_work.advice = STALL_ADVICE
                 if len(self.comm.layout.nodes) > 1 and (warning := network_warning()):
                     self._notice(warning)
         return self._nccl
+
+    def carry_by(self, carrier: Carrier) -> None:
+        """Let another library's communicator of these ranks take all that NCCL can take."""
+        self._nccl = Nccl(self.comm.transport, self.xp, carrier)
+        self._last_work.advice = STALL_ADVICE
+        self.winners = winners.ALL_NCCL
 
     @functools.cached_property
     def _nccl_executor(self) -> GpuExecutor:
@@ -257,6 +264,7 @@ class Device:
             if kind == "allreduce" or winner == "nccl":  # the others are halves of an all-reduce
                 algorithm = winner
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
+        self._last_work.begin()
         if algorithm == "nccl":
             nccl = self._require_nccl()
             with self._last_work.watching(kind):  # NCCL blocks while it connects
@@ -294,6 +302,7 @@ class Device:
         """Run a call in a wire format, after all ranks have compared their calls."""
         # the last call may have used another stream
         self.xp.cuda.get_current_stream().wait_event(self._last_work.event)
+        self._last_work.begin()
         executor = self._executor
         if by_nccl or self._winner(sum(call.lengths) * wire.BITS[call.form] // 8) == "nccl":
             executor = self._nccl_executor

@@ -188,7 +188,7 @@ class GpuExecutor:
                         )
                 case NcclGroup(messages):
                     assert self._nccl is not None
-                    self._nccl.exchange(messages, bases)
+                    self._nccl.exchange(messages, buffers)
                 case Download(sends, follows_event):
                     sources = [(at(send.span), send.span.nbytes) for send in sends]
                     event = events[0] if follows_event else None

@@ -3,13 +3,16 @@
 Libraries answer this question wrongly in both directions, and a wrong yes is a crash. So MPI gets
 GPU addresses only if HPCAI_GPU_MPI=1, or if a trial between two nodes has succeeded (see
 doctor/gpus.py). Its result is cached for the library's build, its settings and the kind of node, so
-that it holds on all nodes of that kind.
+that it holds on all nodes of that kind. A failure counts only until the software changes.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
+import re
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,6 +21,7 @@ from hpcai.comm.base import tuning_cache, votes
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.launch import host
 from hpcai.core import log
+from hpcai.core.version import __version__
 
 FILE = "gpu_mpi"
 """The name of the cache file with the results."""
@@ -44,6 +48,12 @@ SETTINGS = (
     "FI_HMEM",
 )
 """The variables that switch a library's GPU support, or choose transports that may lack it."""
+
+DRIVER = Path("/proc/driver/nvidia/version")
+
+SYSTEM = ("/usr/lib64", "/usr/lib64/ucx", "/sys/module")
+SOFTWARE = re.compile(r"(lib)?(cupy|cuda|nvidia_(cu|nccl|peer)|nv_peer|gdr|ucx|uc[pt][._]|fabric)")
+"""Finds the packages, libraries and kernel modules for GPUs. Their names have their versions."""
 
 
 class Support(NamedTuple):
@@ -97,22 +107,42 @@ def _support(transport: Transport, between_nodes: bool) -> Support:
     setting = os.environ.get("HPCAI_GPU_MPI") or "auto"
     if setting != "auto":
         return Support(messages=setting == "1", collectives=setting == "1")
-    return known(transport.describe(), between_nodes) or Support()
+    support, _ = _stored(transport.describe(), between_nodes)
+    return support
 
 
 def known(library: str, between_nodes: bool = True) -> Support | None:
-    """Return the cached result for the MPI library of this name; None if it was never tried."""
-    return tuning_cache.read(FILE, _parse).get(_key(library, between_nodes))
+    """Return the cached result for the MPI library of this name; None if a trial is due."""
+    support, software = _stored(library, between_nodes)
+    return support if support.messages or software == _software() else None
+
+
+def _stored(library: str, between_nodes: bool) -> tuple[Support, str]:
+    return tuning_cache.read(FILE, _parse).get(_key(library, between_nodes), (Support(), ""))
 
 
 def keep(library: str, support: Support | None, between_nodes: bool = True) -> Path:
     """Cache the result, or forget it, and return the file's path. Raises: OSError."""
-    entry = {} if support is None else support._asdict()
+    entry = {} if support is None else support._asdict() | {"software": _software()}
     return tuning_cache.write(FILE, {_key(library, between_nodes): entry})
 
 
-def _parse(entry: Mapping[str, Any]) -> Support:
-    return Support(messages=entry["messages"] is True, collectives=entry["collectives"] is True)
+def _parse(entry: Mapping[str, Any]) -> tuple[Support, str]:
+    """Return a result, and the software with which it was found."""
+    support = Support(messages=entry["messages"] is True, collectives=entry["collectives"] is True)
+    return support, entry.get("software", "")
+
+
+def _software() -> str:
+    """Return a digest of what else decides a trial: driver, modules, packages and transports."""
+    facts = {__version__, os.environ.get("LOADEDMODULES", "")}
+    with contextlib.suppress(OSError):
+        facts.add(DRIVER.read_text())
+    libraries = os.environ.get("LD_LIBRARY_PATH", "").split(":")
+    for folder in filter(os.path.isabs, [*libraries, *sys.path, f"{sys.prefix}/lib", *SYSTEM]):
+        with contextlib.suppress(OSError):
+            facts.update(filter(SOFTWARE.match, os.listdir(folder)))
+    return hashlib.sha256(repr(sorted(facts)).encode()).hexdigest()[:16]
 
 
 def _key(library: str, between_nodes: bool) -> str:

@@ -6,12 +6,16 @@ import _ctypes
 import contextlib
 import ctypes
 import functools
+import gc
 import importlib
+import operator
 import os
+import threading
 import warnings
+import weakref
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -20,7 +24,8 @@ from hpcai.comm.base.protocols import Transport
 from hpcai.comm.gpu.peers import run_on_all
 from hpcai.comm.launch import host
 from hpcai.comm.transport.mpi import deadlines, reductions
-from hpcai.core.integers import ceil_div
+from hpcai.comm.watchdog import background, streams
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import HpcaiError, StallError
 from hpcai.ops.gpu import collective_launches
@@ -28,8 +33,7 @@ from hpcai.ops.gpu import collective_launches
 TYPES = {"int32": 2, "int64": 4, "float32": 7, "float64": 8, "bfloat16": 9}
 """The library's numbers of element types (ncclDataType_t)."""
 
-OPERATIONS = {"sum": 0, "mean": 0, "prod": 1, "max": 2, "min": 3}
-AVERAGE = 4
+OPERATIONS = {"sum": 0, "prod": 1, "max": 2, "min": 3, "mean": 4}
 """The library's numbers of operations (ncclRedOp_t)."""
 
 MIN_START_S = 120.0
@@ -44,9 +48,122 @@ SITE_ROOTS = ("NCCL_HOME", "NCCL_ROOT", "NCCL_DIR", "EBROOTNCCL")
 
 SLINGSHOT = Path("/dev/cxi0")
 
+STALL_ADVICE = (
+    "all GPUs have reached it, so the network may have failed; NCCL_DEBUG=WARN tells more"
+)
+
+ALIGNMENT = 16
+"""Bytes. At other addresses NCCL copies element by element, and in an all-gather byte by byte."""
+
+Message = tuple[Any, int]
+"""An array, and the rank at the other end."""
+
+
+class Carrier(Protocol):
+    """A communicator of NCCL. Its calls are queued on cupy's current stream."""
+
+    def collective(self, kind: str, x: Any, op: str) -> None:
+        """Run an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
+
+    def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
+        """Move these messages at the same time."""
+
+    def check(self) -> None:
+        """Raise HpcaiError if queued work has failed, as when a link is lost. For any thread."""
+
 
 class Nccl:
-    """The library's communicator of a transport's ranks."""
+    """Collectives and messages of a transport's ranks, cut as NCCL is fast on them."""
+
+    def __init__(self, transport: Transport, xp: Any, carrier: Carrier | None = None):
+        """Collective. carrier: by default a communicator of hpcai's own.
+
+        Raises: GpuSetupError, on all ranks, if the library is absent or fails.
+        """
+        self._xp = xp
+        self._size = transport.size
+        self._rank = transport.rank
+        self._carrier = carrier or OwnCarrier(transport, xp)
+        self.check = self._carrier.check
+
+    def run(self, kind: str, x: Any, op: str, may_round: bool) -> None:
+        """Queue a collective on a flat array, in place. The library decides in which order it sums.
+
+        may_round: sum bf16 in bf16. Sums in f16 could overflow, so that always travels as f32.
+        """
+        self.check()
+        parts = 1 if kind == "allreduce" else self._size
+        longest = round_up(ceil_div(x.size, parts), ALIGNMENT // x.itemsize)
+        if x.data.ptr % ALIGNMENT == 0 and (parts == 1 or x.size == parts * longest):
+            self._on_equal_chunks(kind, x, op, may_round)
+            return
+        padded = self._xp.empty(parts * longest, x.dtype)
+        bounds = x.size * np.arange(parts + 1) // parts
+        in_padded = longest * np.arange(parts)
+        spans = np.column_stack([in_padded, bounds[:-1], np.diff(bounds)]) * x.itemsize
+        own = spans[self._rank : self._rank + 1]
+
+        def copy(out: Any, source: Any, table: Array) -> None:
+            operands = self._xp.asarray(table), out.data.ptr, source.data.ptr
+            collective_launches.copy_spans(*operands, longest * x.itemsize, "", x.dtype)
+
+        copy(padded, x, own if kind == "allgather" else spans)
+        self._on_equal_chunks(kind, padded, op, may_round)
+        copy(x, padded, (own if kind == "reduce_scatter" else spans).take([1, 0, 2], axis=1))
+
+    def _on_equal_chunks(self, kind: str, x: Any, op: str, may_round: bool) -> None:
+        if kind == "allgather":
+            self._carrier.collective(kind, x.view(np.uint8), op)
+        elif kind == "alltoall":
+            rows = x.view(np.uint8).reshape(self._size, -1)
+            sent = rows.copy()
+            peers = [peer for peer in range(self._size) if peer != self._rank]
+            sends = [(sent[peer], peer) for peer in peers]
+            self._carrier.exchange(sends, [(rows[peer], peer) for peer in peers])
+        elif may_round and x.dtype == bfloat16 and op in ("sum", "mean"):
+            self._carrier.collective(kind, x, op)
+        else:
+            fold = "sum" if op == "mean" else op
+            reduce = functools.partial(self._carrier.collective, kind, op=fold)
+            reductions.reduce_by(reduce, x, op, self._size)
+
+    def exchange(self, messages: Iterable[Send | Receive], buffers: Sequence[Any]) -> None:
+        """Queue messages that move at the same time, from and to the buffers of a schedule."""
+        self.check()
+        sends: list[Message] = []
+        receives: list[Message] = []
+        received_apart = []
+        for message in messages:
+            span = message.span
+            x = self._xp.ndarray(span.nbytes, np.uint8, buffers[span.buffer].data + span.start)
+            is_aligned = x.data.ptr % ALIGNMENT == 0
+            if isinstance(message, Send):
+                sends.append((x if is_aligned else x.copy(), message.peer))
+            else:
+                buffer = x if is_aligned else self._xp.empty_like(x)
+                receives.append((buffer, message.peer))
+                if not is_aligned:
+                    received_apart.append((x, buffer))
+        self._carrier.exchange(sends, receives)
+        for x, buffer in received_apart:
+            x[...] = buffer
+
+
+_idle: dict[tuple[bytes, int, int, int], Any] = {}
+"""The library's communicators that nothing uses, by their ID, size, rank and GPU.
+
+They are reused, and never destroyed: that waits for ranks which drop theirs later, or have failed.
+"""
+
+_last_launches = weakref.WeakKeyDictionary[threading.Thread, dict[int, streams.LastUse]]()
+"""For each thread of the program and each GPU, its last call of any communicator.
+
+GPUs that run the kernels of two communicators in different orders may wait for each other forever.
+"""
+
+
+class OwnCarrier:
+    """A communicator that hpcai makes through cupy."""
 
     def __init__(self, transport: Transport, xp: Any):
         """Collective. Raises: GpuSetupError, on all ranks, if the library is absent or fails."""
@@ -54,10 +171,23 @@ class Nccl:
         self._size = transport.size
         self._rank = transport.rank
         self._job_rank = transport.ranks[transport.rank]
-        self._library = library = run_on_all(transport, lambda: _library(xp))
+        self._library = run_on_all(transport, lambda: _library(xp))
+        self._gpu = xp.cuda.get_device_id()
+        place = self._size, self._rank, self._gpu
+        gc.collect()  # the communicators of an earlier run may be in cycles
+        offered = {key[0] for key in list(_idle) if key[1:] == place}
+        if common := transport.allreduce_object(offered, operator.and_):
+            unique_id = min(common)
+            self._comm = _idle.pop((unique_id, *place))
+        else:
+            unique_id, self._comm = self._connect(transport)
+        weakref.finalize(self, _idle.__setitem__, (unique_id, *place), self._comm).atexit = False
+
+    def _connect(self, transport: Transport) -> tuple[bytes, Any]:
+        """Return the ID of a new communicator, and the communicator. Collective."""
 
         def make_id() -> Any:
-            return library.get_unique_id() if transport.rank == 0 else None
+            return self._library.get_unique_id() if transport.rank == 0 else None
 
         unique_id = transport.broadcast_object(run_on_all(transport, make_id))
 
@@ -65,14 +195,14 @@ class Nccl:
             limit_s = max(transport.timeout_s, MIN_START_S)
             words = f"StallError: NCCL did not start in {limit_s:g} s; NCCL_DEBUG=INFO tells why\n"
             with deadlines.deadline(limit_s, StallError.exit_code, words):
-                return library.NcclCommunicator(transport.size, unique_id, transport.rank)
+                return self._library.NcclCommunicator(transport.size, unique_id, transport.rank)
 
-        self._comm = run_on_all(transport, connect)
-        # cupy's destructor waits for the other ranks, which collect theirs later or have failed.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._comm))
+        comm = run_on_all(transport, connect)
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(comm))  # cupy would destroy it at exit
+        return unique_id, comm
 
     def check(self) -> None:
-        """Raise HpcaiError if queued work has failed, as when a link is lost. For any thread."""
+        """As Carrier.check."""
         try:
             self._comm.check_async_error()
         except self._library.NcclError as error:
@@ -80,70 +210,40 @@ class Nccl:
                 f"NCCL failed on rank {self._job_rank}: {error}; NCCL_DEBUG=WARN tells why"
             ) from None
 
-    def run(self, kind: str, x: Array, op: str, may_round: bool) -> None:
-        """Queue a collective on a flat array, in place. The library decides in which order it sums.
+    def _in_turn(self) -> streams.LastUse:
+        """Return a context whose call the GPU runs after the thread's earlier calls of NCCL."""
+        by_gpu = _last_launches.setdefault(background.acting_for(threading.current_thread()), {})
+        if self._gpu not in by_gpu:
+            by_gpu[self._gpu] = streams.LastUse()
+        return by_gpu[self._gpu]
 
-        may_round: sum bf16 in bf16. Sums in f16 could overflow, so that always travels as f32.
-        """
-        self.check()
-        if kind == "allreduce" or x.size % self._size == 0:
-            self._on_equal_chunks(kind, x, op, may_round)
-            return
-        longest = ceil_div(x.size, self._size)
-        padded = self._xp.empty(self._size * longest, x.dtype)
-        bounds = x.size * np.arange(self._size + 1) // self._size
-        in_padded = longest * np.arange(self._size)
-
-        def copy_chunks(out: Any, out_starts: Array, source: Any, source_starts: Array) -> None:
-            spans = np.column_stack([out_starts, source_starts, np.diff(bounds)]) * x.itemsize
-            collective_launches.copy_spans(
-                self._xp.asarray(spans),
-                out.data.ptr,
-                source.data.ptr,
-                longest * x.itemsize,
-                "",
-                x.dtype,
-            )
-
-        copy_chunks(padded, in_padded, x, bounds[:-1])
-        self._on_equal_chunks(kind, padded, op, may_round)
-        copy_chunks(x, bounds[:-1], padded, in_padded)
-
-    def _on_equal_chunks(self, kind: str, x: Any, op: str, may_round: bool) -> None:
+    def collective(self, kind: str, x: Any, op: str) -> None:
+        """As Carrier.collective."""
         stream = self._xp.cuda.get_current_stream().ptr
-        is_direct = may_round and x.dtype == bfloat16 and op in ("sum", "mean")
-
-        def own_chunk(array: Any) -> int:
-            return int(array.data.ptr + array.nbytes // self._size * self._rank)
-
-        def reduce(sent: Any) -> None:
-            whole = sent.data.ptr
-            how = TYPES[sent.dtype.name], AVERAGE if is_direct and op == "mean" else OPERATIONS[op]
+        whole = x.data.ptr
+        chunk = whole + x.nbytes // self._size * self._rank
+        count = x.size // self._size
+        with self._in_turn():
+            if kind == "allgather":
+                self._comm.allGather(chunk, whole, count, BYTE, stream)
+                return
+            how = TYPES[x.dtype.name], OPERATIONS[op], stream
             if kind == "allreduce":
-                self._comm.allReduce(whole, whole, sent.size, *how, stream)
+                self._comm.allReduce(whole, whole, x.size, *how)
             else:
-                count = sent.size // self._size
-                self._comm.reduceScatter(whole, own_chunk(sent), count, *how, stream)
+                self._comm.reduceScatter(whole, chunk, count, *how)
 
-        if kind == "allgather":
-            self._comm.allGather(own_chunk(x), x.data.ptr, x.nbytes // self._size, BYTE, stream)
-        elif is_direct:
-            reduce(x)
-        else:
-            reductions.reduce_by(reduce, x, op, self._size)
-
-    def exchange(self, messages: Iterable[Send | Receive], bases: Sequence[int]) -> None:
-        """Queue messages that move at the same time. bases: the address of each buffer."""
-        self.check()
+    def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> None:
+        """As Carrier.exchange."""
         stream = self._xp.cuda.get_current_stream().ptr
-        self._library.groupStart()
-        try:
-            for message in messages:
-                buffer, start, stop = message.span
-                queue = self._comm.send if isinstance(message, Send) else self._comm.recv
-                queue(bases[buffer] + start, stop - start, BYTE, message.peer, stream)
-        finally:
-            self._library.groupEnd()
+        with self._in_turn():
+            self._library.groupStart()
+            try:
+                for queue, messages in ((self._comm.recv, receives), (self._comm.send, sends)):
+                    for x, peer in messages:
+                        queue(x.data.ptr, x.nbytes, BYTE, peer, stream)
+            finally:
+                self._library.groupEnd()
 
 
 def network_warning() -> str:

@@ -22,7 +22,7 @@ from hpcai.comm.base.protocols import ALIGNMENT, Transport
 from hpcai.comm.gpu import memory
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.comm.watchdog import streams
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, constant
 from hpcai.errors import IntegrityError, RankFailed, RankMismatch
 from hpcai.ops.gpu.device import enable_peer_access
 
@@ -295,8 +295,7 @@ class Peers:
                     if rank != this_rank:
                         mapped.append(self.cuda.ipcOpenMemHandle(handle))
                 addresses = [*mapped[:this_rank], *allocated, *mapped[this_rank:]]
-            bases = self.xp.asarray(np.array(addresses, np.uint64))
-            self.xp.cuda.get_current_stream().synchronize()  # collectives may use other streams
+            bases = constant(np.array(addresses, np.uint64), self.xp)
             return GpuBlock(addresses, stride, bases)
 
         try:

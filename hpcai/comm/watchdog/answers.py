@@ -45,6 +45,11 @@ def waits(answer: RankAnswer) -> list[dict[str, Any]]:
     return [call for call in answer.snapshot["calls"] if call["waited_s"]]
 
 
+def detail(answer: RankAnswer, name: str) -> Any:
+    """Return one of `stacks.details` of a rank; None if it has none, or gave no answer."""
+    return (answer.snapshot or {}).get("details", {}).get(name)
+
+
 def packed(answers: Mapping[int, RankAnswer]) -> list[dict[str, Any]]:
     """Return the answers as JSON values.
 
@@ -78,6 +83,7 @@ def _group_key(rank: int, answer: RankAnswer) -> str:
     if answer.snapshot is None:
         return str(rank)
     calls = [call | {"waited_s": bool(call["waited_s"])} for call in answer.snapshot["calls"]]
+    details = answer.snapshot.get("details")
     if _waited_s(answer):
-        return json.dumps(calls)
-    return json.dumps([calls, answer.snapshot["stacks"], answer.snapshot["made"]])
+        return json.dumps([calls, details])
+    return json.dumps([calls, details, answer.snapshot["stacks"], answer.snapshot["made"]])

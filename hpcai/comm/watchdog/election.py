@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.comm.watchdog.answers import waits
+from hpcai.comm.watchdog.answers import RankAnswer, waits
 from hpcai.comm.watchdog.watch import Watch
 
 LOWER = 8
@@ -19,11 +19,13 @@ LOWER = 8
 
 def is_lowest(watcher: Watch, would_report: Callable[[dict[str, Any]], bool]) -> bool:
     """Return whether no lower rank waits in a call that it `would_report`."""
+    return not any(any(map(would_report, waits(answer))) for answer in lower_answers(watcher))
+
+
+def lower_answers(watcher: Watch) -> Iterator[RankAnswer]:
+    """Yield the answers of the lower ranks, which are asked only as far as these are read."""
     for ranks in _lower_ranks(watcher.layout, watcher.rank):
-        for answer in watcher.ask(ranks).values():
-            if any(map(would_report, waits(answer))):
-                return False
-    return True
+        yield from watcher.ask(ranks).values()
 
 
 def _lower_ranks(layout: NodeLayout, rank: int) -> Iterator[list[int]]:

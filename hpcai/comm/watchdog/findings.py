@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from hpcai.comm.launch.naming import MAX_ENTRIES, host_list, rank_ranges
-from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, waits
+from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, detail, waits
 from hpcai.core.text import counted
 
 SILENT_HOSTS = 256
@@ -21,6 +21,10 @@ GROUPS = 16
 
 ENDED = ("gone", "Z", "X")
 """States of a process that has ended."""
+
+GPU_WITHIN = "within"
+GPU_BEHIND = "behind"
+"""States of a GPU: within a collective, or still at the work that was queued before one."""
 
 
 def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
@@ -53,7 +57,8 @@ def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: fl
     late = list(late)
     by_host = has_other_hosts(answers.values())
     groups = causes_first(answers, late)
-    lines = [f"{name(answers, ranks, by_host)}: {text}" for text, ranks in groups[:GROUPS]]
+    lines = hung_gpus(answers)
+    lines += [f"{name(answers, ranks, by_host)}: {text}" for text, ranks in groups[:GROUPS]]
     if len(groups) > GROUPS:
         lines.append(f"and {len(groups) - GROUPS} other answers, not shown")
     if _is_cut_off(answers):
@@ -69,6 +74,17 @@ def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: fl
             f"{timeout_s:g} s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
         )
     return lines
+
+
+def hung_gpus(answers: Mapping[int, RankAnswer]) -> list[str]:
+    """Return a line that names the GPUs which have not reached their collective, if any."""
+    ranks = [rank for rank in sorted(answers) if detail(answers[rank], "gpu") == GPU_BEHIND]
+    if not ranks:
+        return []
+    return [
+        f"the GPU of {name(answers, ranks, has_other_hosts(answers.values()))} has not reached the "
+        "call: it hangs in earlier work, or is slow; see nvidia-smi and dmesg there"
+    ]
 
 
 def causes_first(

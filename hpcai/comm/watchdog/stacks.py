@@ -255,6 +255,13 @@ timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
 """
 
 
+details: dict[str, Callable[[], Any]] = {}
+"""What a snapshot tells besides calls and stacks. Any thread may call these functions.
+
+"gpu" is set by streams.py. "step" and "collectives" are described in step_warnings.py.
+"""
+
+
 def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
     """Record that this thread's call has timed out.
 
@@ -308,6 +315,7 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
         "calls": calls,
         "stacks": [[name, lines] for _, _, name, lines in sorted(stacks)[:THREADS]],
         "made": sum(comm.calls for comm in family),
+        "details": {name: read() for name, read in list(details.items())},
     }
 
 

@@ -20,7 +20,7 @@ from functools import cache, partial
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.base.protocols import Transport
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog import findings, stacks, timeouts
 from hpcai.core.xp import namespace
 from hpcai.errors import StallError
 from hpcai.ops.gpu.device import chosen_streams
@@ -40,6 +40,8 @@ NOT_READY = 600
 
 RELAXED_CAPTURE = 2
 """CU_STREAM_CAPTURE_MODE_RELAXED."""
+
+LOST_EVENT = "an event between processes may be lost; with HPCAI_REACH=0 arrays go through the host"
 
 
 class Pollable(Protocol):
@@ -104,12 +106,17 @@ def _move_messages(transport: Transport) -> None:
         transport.progress()
 
 
-def gpu_stalled(transport: Transport, activity: str, limit_s: float = 0.0) -> StallError:
-    """Return the error for work that a GPU has not finished in time."""
+def gpu_stalled(
+    transport: Transport, activity: str, limit_s: float = 0.0, advice: str = LOST_EVENT
+) -> StallError:
+    """Return the error for work that a GPU has not finished in time.
+
+    Without a limit of its own it asks all ranks for the cause, which takes some seconds.
+    """
+    causes = [] if limit_s else timeouts.causes_of_gpu_stall(transport)
     return StallError(
         f"the GPU of rank {transport.ranks[transport.rank]} did not end {activity} within "
-        f"{limit_s or transport.timeout_s:g} s: another rank's GPU may hang, or an event between "
-        "processes was lost; with HPCAI_REACH=0 arrays go through the host"
+        f"{limit_s or transport.timeout_s:g} s: " + "\n".join(causes or [advice])
     )
 
 
@@ -250,9 +257,41 @@ def keep_after(owner: object, event: Any, used: object) -> None:
     weakref.finalize(owner, defer_cleanup, partial(_is_unused, event, used)).atexit = False
 
 
+class LastUse:
+    """A context that orders the uses of something that outlives a call, on whichever streams.
+
+    The current stream first waits for the previous use.
+
+    kept: GPU memory that the current stream has allocated. cupy would hand it out again on that
+    stream as soon as it is dropped, while another stream may still use it.
+    """
+
+    def __init__(self, kept: object = None):
+        self._cuda = sys.modules["cupy"].cuda
+        self._kept = kept
+        self._first_stream = self._cuda.get_current_stream().ptr
+        self.event = self._cuda.Event(disable_timing=True)
+
+    def __enter__(self) -> None:
+        self._cuda.get_current_stream().wait_event(self.event)
+
+    def __exit__(self, *error: object) -> None:
+        stream = self._cuda.get_current_stream()
+        self.event.record(stream)
+        if self._kept is not None and stream.ptr != self._first_stream:
+            keep_after(self, self.event, self._kept)
+            self._kept = None
+
+
 def _is_unused(event: Any, used: object) -> bool:
     """Return whether the GPU has reached the event. used: an argument only to keep it alive."""
     return bool(event.done)
+
+
+class _Counters(ctypes.Structure):
+    """The numbers of the last works that a GPU has finished and begun, modulo 256."""
+
+    _fields_ = (("finished", ctypes.c_uint8), ("begun", ctypes.c_uint8))
 
 
 class WatchedWork:
@@ -261,7 +300,9 @@ class WatchedWork:
     The host itself may wait for the work in cupy, which has no timeout. The GPU counts its finished
     work in pinned memory, so the thread calls CUDA only while some is pending.
 
-    check: raises if a library has noticed a failure of the work.
+    Attributes:
+        check: raises if a library has noticed a failure of the work.
+        advice: for a stall in which no rank's GPU is behind.
     """
 
     def __init__(self, transport: Transport, event: Any):
@@ -272,15 +313,33 @@ class WatchedWork:
         self.since = 0.0
         self._is_queued = True
         self.check: Callable[[], None] = lambda: None
+        self.advice = LOST_EVENT
         self._cuda = sys.modules["cupy"].cuda
         self._device = self._cuda.Device()
-        self._counter = ctypes.c_uint8.from_buffer(self._cuda.alloc_pinned_memory(1))
-        self._counter.value = 0
-        keep_after(self, event, self._counter)
+        self._counters = _Counters.from_buffer(self._cuda.alloc_pinned_memory(2))
+        self._counters.finished = self._counters.begun = 0
+        keep_after(self, event, self._counters)
+        self._last_begun = 0
         self._started = 0
         self._finished = 0
         _watched.add(self)
         _start_watcher()
+
+    def begin(self) -> None:
+        """Let the GPU note when the current stream reaches the next work."""
+        self.since = time.monotonic()
+        self._last_begun = self._started + 1
+        begun = ctypes.addressof(self._counters) + _Counters.begun.offset
+        stream = self._cuda.get_current_stream()
+        self._cuda.runtime.memsetAsync(begun, self._last_begun % 256, 1, stream.ptr)
+
+    def state(self) -> str:
+        """Return whether the GPU is within work that has `begin`, behind it, or neither ("")."""
+        if self._counters.begun != self._counters.finished:
+            return findings.GPU_WITHIN
+        is_pending = self._last_begun > self._finished
+        is_old = time.monotonic() - self.since > 2 * WATCH_INTERVAL_S  # so `_finished` is current
+        return findings.GPU_BEHIND if is_pending and is_old else ""
 
     @contextlib.contextmanager
     def watching(self, activity: str, stream: Any = None) -> Iterator[None]:
@@ -291,13 +350,13 @@ class WatchedWork:
         self.activity = activity
         self.since = time.monotonic()
         self._is_queued = False
-        # The counter has one byte. A GPU that is 256 calls behind must not seem to have finished.
-        self._started += 2 if (self._started + 1) % 256 == self._counter.value else 1
+        # A counter has one byte. A GPU that is 256 calls behind must not seem to have finished.
+        self._started += 2 if (self._started + 1) % 256 == self._counters.finished else 1
         try:
             yield
             stream = stream or self._cuda.get_current_stream()
-            counter = ctypes.addressof(self._counter)
-            self._cuda.runtime.memsetAsync(counter, self._started % 256, 1, stream.ptr)
+            both = ctypes.addressof(self._counters)
+            self._cuda.runtime.memsetAsync(both, self._started % 256, 2, stream.ptr)
             self.event.record(stream)
         finally:
             self._is_queued = True
@@ -323,7 +382,8 @@ class WatchedWork:
         started = self._started
         if started == self._finished:
             return False
-        has_finished = self._is_queued and (self._counter.value == started % 256 or self._poll())
+        is_counted = self._counters.finished == started % 256
+        has_finished = self._is_queued and (is_counted or self._poll())
         self.check()
         if has_finished:
             self._finished = started
@@ -342,8 +402,15 @@ _watcher: threading.Thread | None = None
 _starting = threading.Lock()
 
 
+def _gpu_state() -> str:
+    """Return whether this process's GPU is within a collective, behind one, or neither ("")."""
+    states = {work.state() for work in list(_watched)}
+    return findings.GPU_WITHIN if findings.GPU_WITHIN in states else max(states, default="")
+
+
 def _start_watcher() -> None:
     global _watcher
+    stacks.details["gpu"] = _gpu_state
     with _starting:
         if _watcher is None or not _watcher.is_alive():
             _watcher = threading.Thread(target=_watch_loop, daemon=True, name="hpcai watch GPU")
@@ -360,4 +427,4 @@ def _watch_loop() -> None:
         for work in sorted(_watched, key=lambda work: work.since):
             work.forgive(suspended_s)
             if work.is_late():
-                raise gpu_stalled(work.transport, work.activity)
+                raise gpu_stalled(work.transport, work.activity, advice=work.advice)

@@ -19,6 +19,8 @@ import numpy as np
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.watchdog import election, findings, stacks, watch
+from hpcai.comm.watchdog.answers import detail
+from hpcai.comm.watchdog.step_warnings import StepWarnings
 from hpcai.core import environment, log
 from hpcai.errors import RankFailed, StallError, UsageError
 
@@ -201,6 +203,22 @@ def _report(
     return "\n".join(lines)
 
 
+def causes_of_gpu_stall(transport: Any) -> list[str]:
+    """Return lines that name the hung GPUs and the silent ranks, when it is this rank's turn."""
+    watcher = watch.of(transport)
+    if watcher is None or policy.is_rank_failure:
+        return []
+    for _ in range(ELECTIONS):
+        if not any(detail(answer, "gpu") for answer in election.lower_answers(watcher)):
+            break
+        time.sleep(PATIENCE_S)  # that rank's report ends the job
+        if watcher.size <= FEW_RANKS:
+            break
+    answers = watcher.ask_twice(range(watcher.size))
+    silent = {rank: answer for rank, answer in answers.items() if findings.is_silent(answer)}
+    return findings.hung_gpus(answers) + findings.report(silent, [], transport.timeout_s)
+
+
 def _takes_over(watcher: watch.Watch) -> bool:
     """Wait for a lower rank's report to end the job.
 
@@ -310,6 +328,7 @@ class _Warnings:
         self.watcher = watcher
         self.warned = set[tuple[Any, ...]]()
         self._polled = time.monotonic()
+        self._steps = StepWarnings(watcher)
 
     def look(self) -> float:
         """Warn of waits that take too long, and return the seconds until the next check."""
@@ -319,6 +338,7 @@ class _Warnings:
         self._polled = time.monotonic()
         if self._polled - previous_poll > pause_s + SUSPENDED_S:
             return pause_s  # the waits do not know yet that they were suspended
+        self._steps.look(self._polled - previous_poll, timeout_s())
         for comm in list(self.watcher.family):
             since = comm.waiting_since
             call_id = (comm.path, comm.calls)

@@ -14,6 +14,7 @@ from typing import Any
 from hpcai import ops
 from hpcai.comm.base import tuning_cache
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu.mpi_aware import DRIVER
 from hpcai.core.text import counted
 from hpcai.doctor import gpus
 from hpcai.doctor.selfcheck import worker
@@ -25,8 +26,6 @@ JOB_S = 3600
 
 MAX_CRASHES = 4
 """A transport is given up after this many cases have ended its job."""
-
-DRIVER = Path("/proc/driver/nvidia/version")
 
 
 def check(comm: Communicator, versions: str) -> int:

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import argparse
 import faulthandler
+import itertools
 import json
 import os
 import sys
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,11 +28,12 @@ from hpcai.comm.gpu.device import device_of
 from hpcai.comm.jobs import job
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import one_line
+from hpcai.core.xp import DTYPES
 from hpcai.doctor import gpus
 from hpcai.doctor.selfcheck import collectives, operations
 from hpcai.doctor.selfcheck.comparison import Case
 from hpcai.errors import UsageError
-from hpcai.ops.gpu import compiled, device, launches
+from hpcai.ops.gpu import compiled, cudnn, cudnn_trial, device, launches
 
 CASE_S = 180
 """After this time a case counts as hanging. It may have to compile kernels."""
@@ -60,6 +63,7 @@ PARTS = {
     "shared memory": CheckPart(False, {}, nodes=1, algorithms="auto"),
     "messages": CheckPart(False, APART, nodes=2, algorithms=SCHEDULES),
     "CUDA kernels": CheckPart(True, {}, ranks=1),
+    "cuDNN": CheckPart(True, {}, ranks=1),
     "threads on a GPU": CheckPart(True, {}, ranks=3),
     "CUDA IPC": CheckPart(True, {}, nodes=1, algorithms="auto"),
     "pinned memory": CheckPart(True, {"HPCAI_REACH": "0"}, nodes=1, algorithms="auto"),
@@ -130,12 +134,30 @@ def cases_of(comm: Communicator, name: str, small: bool) -> list[Case]:
     if name == "NCCL":
         comm.allreduce(xp.zeros(1), algorithm="nccl")
         device_of(comm, xp).winners = winners.ALL_NCCL
-    if comm.size == 1:
+    cases: Iterable[Case]
+    if name == "cuDNN":
+        cases = _cudnn_cases(xp)
+    elif comm.size == 1:
         cases = operations.cases(xp, many)
     else:
         cases = collectives.cases(comm, xp, comm.broadcast_object(many), part.algorithms)
     lacks_bf16 = part.on_gpu and device.bf16_problem()
     return [case for case in cases if not (lacks_bf16 and "bf16" in case[0])]
+
+
+def _cudnn_cases(xp: Any) -> list[Case]:
+    """Return the trials with which a run begins. Raises: UsageError without cuDNN."""
+    try:
+        cudnn.library()
+    except ModuleNotFoundError:
+        raise UsageError(cudnn.MISSING) from None
+
+    def trial(kind: str, dtype: str) -> Iterator[str]:
+        if problem := cudnn_trial.problem(kind, xp, DTYPES[dtype]):
+            yield problem
+
+    pairs = itertools.product((cudnn.ATTENTION, cudnn.CONVOLUTIONS), ("bf16", "f16"))
+    return [(" ".join(pair), partial(trial, *pair)) for pair in pairs]
 
 
 def run(comm: Communicator, options: argparse.Namespace) -> bool:

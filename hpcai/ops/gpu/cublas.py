@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import itertools
 import threading
 from typing import Any
 
 import numpy as np
 
+from hpcai.core.integers import round_up
 from hpcai.core.xp import DTYPES, Array, bfloat16, namespace
 from hpcai.ops.blas import USE_TF32
 from hpcai.ops.gpu.launches import cast_into, require_reachable
@@ -38,6 +40,13 @@ CUPY_COMPUTE_TYPE_TF32 = 7
 
 AMPERE = 80
 """The first compute capability with products of bf16 and TF32."""
+
+ALIGNMENT = 16
+"""Tensor cores need addresses, rows and their strides in multiples of so many bytes."""
+
+MIN_ALIGNED_SIDE = 32
+MIN_ALIGNED_WORK = 1 << 21
+"""A matmul with a shorter side, or fewer multiplications, would not pay for aligned copies."""
 
 MAX_SIZE = 2**31 - 1
 """gemmEx takes sizes and leading dimensions as int."""
@@ -97,6 +106,11 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
     dtype = a.dtype
     if not handle.is_ampere and dtype == bfloat16:
         return _gemm_in_f32(out, a, b, alpha, beta)
+    compute_type = _compute_type(xp, handle, dtype)
+    has_tensor_cores = a.itemsize == 2 or compute_type == COMPUTE_32F_FAST_TF32
+    is_large = min(m, n, k) >= MIN_ALIGNED_SIDE and m * n * k >= MIN_ALIGNED_WORK
+    if has_tensor_cores and is_large and not all(map(_is_aligned, (out, a, b))):
+        return _gemm_in_aligned_parts(out, a, b, alpha, beta)
     a, a_operation, a_leading = _operand(a)
     b, b_operation, b_leading = _operand(b)
     out_leading = out.strides[0] // out.itemsize if m > 1 else n
@@ -108,7 +122,6 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
     for x in (out, a, b):
         if x.data.device_id != device:
             require_reachable(xp, x, device)
-    compute_type = _compute_type(xp, handle, dtype)
     host_alpha, host_beta = _scalars(alpha, beta, compute_type)
     # cuBLAS is column-major, so it sees each array transposed and computes out^T = b^T a^T.
     operand_type = DATA_TYPES[dtype]
@@ -123,6 +136,59 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
         compute_type,
         GEMM_DEFAULT,
     )  # fmt: skip
+    return out
+
+
+def with_padded_rows(rows: int, columns: int, like: Array) -> Any:
+    """Return an uninitialized matrix whose rows begin at multiples of ALIGNMENT."""
+    padded_columns = round_up(columns, ALIGNMENT // like.itemsize)
+    return namespace(like).empty((rows, padded_columns), like.dtype)[:, :columns]
+
+
+def _is_aligned(x: Any) -> bool:
+    """Return whether a matrix's address, its contiguous side and its stride fit tensor cores."""
+    side = x.shape[1] if x.strides[1] == x.itemsize else x.shape[0]
+    return (x.data.ptr | max(x.strides) | side * x.itemsize) % ALIGNMENT == 0
+
+
+def _aligned(x: Any, copies: bool = True) -> Any:
+    """Return a matrix itself if its address and its stride are aligned; else a padded copy."""
+    if (x.data.ptr | max(x.strides)) % ALIGNMENT == 0 and x.itemsize in x.strides:
+        return x
+    if x.strides[0] < x.strides[1]:
+        return _aligned(x.T, copies).T
+    padded = with_padded_rows(x.shape[0], x.shape[1], x)
+    if copies:
+        padded[...] = x
+    return padded
+
+
+def _gemm_in_aligned_parts(out: Any, a: Any, b: Any, alpha: float, beta: float) -> Array:
+    """Do `gemm` on aligned matrices. What an odd side leaves over is a small matmul of its own."""
+    sums = _aligned(out, copies=beta != 0)
+    a = _aligned(a)
+    b = _aligned(b)
+    unit = ALIGNMENT // a.itemsize
+
+    def parts(length: int, is_contiguous: bool) -> list[slice]:
+        cut = length - length % unit
+        return [slice(cut), slice(cut, None)] if is_contiguous and cut < length else [slice(None)]
+
+    a_has_rows, b_has_rows = (x.strides[1] == x.itemsize for x in (a, b))
+    for rows, columns, terms in itertools.product(
+        parts(a.shape[0], not a_has_rows),
+        parts(b.shape[1], True),
+        parts(a.shape[1], a_has_rows or not b_has_rows),
+    ):
+        gemm(
+            sums[rows, columns],
+            a[rows, terms],
+            b[terms, columns],
+            alpha,
+            1 if terms.start else beta,
+        )
+    if sums is not out:
+        out[...] = sums
     return out
 
 

@@ -2,7 +2,8 @@
 
 Arrays are f32, bf16 or f16: dispatch.py gives f64 to the references.
 
-A convolution copies its receptive fields into a matrix (im2col), and cuBLAS multiplies it.
+A convolution that cuDNN does not take copies its receptive fields into a matrix (im2col), and
+cuBLAS multiplies it.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import numpy as np
 
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
-from hpcai.ops.gpu import cublas
+from hpcai.ops.gpu import cublas, cudnn
 from hpcai.ops.gpu.launches import NULL, THREADS, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import f32_kernel, relu_backward_into, relu_into
 from hpcai.ops.gpu.memory import address
@@ -105,27 +106,22 @@ def conv2d_into(
     winner: Array | None,
     relu: bool,
 ) -> Array:
-    """y = the convolution of x plus bias, by im2col and a matmul for each group. Returns y.
+    """y = the convolution of x plus bias. Returns y.
 
     Max pooling follows if `pool` is above 1, and writes `winner`; then ReLU, if `relu`.
     """
     require_winner(pool, winner)
     unpooled = y if winner is None else unpooled_like(x, y, kernel, pad, stride)
-    outputs = _rows(unpooled)
-    # Fill each row with the bias; the matmuls add to it (beta=1).
-    launch_rows(
-        unpooled,
-        "rows.cu",
-        typed("repeat_row", unpooled),
-        *outputs.shape,
-        outputs,
-        bias,
-        *outputs.shape,
-    )
-    fields = _fields(x, len(outputs), kernel, pad, stride, groups)
-    for group in range(groups):
-        group_outputs = _columns(outputs, group, groups)
-        cublas.gemm(group_outputs, fields[group], _columns(weight, group, groups), beta=1.0)
+    by_cudnn = cudnn.takes(cudnn.CONVOLUTIONS, x)
+    if not (by_cudnn and cudnn.conv2d_into(unpooled, x, weight, bias, kernel, pad, stride)):
+        outputs = _rows(unpooled)
+        # Fill each row with the bias; the matmuls add to it (beta=1).
+        name = typed("repeat_row", unpooled)
+        launch_rows(unpooled, "rows.cu", name, *outputs.shape, outputs, bias, *outputs.shape)
+        fields = _fields(x, len(outputs), kernel, pad, stride, groups)
+        for group in range(groups):
+            group_outputs = _columns(outputs, group, groups)
+            cublas.gemm(group_outputs, fields[group], _columns(weight, group, groups), beta=1.0)
     if winner is not None:
         max_pool_into(y, winner, unpooled, pool)
     return relu_into(y, y) if relu else y
@@ -149,11 +145,14 @@ def conv2d_gradients_into(
 
     `winner` is from the max pooling, if any. `rectified` is the output y, if ReLU was applied.
     """
-    dz = _rows(_before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified))
-    fields = _fields(x, len(dz), kernel, pad, stride, groups)
-    for group in range(groups):
-        group_dweight = _columns(dweight, group, groups)
-        cublas.gemm(group_dweight, fields[group].T, _columns(dz, group, groups))
+    dy = _before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified)
+    dz = _rows(dy)
+    by_cudnn = cudnn.takes(cudnn.CONVOLUTIONS, x)
+    if not (by_cudnn and cudnn.conv2d_gradient_into(dweight, dy, x, kernel, pad, stride)):
+        fields = _fields(x, len(dz), kernel, pad, stride, groups)
+        for group in range(groups):
+            group_dweight = _columns(dweight, group, groups)
+            cublas.gemm(group_dweight, fields[group].T, _columns(dz, group, groups))
     pixels, channels = dz.shape
     part_pixels = max(MIN_PART_PIXELS, ceil_div(pixels, MAX_BIAS_PARTS))
     slabs = _ImageParts(images=1, pixels=pixels, channels=channels, part_pixels=part_pixels)
@@ -173,11 +172,15 @@ def conv2d_backward_into(
     winner: Array | None,
     rectified: Array | None,
 ) -> Array:
-    """dx = the gradient of conv2d_into's input, by matmuls and col2im. Returns dx.
+    """dx = the gradient of conv2d_into's input. Returns dx.
 
     `winner` is from the max pooling, if any. `rectified` is the output y, if ReLU was applied.
     """
-    dz = _rows(_before_pooling(dy, dx, kernel, pad, stride, pool, winner, rectified))
+    dy = _before_pooling(dy, dx, kernel, pad, stride, pool, winner, rectified)
+    by_cudnn = cudnn.takes(cudnn.CONVOLUTIONS, dx)
+    if by_cudnn and cudnn.conv2d_backward_into(dx, dy, weight, kernel, pad, stride):
+        return dx
+    dz = _rows(dy)
     if _is_pointwise(kernel, pad, stride, groups):
         cublas.gemm(_rows(dx), dz, weight.T)
         return dx

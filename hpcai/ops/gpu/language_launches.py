@@ -11,6 +11,7 @@ import numpy as np
 from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.packing import END
 from hpcai.core.xp import DTYPES, Array, namespace
+from hpcai.ops.gpu import cudnn
 from hpcai.ops.gpu.launches import THREADS, WARP, _pieces, kernel, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import _floats, column_sums_into, f32_kernel, or_null
 from hpcai.ops.reference import gated, rows
@@ -90,14 +91,57 @@ class _AttentionKernels(NamedTuple):
     cap: float = 0.0
 
     def forward(self, y: Array) -> Array:
+        if self._is_for_cudnn():
+            qkv = list(map(self._by_token, self._qkv(self.x)))
+            if cudnn.attention_into(self._by_token(y), self.norms, qkv, self._window):
+                return y
         self._launch("attention", self.norms.shape[1], y, self.norms, self.x)
         return y
 
     def backward(self, dx: Array, dy: Array, y: Array) -> Array:
+        if self._is_for_cudnn() and self._backward_by_cudnn(dx, dy, y):
+            return dx
         delta = namespace(dx).empty_like(self.norms)  # each query's dot product of dy and y
         self._launch("attention_queries", self.norms.shape[1], dx, delta, dy, y, self.norms, self.x)
         self._launch("attention_keys", self.layout.kv_heads, dx, dy, delta, self.norms, self.x)
         return dx
+
+    @property
+    def _window(self) -> int:
+        """The keys that a query sees; 0 if the window hides none."""
+        return self.window if self.window < self.norms.shape[2] else 0
+
+    def _is_for_cudnn(self) -> bool:
+        return cudnn.takes(cudnn.ATTENTION, self.x) and self.spans is None and not self.cap
+
+    def _qkv(self, x: Any) -> list[Any]:
+        """Return views of queries, keys and values, (rows, kv_heads, heads of a group, width)."""
+        layout = self.layout
+        steps = layout.columns, layout.between_heads, layout.width, 1
+        strides = [step * x.itemsize for step in steps]
+        views = []
+        for first, heads in ((0, layout.group), (layout.first_key, 1), (layout.first_value, 1)):
+            shape = len(x), layout.kv_heads, heads, layout.width
+            views.append(namespace(x).ndarray(shape, x.dtype, x.data + first * x.itemsize, strides))
+        return views
+
+    def _by_token(self, x: Array) -> Any:
+        """Return x as (sequences, context, heads, width).
+
+        It is a copy for queries in several groups of several heads, which have no single stride.
+        """
+        sequences, _, context = self.norms.shape
+        return x.reshape(sequences, context, -1, self.layout.width)
+
+    def _backward_by_cudnn(self, dx: Array, dy: Array, y: Array) -> bool:
+        qkv = list(map(self._by_token, self._qkv(self.x)))
+        dq_in_dx, *dkv = self._qkv(dx)
+        dq, dk, dv, dy, y = map(self._by_token, (dq_in_dx, *dkv, dy, y))
+        if not cudnn.attention_backward_into((dq, dk, dv), dy, y, self.norms, qkv, self._window):
+            return False
+        if dq.data.ptr != dq_in_dx.data.ptr:
+            dq_in_dx[...] = dq.reshape(dq_in_dx.shape)
+        return True
 
     def _launch(self, name: str, heads: int, *arrays: Array) -> None:
         """Launch the narrowest kernel that holds a head, for `heads` heads of each sequence."""
@@ -106,8 +150,7 @@ class _AttentionKernels(NamedTuple):
         block = max(128, width)
         positions_per_block = block * ELEMENTS_OF_LANE // width
         blocks = sequences * heads * ceil_div(context, positions_per_block)
-        window = min(self.window or context, context)
-        sizes = _ints(sequences, context, *self.layout, window)
+        sizes = _ints(sequences, context, *self.layout, self._window or context)
         shape = (
             or_null(self.spans),
             *sizes,

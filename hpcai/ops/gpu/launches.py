@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.integers import ceil_div
-from hpcai.core.xp import DTYPES, Array, namespace
+from hpcai.core.xp import DTYPES, Array, constant, namespace
 from hpcai.ops.gpu import compiled
 from hpcai.ops.gpu.memory import enable_peer_access
 from hpcai.ops.reference import layers
@@ -161,9 +161,7 @@ def _table(like: Any, *numbers: int) -> Array:
 
 @functools.lru_cache(4096)
 def _cached_table(xp: Any, device: int, *numbers: int) -> Array:
-    table = xp.asarray(np.array(numbers, np.uint64))
-    xp.cuda.get_current_stream().synchronize()  # later calls may be on other streams
-    return table
+    return constant(np.array(numbers, np.uint64), xp)
 
 
 # codecs.cu

@@ -44,6 +44,9 @@ def _floats(*values: float) -> tuple[np.float32, ...]:
 STRIP = 128
 """The columns that a block sums."""
 
+ERRORS_OF_PART = 1 << 13
+"""The squared errors that a block sums."""
+
 MAX_PARTS = 1024
 """The maximum number of partial sums of a column."""
 
@@ -133,9 +136,21 @@ def layer_norm_backward_into(
     return dx
 
 
+def _logit_rows(x: Array) -> tuple[int, ...]:
+    """Return the rows, the columns and the stride of logits, whose rows may be padded.
+
+    Raises: ValueError for other strides.
+    """
+    if x.flags.c_contiguous:
+        return *x.shape, x.shape[1]
+    if x.strides[1] != x.itemsize or x.strides[0] < x.shape[1] * x.itemsize:
+        raise ValueError(f"expected logits in contiguous rows, got the strides {x.strides}")
+    return *x.shape, x.strides[0] // x.itemsize
+
+
 @f32_kernel
 def row_max_into(top: Array, x: Array) -> Array:
-    launch_rows(x, "rows.cu", typed("row_max", x), *x.shape, top, x, *x.shape)
+    launch_rows(x, "rows.cu", typed("row_max", x), *x.shape, top, x, *_logit_rows(x))
     return top
 
 
@@ -143,7 +158,10 @@ def row_max_into(top: Array, x: Array) -> Array:
 def exponentials_into(
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
 ) -> None:
-    arguments = out, sums, picked, x, top, labels, *x.shape, int(first)
+    if _logit_rows(x) != _logit_rows(out):
+        out[...] = x
+        x = out
+    arguments = out, sums, picked, x, top, labels, *_logit_rows(x), int(first)
     launch_rows(x, "rows.cu", typed("exponentials", x), *x.shape, *arguments)
 
 
@@ -151,7 +169,7 @@ def exponentials_into(
 def cross_entropy_backward_into(
     out: Array, sums: Array, labels: Array, first: int, scale: float
 ) -> Array:
-    arguments = out, sums, labels, *out.shape, int(first), np.float32(scale)
+    arguments = out, sums, labels, *_logit_rows(out), int(first), np.float32(scale)
     launch_rows(out, "rows.cu", typed("cross_entropy_backward", out), *out.shape, *arguments)
     return out
 
@@ -184,6 +202,21 @@ def _cross_entropy(
     arguments = dlogits, logits, labels, weights, losses, is_correct, *logits.shape, float(scale)
     name = typed("softmax_cross_entropy", logits)
     launch_rows(logits, "rows.cu", name, *logits.shape, *arguments)
+    return _totals("sum_losses", losses, is_correct)
+
+
+@f32_kernel
+def mean_squared_error_into(
+    dy: Array, y: Array, target: Array, scale: float
+) -> tuple[Array, Array]:
+    """Launch the operation's kernel. Both results stay on the device."""
+    xp = namespace(y)
+    parts = ceil_div(y.size, ERRORS_OF_PART)
+    losses = xp.empty(parts, np.float64)
+    is_correct = xp.empty(parts, np.int64)
+    arrays = dy, y, target.astype(np.float32, copy=False), losses, is_correct
+    scalars = y.size, ERRORS_OF_PART, np.float32(2 / y.shape[1] * scale), 1 / y.shape[1]
+    launch_rows(y, "rows.cu", typed("squared_errors", y), parts, ERRORS_OF_PART, *arrays, *scalars)
     return _totals("sum_losses", losses, is_correct)
 
 

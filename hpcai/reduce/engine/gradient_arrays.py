@@ -6,6 +6,7 @@ along a last axis of 2.
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Sequence
 from itertools import chain, compress
@@ -70,6 +71,14 @@ class GradientArrays:
                 self._convert(index)
         pairs = zip(self._names, self.arrays, strict=True)
         return {name: x for name, x in pairs if not foreign.is_jax(x)}
+
+    def view_tensors(self, cache: foreign.TensorViews, specs: Sequence[GradientSpec]) -> None:
+        """Replace leaves that are all PyTorch's GPU tensors, without a Python call for each."""
+        with contextlib.suppress(*foreign.EXPORT_ERRORS):  # `pack` tells what is wrong
+            views = cache.of(self.arrays)
+            if views is not None and _are_plain_on_gpu(views, specs):
+                self._borrowed.append(foreign.Borrowed(self.arrays[0]))  # orders the streams
+                self.arrays = views
 
     def pack(self, slots: list[Any], specs: Sequence[GradientSpec]) -> None:
         """Copy each leaf to its slot, unless that is None.

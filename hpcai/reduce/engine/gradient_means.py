@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import name_ranks
+from hpcai.comm import gpu_streams, name_ranks
 from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
 from hpcai.comm.base import votes
 from hpcai.comm.base.levels import has_two_levels
@@ -22,7 +22,7 @@ from hpcai.core import arena, log
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library
 from hpcai.errors import UsageError
-from hpcai.ops import native
+from hpcai.ops import foreign, native
 from hpcai.ops.gpu.memory import address
 from hpcai.reduce.buckets import residuals
 from hpcai.reduce.buckets.bucket import can_compress
@@ -136,6 +136,7 @@ class GradientGroup:
         self._parameter: Any = None  # likewise; see GradientArrays
         self._slots: list[Any] = [None] * len(specs)
         self._buffers: list[Array] = []
+        self._tensor_views = foreign.TensorViews()
         self._unplaced: list[ResidualSpan] | None = None
         coded: list[int] = []
         exact: list[int] = []
@@ -144,6 +145,8 @@ class GradientGroup:
         self.layout = flat_layout([specs[index] for index in coded + exact])
         self._plan_exact(exact)
         self._plan_buckets(coded, compression, bucket_bytes)
+        # Calls may come on different streams, and share the buffers and the residuals.
+        self._last_use = None if xp is np else gpu_streams.LastUse(dict(vars(self)))
 
     def _pack(self, indices: list[int], dtype: np.dtype, extra: int = 0, align: int = 1) -> Array:
         """Return a new buffer with a slot for each of these arrays, and `extra` elements more."""
@@ -242,6 +245,15 @@ class GradientGroup:
             problem: why this rank has no valid gradients, if it has none.
         Raises: UsageError, on all ranks if any has a problem, before any array changes.
         """
+        if self._last_use is None:
+            self._reduce(gradients, weight, problem)
+            return
+        with self._last_use:
+            if gradients is not None:
+                gradients.view_tensors(self._tensor_views, self.specs)
+            self._reduce(gradients, weight, problem)
+
+    def _reduce(self, gradients: GradientArrays | None, weight: float | None, problem: str) -> None:
         arrays = []
         try:
             if gradients is not None:
@@ -322,7 +334,9 @@ class GradientGroup:
         return bool(self.reducers) or self._unplaced is not None
 
     def residuals(self) -> list[ResidualSpan]:
-        """Return views of all residuals that this rank has."""
+        """Return views of all residuals that this rank has, once a GPU has ended the last mean."""
+        if self._last_use is not None:
+            self._last_use.event.synchronize()
         spans = list(self._unplaced or ())
         for bucket, reducer in zip(self._buckets, self.reducers, strict=True):
             named = reducer.residuals(bucket.start, self._comm.layout, self._comm.rank)

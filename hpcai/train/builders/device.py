@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, votes
-from hpcai.core import log
+from hpcai.core import environment, log
 from hpcai.core.xp import to_library
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
+from hpcai.nn.models import Model
 from hpcai.ops.gpu import device
 from hpcai.train.options.compatibility import cpu_only_options
 from hpcai.train.settings import TrainingSettings
@@ -21,6 +22,9 @@ FREE_TO_DATA_RATIO = 4
 
 Otherwise each batch is copied there.
 """
+
+CUDNN_KINDS = {"attention": "attention", "grouped_attention": "attention", "conv2d": "convolutions"}
+"""For the kinds of layers that cuDNN can take, their kinds of work in ops/gpu/cudnn.py."""
 
 ARRAYS = (
     "x_train",
@@ -69,6 +73,28 @@ def library(settings: TrainingSettings, comm: Communicator, gpu: int | None = No
     if settings.device != "cuda":
         return _fall_back_to_cpu(comm, f"no GPU{where}: {reason}")
     raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, use --device cpu")
+
+
+def choose_cudnn(settings: TrainingSettings, model: Model, comm: Communicator, xp: Any) -> None:
+    """Give cuDNN the model's attention and convolutions, if all ranks' trials pass. Collective."""
+    from hpcai.ops.gpu import cudnn, cudnn_trial
+
+    say = log.notice_once if comm.rank == 0 else lambda message: None
+    cudnn.use.kinds = ()
+    cudnn.use.on_refusal = lambda refusal: say(f"{refusal}, so hpcai's slower kernels take it")
+    if not settings.is_half or settings.compress == "reproducible":
+        return
+    if votes.any_true(comm, environment.value_of("CUDNN") == "0"):
+        return
+    trusted = []
+    for kind in sorted({CUDNN_KINDS[one.kind] for one in model.layers if one.kind in CUDNN_KINDS}):
+        problem = cudnn_trial.problem(kind, xp, settings.storage_dtype)
+        if failure := votes.first(comm, (comm.rank, problem) if problem else None):
+            rank, reason = failure
+            say(f"hpcai's slower kernels take the {kind}, since on rank {rank} {reason}")
+        else:
+            trusted.append(kind)
+    cudnn.use.kinds = trusted
 
 
 def _fall_back_to_cpu(comm: Communicator, reason: str) -> Any:

@@ -122,7 +122,7 @@ def rank_bytes(settings: TrainingSettings, dataset: Dataset, sample: SampleActiv
         if settings.teacher or settings.private:  # all logits, and their gradient
             rows *= 2
         elif sample.logits:
-            rows = chunked.rows_of_chunk(rows, sample.logits)
+            rows = chunked.rows_of_chunk(rows, sample.logits, on_gpu=settings.device != "cpu")
         elements += count * sample.working + rows * sample.logits
     dtype = settings.compute_dtype if settings.device == "cpu" else settings.storage_dtype
     return elements * dtype.itemsize

@@ -1,0 +1,138 @@
+"""DDP and autograd on the simulated GPU, over a backend that is not hpcai's.
+
+Rank 0 prints its findings as JSON. Arguments: the codecs to try.
+"""
+
+import contextlib
+import json
+import sys
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+import hpcai
+import hpcai.torch
+from hpcai.comm.gpu import nccl
+from hpcai.core.version import PACKAGE_DIR
+from hpcai.torch.other_groups import SharedStream
+from tests.support import torch_on_gpu
+
+comm = hpcai.init()
+torch_on_gpu.install(comm.rank)
+dist.init_process_group("vendor")
+cupy = torch_on_gpu.cupy
+batches = torch.randn(comm.size, 8, 256, generator=torch.Generator().manual_seed(1))
+
+
+def network():
+    torch.manual_seed(0)
+    layers = torch.nn.Linear(256, 128), torch.nn.Linear(128, 256), torch.nn.Linear(256, 128)
+    return torch.nn.Sequential(*layers)
+
+
+reference = network()
+(reference(batches).square().sum() / comm.size).backward()
+
+
+def error(model):
+    pairs = zip(model.parameters(), reference.parameters(), strict=True)
+    return max(float((p.grad.cpu() - q.grad).norm() / q.grad.norm()) for p, q in pairs)
+
+
+def hooked(codec):
+    model = DistributedDataParallel(
+        network().to("card"), init_sync=False, bucket_cap_mb=0.1, gradient_as_bucket_view=True
+    )
+    return model, hpcai.torch.hook(model, codec)
+
+
+def step(model):
+    model.zero_grad()
+    model(batches[comm.rank].to("card")).square().sum().backward()
+    return error(model)
+
+
+def try_codec(codec):
+    model, hook = hooked(codec)
+    first_error = step(model)
+    step(model)  # DDP has rebuilt its buckets
+    sent_before = dist.group.WORLD.sent_bytes
+    with mock.patch.object(hpcai.comm.pinned, "empty", side_effect=AssertionError("staged")):
+        last_error = step(model)
+    sent = dist.group.WORLD.sent_bytes - sent_before
+    gradient = model.module[0].weight.grad.cpu()
+    comm.require_same(gradient=gradient.numpy().tobytes())
+
+    saved = hook.state_dict()
+    step(model)
+    resumed, resumed_hook = hooked(codec)
+    resumed_hook.load_state_dict(saved)
+    step(resumed)
+    pairs = zip(model.parameters(), resumed.parameters(), strict=True)
+    resumes = all(torch.equal(p.grad.cpu(), q.grad.cpu()) for p, q in pairs)
+    return {"errors": [first_error, last_error], "sent": sent, "resumes": resumes}
+
+
+def error_without(owner, name, replacement):
+    """Return the largest error of a step in which a wait is left out."""
+    model, _ = hooked("none")
+    step(model)
+    with mock.patch.object(owner, name, replacement):
+        step_error = step(model)
+    cupy.cuda.Device().synchronize()
+    return comm.allreduce_object(step_error if step_error == step_error else 1.0, max)
+
+
+def python_calls_of_mean(arrays):
+    reducer = hpcai.GradientReducer(comm)
+    reducer.mean(arrays)
+    reducer.mean(arrays)
+    calls = []
+
+    def count(frame, event, _):
+        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE_DIR):
+            calls.append(frame.f_code.co_name)
+
+    sys.setprofile(count)
+    reducer.mean(arrays)
+    sys.setprofile(None)
+    return len(calls)
+
+
+def means_of_new_tensors():
+    """Return the means of tensors that change their addresses and their stream."""
+    reducer = hpcai.GradientReducer(comm)
+    own_stream = cupy.cuda.Stream(non_blocking=True)
+    kept = []
+    means = []
+    for number in range(6):
+        with torch.cuda.stream(torch_on_gpu.Stream(own_stream.ptr if number > 2 else 0)):
+            tensors = [torch.full((4, 6), 10.0 * number + comm.rank).to("card").t() for _ in "ab"]
+            means.append([x.cpu().unique().tolist() for x in reducer.mean(tensors)])
+        kept += tensors[: number % 2]
+        del tensors
+    return means
+
+
+@contextlib.contextmanager
+def without_waiting(stream, event):
+    with after(stream, stream._of_torch.record_event()):
+        yield
+
+
+after = SharedStream.after
+found = {}
+with mock.patch.object(nccl, "OwnCarrier", side_effect=AssertionError("a second communicator")):
+    for codec in sys.argv[1:]:
+        found[codec] = try_codec(codec)
+    found["without the wait for backward"] = error_without(SharedStream, "after", without_waiting)
+    found["without the wait for the means"] = error_without(SharedStream, "join", lambda _: None)
+tensors = [torch.zeros(64).to("card") for _ in range(148)]
+found["calls for tensors"] = python_calls_of_mean(tensors)
+found["calls for cupy"] = python_calls_of_mean(list(map(torch_on_gpu.as_cupy, tensors)))
+found["means"] = means_of_new_tensors()
+cupy.cuda.Device().synchronize()
+if comm.rank == 0:
+    print(json.dumps(found))
