@@ -12,6 +12,7 @@ import contextlib
 import os
 import tempfile
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -65,8 +66,17 @@ def main() -> None:
         print_row(*cells)
 
 
-def calls_of_a_step(flags: str) -> list[Any]:
-    """Return the calls of a step on one rank, after some others."""
+def calls_of_a_step(
+    flags: str,
+    write: Callable[[], None] | None = None,
+    watching: Callable[[], Any] = contextlib.nullcontext,
+) -> list[Any]:
+    """Return the calls of a step on one rank, after some others.
+
+    Args:
+        write: writes the data, in place of `write_data`.
+        watching: returns a context for that step.
+    """
     from tests.support import device
 
     device.library("cupy")
@@ -76,7 +86,7 @@ def calls_of_a_step(flags: str) -> list[Any]:
         with start.stepping(run):
             for _ in range(WARM_STEPS):
                 loop._step(run)
-            with device.calls() as recorded:
+            with device.calls() as recorded, watching():
                 loop._step(run)
         calls.extend(recorded)
         raise Counted
@@ -86,7 +96,7 @@ def calls_of_a_step(flags: str) -> list[Any]:
         contextlib.chdir(folder),
         mock.patch.object(loop, "train", train),
     ):
-        write_data()
+        (write or write_data)()
         options = parser.parse([*flags.split(), "--device", "cuda", "--run-dir", "run"])
         with (
             silenced(),

@@ -57,7 +57,7 @@ def twin(group: dist.ProcessGroup, device: torch.device, is_flat: bool) -> Proce
         cupy = comm.on_all(lambda: _cupy_for(device))
         with cupy.cuda.Device(device.index):
             if comm.size > 1 and dist.get_backend(group) != "gloo":  # which sends no GPU tensors
-                device_of(comm, cupy).carry_by(GroupCarrier(group))
+                device_of(comm, cupy, GroupCarrier(group))
     return hpcai_group
 
 

@@ -8,7 +8,7 @@ FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and col
 KILLS ?= 1000
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
-PARTS := long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories \
+PARTS := long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test \
     torch-versions torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist
 OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
 
@@ -115,6 +115,11 @@ numba-cuda-test: $(VENV)/dev-$(MPI)
 gpu-histories: $(VENV)/dev-$(MPI)
 	python -m tests.support.histories --first $(SEED) --count 1000 --plant
 	mpirun -n 4 python -m tests.support.histories --first $(SEED) --count 100
+
+# The real cuDNN plans hpcai's graphs, without a GPU (1.7 GB).
+cudnn-test: $(VENV)/dev-$(MPI)
+	test -d build/cudnn || pip install -q --no-deps --target build/cudnn nvidia-cudnn-frontend nvidia-cudnn-cu13 nvidia-cublas nvidia-cuda-nvrtc
+	pytest -q -m long tests/cuda/test_real_cudnn.py
 
 # The backend under other versions of PyTorch (TORCH="2.6.0 2.15.0"), each installed into build/.
 torch-versions: $(VENV)/dev-$(MPI)

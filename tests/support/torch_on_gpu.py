@@ -52,16 +52,14 @@ def install(gpu):
     torch.cuda.ExternalStream = lambda handle, device: Stream(handle)
     torch.cuda.stream = _using
     dist.Backend.register_backend("vendor", VendorGroup, devices=["cpu", "card"])
-    # The group's own number is 0, since the device "card" has no others.
-    cupy.cuda.Device = _with_card_as_0(cupy.cuda.Device, gpu)
 
+    class Card(cupy.cuda.Device):
+        """The rank's GPU, whatever the index: each card has the index 0."""
 
-def _with_card_as_0(device_class, gpu):
-    return type(
-        "Device",
-        (device_class,),
-        {"__init__": lambda self, _=None: device_class.__init__(self, gpu)},
-    )
+        def __init__(self, index=None):
+            super().__init__(gpu)
+
+    cupy.cuda.Device = Card
 
 
 def _is_on_card(x):

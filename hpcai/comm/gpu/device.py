@@ -82,8 +82,13 @@ class Device:
         speaks: whether this rank tells the user about slow ways.
     """
 
-    def __init__(self, comm: DeviceComm, xp: Any):
-        """Collective. xp: the arrays' library."""
+    def __init__(self, comm: DeviceComm, xp: Any, carrier: Carrier | None = None):
+        """Collective.
+
+        Args:
+            xp: the arrays' library.
+            carrier: another library's communicator of these ranks. It takes all that NCCL can.
+        """
         self.comm = comm
         self.xp = xp
         self.gpu = xp.cuda.Device()
@@ -95,11 +100,11 @@ class Device:
         neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
         self.peers, why = self._attach() if len(neighbors) > 1 else (None, "")
         self.why = votes.first(comm.transport, why) or ""
-        self._warn_no_peer_access(self.why)
+        self._warn_no_peer_access("" if carrier else self.why)
         self._warn_of_idle_gpus(max(other.layout.largest for other in family))
         self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport)
-        self._out_of_reach = neighbors if self.peers is None else ()  # MPI would need IPC too
-        staged = self._out_of_reach if self.mpi_takes_gpus else range(comm.size)
+        out_of_reach = neighbors if self.peers is None else ()  # MPI would need IPC too
+        staged = out_of_reach if self.mpi_takes_gpus else range(comm.size)
         self._node = None if self.peers is None else NodeGpus(self.peers, comm.dispatch.meet)
         self._last_work = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
         self._executor = GpuExecutor(comm.transport, xp, self._node, staged, self._last_work.event)
@@ -109,6 +114,10 @@ class Device:
         self.winners: dict[int, str] = comm.transport.broadcast_object(loaded) or {}
         costs = None if comm.rank else cost_model.load_gpu_costs(self.hardware)
         self.use_costs(comm.transport.broadcast_object(costs))
+        if carrier is not None:
+            self._nccl = Nccl(comm.transport, xp, carrier)
+            self._last_work.advice = STALL_ADVICE
+            self.winners = winners.ALL_NCCL
 
     def use_costs(self, costs: cost_model.GpuCosts) -> None:
         """Plan new calls with these costs, which are equal on all ranks."""
@@ -164,19 +173,11 @@ class Device:
                     self._notice(warning)
         return self._nccl
 
-    def carry_by(self, carrier: Carrier) -> None:
-        """Let another library's communicator of these ranks take all that NCCL can take."""
-        self._nccl = Nccl(self.comm.transport, self.xp, carrier)
-        self._last_work.advice = STALL_ADVICE
-        self.winners = winners.ALL_NCCL
-
     @functools.cached_property
     def _nccl_executor(self) -> GpuExecutor:
-        comm = self.comm
-        staged = self._out_of_reach if len(comm.layout.nodes) > 1 else ()
-        return GpuExecutor(
-            comm.transport, self.xp, self._node, staged, self._last_work.event, self._require_nccl()
-        )
+        transport = self.comm.transport
+        last_event = self._last_work.event
+        return GpuExecutor(transport, self.xp, self._node, (), last_event, self._require_nccl())
 
     @functools.cached_property
     def _shape(self) -> WorldShape:
@@ -410,11 +411,11 @@ def _real_dtype(dtype: np.dtype) -> np.dtype:
     return np.dtype(f"f{dtype.itemsize // 2}") if dtype.kind == "c" else dtype
 
 
-def device_of(comm: DeviceComm, xp: Any) -> Device:
+def device_of(comm: DeviceComm, xp: Any, carrier: Carrier | None = None) -> Device:
     """Return the Device of a communicator. The first call is collective."""
     if comm.dispatch.device is None:
         with comm.guard.nested():
-            comm.dispatch.device = Device(comm, xp)
+            comm.dispatch.device = Device(comm, xp, carrier)
     device: Device = comm.dispatch.device
     return device
 

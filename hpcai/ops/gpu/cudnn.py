@@ -72,6 +72,7 @@ def _run(
     """
     arrays = [*inputs, *outputs]
     if any(x.data.ptr % ALIGNMENT for x in arrays):
+        use.on_refusal(f"cuDNN takes no {list(inputs[0].shape)}, whose parts lie at odd addresses")
         return False
     xp = namespace(arrays[0])
     gpu = xp.cuda.get_device_id()

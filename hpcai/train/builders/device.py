@@ -82,9 +82,7 @@ def choose_cudnn(settings: TrainingSettings, model: Model, comm: Communicator, x
     say = log.notice_once if comm.rank == 0 else lambda message: None
     cudnn.use.kinds = ()
     cudnn.use.on_refusal = lambda refusal: say(f"{refusal}, so hpcai's slower kernels take it")
-    if not settings.is_half or settings.compress == "reproducible":
-        return
-    if votes.any_true(comm, environment.value_of("CUDNN") == "0"):
+    if not settings.is_half or votes.any_true(comm, environment.value_of("CUDNN") == "0"):
         return
     trusted = []
     for kind in sorted({CUDNN_KINDS[one.kind] for one in model.layers if one.kind in CUDNN_KINDS}):

@@ -1,8 +1,10 @@
 """What NCCL carries, its errors, and which library is loaded."""
 
+import gc
 import subprocess
 import sys
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +13,7 @@ import hpcai
 from hpcai.comm.gpu import nccl
 from hpcai.core.xp import bfloat16
 from hpcai.reduce.reducers.wire import flat_call
+from tests.standin.simulated import nccl as simulated_nccl
 from tests.standin.simulated import wheel
 from tests.support import device
 from tests.support.comm.executor import called, run_on_gpus, values_of
@@ -19,10 +22,10 @@ from tests.support.command import needs_mpirun, run
 pytestmark = [pytest.mark.slow, device.only_standin]
 
 
-def assert_by_nccl(calls, may_wait=False):
+def assert_by_nccl(calls):
     own = [call for call in calls if call.thread == threading.get_ident()]
     assert any(call.name.startswith("nccl") for call in own)
-    assert may_wait or not {call.kind for call in own} & {"wait", "to host"}
+    assert not {call.kind for call in own} & {"wait", "to host"}
 
 
 @pytest.mark.parametrize("algorithm, variable", [("nccl", ""), ("auto", "nccl")])
@@ -65,10 +68,169 @@ def test_records_have_the_bytes_of_cpus(monkeypatch, size, per_node, reach):
             with device.calls() as calls:
                 comm.compressed_mean(call, [x], gpu_residual)
         if comm.rank % 2 == 0:  # the others may be on no rail
-            assert_by_nccl(calls, may_wait=reach == "0")
+            assert_by_nccl(calls)
         assert x.get().tobytes() == values.tobytes()
 
     run_on_gpus(size, program)
+
+
+def watch_nccl(monkeypatch, name, look):
+    """Call `look` with the arguments of each call of a method of the library's communicators."""
+    original = getattr(simulated_nccl.NcclCommunicator, name)
+
+    def watched(*arguments):
+        look(*arguments)
+        return original(*arguments)
+
+    monkeypatch.setattr(simulated_nccl.NcclCommunicator, name, watched)
+
+
+def test_the_library_gets_only_addresses_and_chunks_of_16_bytes(monkeypatch):
+    monkeypatch.setenv("HPCAI_ALGORITHM", "nccl")
+    xp = device.library("cupy")
+    seen = {name: [] for name in ("allReduce", "reduceScatter", "allGather", "send", "recv")}
+
+    def chunks(name):
+        def look(comm, sent, received, count, dtype, *_):
+            seen[name] += sent, received, count * np.dtype(simulated_nccl.TYPES[dtype]).itemsize
+
+        return look
+
+    watch_nccl(monkeypatch, "allReduce", lambda _, *both: seen["allReduce"].extend(both[:2]))
+    for name in ("reduceScatter", "allGather"):
+        watch_nccl(monkeypatch, name, chunks(name))
+    for name in ("send", "recv"):
+        watch_nccl(monkeypatch, name, lambda _, at, *rest, name=name: seen[name].append(at))
+
+    def program(comm):
+        for kind in ("allreduce", "reduce_scatter", "allgather", "alltoall"):
+            for dtype, n, first in (("f4", 9, 0), (bfloat16, 100, 0), ("f4", 24, 1), ("f8", 2, 1)):
+                values = np.random.default_rng(comm.rank).integers(50, size=n + first).astype(dtype)
+                result = called(comm, kind, xp.asarray(values)[first:], "sum")
+                assert result.get().tobytes() == called(comm, kind, values[first:], "sum").tobytes()
+        comm.compressed_mean(flat_call("fp8", (), 1300), [xp.ones(1300, "f4")], None)
+
+    run_on_gpus(3, program)
+    assert all(seen.values())
+    assert {name: [n % 16 for n in numbers if n % 16] for name, numbers in seen.items()} == {
+        name: [] for name in seen
+    }
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+def test_gpus_run_the_calls_of_two_communicators_in_the_programs_order(monkeypatch, is_compressed):
+    monkeypatch.setenv("HPCAI_ALGORITHM", "nccl")
+    xp = device.library("cupy")
+    machine = xp.cuda.machine
+
+    def program(comm):
+        first, second = comm.split(0), comm.split(0)
+        x, y = xp.ones(512, "f4"), xp.ones(512, "f4")
+
+        def mean(on, array):
+            if is_compressed:
+                on.compressed_mean(flat_call("fp8", (), 512), [array], None)
+            else:
+                on.allreduce(array, "mean")
+
+        mean(first, x)
+        mean(second, y)
+        xp.cuda.Device().synchronize()
+        is_open = threading.Event()
+        with xp.cuda.Stream(non_blocking=True):
+            machine.launch_queue().give(is_open.is_set)  # as long work before the first call
+            mean(first, x)
+        with xp.cuda.Stream(non_blocking=True) as stream:
+            mean(second, y)
+        comm.barrier()
+        for _ in range(6):  # the ranks' GPUs take turns
+            machine.drain()
+            comm.barrier()
+        has_overtaken = stream.done
+        comm.barrier()
+        is_open.set()
+        xp.cuda.Device().synchronize()
+        return has_overtaken
+
+    assert run_on_gpus(2, program) == [False, False]
+
+
+def test_a_sweep_reuses_the_communicators_of_its_first_run(tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCAI_ALGORITHM", "nccl")
+    monkeypatch.setattr(nccl, "_idle", {})
+    (tmp_path / "text.txt").write_text("to be or not to be " * 100)
+    made = []
+    one_at_a_time = threading.Lock()  # a collection does nothing while another thread's runs
+
+    def collect():
+        with one_at_a_time:
+            gc.collect()
+
+    monkeypatch.setattr(nccl, "gc", SimpleNamespace(collect=collect))
+    watch_nccl(monkeypatch, "__init__", lambda *_: made.append(None))
+
+    def program(comm):
+        sizes = {"layers": 1, "width": 16, "heads": 2, "context": 8, "batch": 4, "steps": 1}
+        results = []
+        counts = []
+        for number in range(3):
+            options = {"mesh": "tp=2", "sample_bytes": 0, "run_dir": tmp_path / str(number)}
+            data = f"text:{tmp_path}/text.txt"
+            results.append(hpcai.fit("gpt", data, comm=comm, device="cuda", **options, **sizes))
+            counts.append(len(made))
+            comm.barrier()
+        return counts
+
+    for counts in run_on_gpus(4, program):
+        assert counts == [12, 12, 12]  # on each rank for all, for tp and for dp
+
+
+def test_a_communicator_is_reused_only_if_all_ranks_have_dropped_it(monkeypatch):
+    monkeypatch.setattr(nccl, "_idle", {})
+    xp = device.library("cupy")
+
+    def program(comm):
+        carrier = nccl.OwnCarrier(comm.transport, xp)
+        first = carrier._comm
+        kept = [carrier] * comm.rank
+        del carrier
+        second = nccl.OwnCarrier(comm.transport, xp)
+        kept.clear()
+        return second._comm is first, nccl.OwnCarrier(comm.transport, xp)._comm is first
+
+    assert run_on_gpus(2, program) == [(False, True)] * 2
+
+
+def hang_on_rank_2():
+    xp = device.library("cupy")
+    comm = hpcai.init()
+    xp.cuda.Device(comm.rank).use()
+    gradient = xp.zeros(1000, "f4")
+    comm.allreduce(gradient).get()
+    comm.barrier()
+    comm.set_timeout(3)
+    if comm.rank == 2:
+        xp.cuda.machine.launch_queue().give(lambda: False)
+    for _ in range(3):  # the hosts run ahead
+        comm.allreduce(gradient)
+    gradient.get()
+
+
+@needs_mpirun
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"HPCAI_ALGORITHM": "nccl"},
+        pytest.param({}, marks=pytest.mark.long, id="CUDA IPC"),
+        pytest.param({"HPCAI_RANKS_PER_NODE": "1"}, marks=pytest.mark.long, id="staged"),
+    ],
+)
+def test_a_hung_gpu_is_named(variables):
+    program = "-c", f"from {__name__} import hang_on_rank_2; hang_on_rank_2()"
+    code, _, stderr = run(3, program=program, STANDIN_DEVICES="3", **variables)
+    assert code != 0
+    assert "the GPU of rank 2 has not reached the call" in stderr
+    assert "HPCAI_REACH" not in stderr
 
 
 def lose_a_link():

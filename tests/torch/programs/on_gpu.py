@@ -92,7 +92,8 @@ def python_calls_of_mean(arrays):
     calls = []
 
     def count(frame, event, _):
-        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE_DIR):
+        is_polling = frame.f_code.co_filename.startswith(f"{PACKAGE_DIR}/comm")
+        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE_DIR) and not is_polling:
             calls.append(frame.f_code.co_name)
 
     sys.setprofile(count)
