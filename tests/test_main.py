@@ -216,3 +216,10 @@ def test_a_missing_pytorch_is_one_line(way, tmp_path):
 def test_a_program_of_a_job_has_one_name(way):
     line = f"-n 2 {way.format('train')} --lr 1 : -n 3 ./solver"
     assert programs.parse(line.split(), Path()) == [(2, "hpcai.train"), (3, "solver")]
+
+
+@pytest.mark.slow
+def test_a_plain_folder_named_hpcai_does_not_hide_the_package(tmp_path):
+    (tmp_path / "hpcai").mkdir()
+    process = python("-c", "import hpcai.errors; print(hpcai.Run.__name__)", folder=tmp_path)
+    assert (process.stdout, process.stderr) == ("Run\n", "")

@@ -54,6 +54,7 @@ def column_sums_into(sums: Array, x: Array) -> Array:
 )
 def row_max_into(top: Array, x: Array) -> Array:
     """top = the largest element of each row; undefined for a row with NaN. Returns top."""
+    x = np.ascontiguousarray(x)  # only a GPU's kernels take padded rows
     if _has_kernel(x):
         native.kernels().row_max(address(top), address(x), *x.shape)
         return top
@@ -83,6 +84,7 @@ def exponentials_into(
     Column j stands for class first + j. A row with a negative label does not count. Its sum is
     infinite, so its gradient becomes 0, and cross_entropy_totals skips it.
     """
+    x = np.ascontiguousarray(x)
     exponentials = _exponentials_by_kernel if _has_kernel(x) else sequence.exponentials
     exponentials(out, sums, picked, x, top, labels, first)
     sums[labels < 0] = np.inf
@@ -207,7 +209,7 @@ def layer_norm_gradients_into(
 
 
 def _has_kernel(x: Array) -> bool:
-    return native.is_native() and x.dtype == np.float32 and x.flags.c_contiguous
+    return native.is_native() and x.dtype == np.float32
 
 
 @takes(

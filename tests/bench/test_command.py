@@ -266,8 +266,8 @@ def test_an_mpi_that_ignores_the_fabric_is_warned_of(monkeypatch):
 
 def test_a_forecast_gets_all_arguments(monkeypatch):
     forecast = types.SimpleNamespace(main=lambda arguments: ("forecast", arguments))
-    monkeypatch.setitem(sys.modules, "hpcai.bench.forecast", forecast)
     monkeypatch.setattr(hpcai.bench, "forecast", forecast, raising=False)
+    monkeypatch.setitem(sys.modules, "hpcai.bench.forecast", forecast)
     monkeypatch.setattr(main_module, "run_main", lambda *arguments: "benchmark")
     arguments = ["--nodes", "2", "--forecast", "--", "--lr", "1"]
     assert main_module.main(arguments) == ("forecast", arguments)

@@ -181,3 +181,35 @@ def test_the_variable_of_cupy_chooses_tf32_too(xp, monkeypatch):
             assert product_with_calls(xp, "f32")[2] == ["a=0 b=0 c=0 compute=77"]
     finally:
         xp._core.set_compute_type(np.float32, undecided)
+
+
+@devices.only_standin
+@pytest.mark.parametrize(("m", "k", "n"), [(35, 32, 40), (32, 35, 40), (32, 40, 35), (33, 35, 37)])
+@pytest.mark.parametrize("factors", ["bf16", "f32"])
+def test_a_large_product_gives_cublas_aligned_rows(xp, monkeypatch, factors, m, k, n):
+    monkeypatch.setattr(cublas, "MIN_ALIGNED_WORK", 32**3)
+    a = integers(factors, m, k)
+    b = integers(factors, k, n, seed=1)
+    before = integers("f32", m, n)
+    gemm = xp.cuda.cublas.gemmEx
+    work = []
+
+    def aligned_gemm(*arguments):
+        _, b_op, a_op, n, m, k, _, b, _, ldb, a, _, lda, _, out, _, ldc, *_ = arguments
+        size = np.dtype(DTYPES[factors]).itemsize
+        assert not (a | b | out | lda * size | ldb * size | ldc * 4) % 16
+        sides = n, m if a_op else k, k if b_op else n
+        work.append((m * n * k, not any(side * size % 16 for side in sides)))
+        gemm(*arguments)
+
+    monkeypatch.setattr(xp.cuda.cublas, "gemmEx", aligned_gemm)
+    token = USE_TF32.set(True)
+    for of_a, of_b in itertools.product(LAYOUTS.values(), repeat=2):
+        for adds in (False, True):
+            work.clear()
+            out = xp.asarray(before if adds else np.full_like(before, np.nan))
+            ops.matmul_into(out, of_a(a, xp.asarray), of_b(b, xp.asarray), None, adds)
+            np.testing.assert_array_equal(out.get(), exact(a, b) + adds * before)
+            assert sum(count for count, _ in work) == m * k * n
+            assert max(work)[1]
+    USE_TF32.reset(token)

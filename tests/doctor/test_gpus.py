@@ -79,6 +79,8 @@ def test_a_trial_that_crashes_is_a_finding(monkeypatch, tmp_path):
 
 def cached(folder):
     entries = json.loads((folder / "gpu_mpi.json").read_text())
+    for entry in entries.values():
+        del entry["software"]
     return {re.search("on one node|between nodes", key)[0]: entry for key, entry in entries.items()}
 
 
@@ -293,3 +295,29 @@ def test_an_interrupted_trial_is_repeated_and_one_without_a_result_is_not(monkey
     assert gpus.main("stored", "ulfm") == gpus.NOT_TRIED
     gpus.main("tried", "ulfm")
     assert (gpus.main("stored", "ulfm"), gpus.main("stored", "")) == (0, gpus.NOT_TRIED)
+
+
+@pytest.mark.parametrize("change", ["driver", "modules", "cupy", "UCX", "hpcai"])
+@pytest.mark.parametrize("result", [None, False, True])
+def test_a_failed_trial_is_repeated_when_the_software_has_changed(
+    monkeypatch, tmp_path, change, result
+):
+    monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path / "lib"))
+    monkeypatch.syspath_prepend(tmp_path / "packages")
+    monkeypatch.setattr(mpi_aware, "DRIVER", tmp_path / "driver")
+    monkeypatch.setattr(gpus.importlib.util, "find_spec", str)
+    monkeypatch.setattr(gpus.library, "name_before_start", lambda: "an MPI")
+    if result is not None:  # else the trial has ended before it could store anything
+        mpi_aware.keep("an MPI", mpi_aware.Support(messages=result))
+    gpus.main("tried", "")
+    (tmp_path / "packages/pandas-3.0.dist-info").mkdir(parents=True)
+    assert gpus.main("stored", "") == 0
+    {
+        "driver": lambda: mpi_aware.DRIVER.write_text("580.95"),
+        "modules": lambda: monkeypatch.setenv("LOADEDMODULES", "cuda/13.0"),
+        "cupy": (tmp_path / "packages/cupy_cuda13x-14.3.dist-info").mkdir,
+        "UCX": lambda: (tmp_path / "lib/libucp.so.0.1").mkdir(parents=True),
+        "hpcai": lambda: monkeypatch.setattr(mpi_aware, "__version__", "9"),
+    }[change]()
+    assert gpus.main("stored", "") == (0 if result else gpus.NOT_TRIED)

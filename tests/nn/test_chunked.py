@@ -52,7 +52,7 @@ def test_parameters_and_losses_are_those_of_one_chunk(tmp_path, monkeypatch, ran
         return weights.read(folder).arrays | {"figures": np.array(figures)}
 
     expected = trained("whole")
-    monkeypatch.setattr(chunked, "MAX_LOGITS", 0)
+    monkeypatch.setattr(chunked, "MAX_LOGITS_ON_GPU" if "cuda" in flags else "MAX_LOGITS", 0)
     monkeypatch.setattr(chunked, "MIN_ROWS", 7)
     rows = []
     row_max_into = ops.row_max_into

@@ -117,6 +117,8 @@ def test_invalid_arguments_are_refused(name):
     assert changed <= set(writes), (
         f"{name} writes {changed - set(writes)}, which it does not declare"
     )
+    inputs = [rule for rule in call.rules if not rule.written]
+    right = [*right, *((rule.name, "not contiguous") for rule in inputs if rule.strided)]
     limits = LIMITS.get(name.split()[0], {})
     assert assert_checked(by_name, arrays, writes=writes, limits=limits, right=right) > 5
 

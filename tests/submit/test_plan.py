@@ -1,11 +1,13 @@
 """The launcher, the binding and the device that a job chooses, on nodes like those of real sites."""
 
+import re
 import shlex
 
 import pytest
 
 from hpcai.submit import launchers, plan
 from hpcai.submit.allocation import Processors
+from tests.support.command import pretend
 from tests.support.submit.submit import run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -316,3 +318,50 @@ def test_gpus_and_a_device_that_contradict_each_other_get_a_warning(
     code, out, err = submitted(capsys, monkeypatch, tmp_path, line)
     assert (code, out[:2], err.count("warning")) == (0, "#!", 1)
     assert words in err
+
+
+@pytest.mark.parametrize(
+    "line, request_for_cores",
+    [
+        ("--gpus-per-rank=1 -- hpcai torch -m json", "--mincpus=16"),
+        ("--sbatch=--gres=gpu:2 -- -m json", "--mincpus=8"),
+        ("--scheduler=pbs --select=ngpus=4 -- -m json", "ncpus=16"),
+        ("--scheduler=pbs -- -m hpcai.bench --device cuda", "ncpus=16"),
+        ("--gpus-per-rank=1 --cpus-per-rank=8 -- -m json", "--cpus-per-task=8"),
+        ("--gpus-per-rank=1 --sbatch=--cpus-per-gpu=2 -- -m json", "--cpus-per-gpu=2"),
+        ("--scheduler=pbs --select=ngpus=4:ncpus=32 -- -m json", "ncpus=32"),
+        ("--gpus-per-rank=1 --sbatch=--exclusive -- -m json", ""),
+        ("--scheduler=slurm -- -m json", ""),
+    ],
+)
+def test_a_job_with_gpus_asks_for_cores(capsys, monkeypatch, tmp_path, line, request_for_cores):
+    code, script, err = submitted(capsys, monkeypatch, tmp_path, line)
+    assert code == 0, err
+    directives = " ".join(re.findall("(?m)^#(?:SBATCH|PBS) .*", script))
+    assert " ".join(re.findall(r"(?:--\S*|n)cpus[\w-]*=\d+", directives)) == request_for_cores
+    assert ("at least 4 cores" in err) == request_for_cores.endswith(("cpus=8", "cpus=16"))
+
+
+def test_small_nodes_take_a_job_with_gpus_after_a_warning(capsys, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    small_nodes = '#!/bin/sh\nif [ "$1" = --test-only ]; then ! grep -q mincpus; else echo 7; fi\n'
+    pretend(monkeypatch, tmp_path, sbatch=small_nodes)
+    code, _, err = run(capsys, "--scheduler=slurm", "--gpus-per-rank=1", "--", "-m", "json")
+    assert code == 0
+    assert "but has one core" in err
+
+
+@pytest.mark.parametrize("cpus, warns", [("2", True), ("8", False)])
+def test_a_running_job_warns_of_one_core_for_a_gpu(cpus, warns):
+    variables = slurm_job("2", cpus, GPUS_PER_TASK="1")
+    assert ("but has one core" in str(planned(PLAIN, variables, ["train.py"]))) == warns
+
+
+def test_the_default_cores_leave_whole_nodes_whole_and_all_nodes_get_nccls_variables():
+    facts = {"scheduler": "pbs", "tasks": "4\n4", "select": "2:ncpus=16:mpiprocs=4:ngpus=4"}
+    assert "--depth 8" in planned(POLARIS._replace(cpus=32), launcher="pals", **facts)["launch"]
+    variables = dict.fromkeys(
+        ("PBS_NODEFILE", "NCCL_IB_HCA", "CUDA_HOME", "CUDA_VISIBLE_DEVICES"), "x"
+    )
+    launch = planned(POLARIS, variables, launcher="mpirun", library=OPEN_MPI, **facts)["launch"]
+    assert re.findall(r"-x (\w+)", launch) == ["CUDA_HOME", "NCCL_IB_HCA"]

@@ -147,6 +147,7 @@ def test_a_simulated_gpu_holds_its_share_and_a_few_layers(tmp_path, monkeypatch,
         ]
         return sum(sizes) / RANKS, account
 
+    device.library("cupy").get_default_memory_pool().free_all_blocks()  # of earlier tests
     tiny, _ = allocated("--run-dir tiny --steps 1 --hidden 8,8,8")
     share = 4 * MLP_BYTES / RANKS
     for steps in (1, 2):  # from the seed, and resumed

@@ -3,6 +3,7 @@ kernels of a step.
 """
 
 import collections
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from hpcai import nn, ops
 from hpcai.comm import threads
 from hpcai.core.xp import DTYPES, namespace
 from hpcai.train import loop
+from hpcai.train.planning import field_defaults
 from tests.support import device
 from tests.support.train.device import GPT, MLP, run
 from tests.support.train.loop import final
@@ -222,3 +224,54 @@ def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
         )
         kernels[dtype] = counts(steps[-2], "kernel")
     assert kernels["bf16"].total() <= kernels["f32"].total()
+
+
+@device.only_standin
+@pytest.mark.parametrize(
+    ("ranks", "flags"),
+    [
+        (1, f"{GPT} --tied"),
+        pytest.param(2, f"{LLAMA} --mesh tp=2", marks=pytest.mark.long),
+        pytest.param(1, f"{GPT} --quantize int8", marks=pytest.mark.long),
+        pytest.param(1, f"{LLAMA} --data chat:c.jsonl --context 32", marks=pytest.mark.long),
+    ],
+)
+def test_an_odd_vocabulary_gives_cublas_aligned_rows_and_the_cpus_losses(
+    tmp_path, monkeypatch, cupy, ranks, flags
+):
+    tokenizers = pytest.importorskip("tokenizers")
+    monkeypatch.chdir(tmp_path)
+    words = {word: number for number, word in enumerate([*"abcdefghijklmnopqrst", "<|endoftext|>"])}
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(words, "a"))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Split("", "isolated")
+    tokenizer.add_special_tokens(["<|endoftext|>"])
+    tokenizer.save("tokenizer.json")
+    Path("c.jsonl").write_text('{"prompt": "abt", "completion": "st"}\n' * 300)
+    flags += " --tokenizer tokenizer.json --dtype bf16"
+    leading = []
+    gemm = cupy.cuda.cublas.gemmEx
+    monkeypatch.setattr(
+        cupy.cuda.cublas, "gemmEx", lambda *a: leading.extend((a[9], a[12], a[16])) or gemm(*a)
+    )
+    on_gpu = run(tmp_path, flags, ranks, "gpu", "--device", "cuda")
+    np.testing.assert_allclose(on_gpu, run(tmp_path, flags, ranks, "cpu"), rtol=5e-3)
+    assert leading
+    assert [length for length in leading if length % 8] == []
+
+
+@device.only_standin
+def test_an_fcn_takes_a_gpus_micro_batches_and_no_f64(tmp_path, monkeypatch, steps):
+    monkeypatch.setattr(field_defaults, "CELLS_PER_RANK", 2 * 64)
+    x = np.random.default_rng(0).normal(size=(20, 8, 8)).astype("f4")
+
+    def fit(name, **options):
+        options |= {"batch": 8, "steps": 3, "channels": (4,), "run_dir": tmp_path / name}
+        return threads.run(1, lambda comm: hpcai.fit("fcn", (x, 2 * x), comm, **options))[0]
+
+    on_gpu = fit("gpu", device="cuda")
+    kernels = counts(steps[1], "kernel")
+    assert kernels["squared_errors_f32"] == 1
+    assert sum(count for name, count in kernels.items() if "float64" in name) <= 1  # of two numbers
+    on_cpu = fit("cpu")
+    assert (on_gpu.options.micro_batches, on_cpu.options.micro_batches) == (1, 4)
+    assert on_gpu.summary["test_loss"] == pytest.approx(on_cpu.summary["test_loss"], 1e-4)

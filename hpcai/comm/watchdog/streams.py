@@ -288,7 +288,7 @@ def _is_unused(event: Any, used: object) -> bool:
     return bool(event.done)
 
 
-class _Counters(ctypes.Structure):
+class _WorkNumbers(ctypes.Structure):
     """The numbers of the last works that a GPU has finished and begun, modulo 256."""
 
     _fields_ = (("finished", ctypes.c_uint8), ("begun", ctypes.c_uint8))
@@ -316,7 +316,7 @@ class WatchedWork:
         self.advice = LOST_EVENT
         self._cuda = sys.modules["cupy"].cuda
         self._device = self._cuda.Device()
-        self._counters = _Counters.from_buffer(self._cuda.alloc_pinned_memory(2))
+        self._counters = _WorkNumbers.from_buffer(self._cuda.alloc_pinned_memory(2))
         self._counters.finished = self._counters.begun = 0
         keep_after(self, event, self._counters)
         self._last_begun = 0
@@ -329,7 +329,7 @@ class WatchedWork:
         """Let the GPU note when the current stream reaches the next work."""
         self.since = time.monotonic()
         self._last_begun = self._started + 1
-        begun = ctypes.addressof(self._counters) + _Counters.begun.offset
+        begun = ctypes.addressof(self._counters) + _WorkNumbers.begun.offset
         stream = self._cuda.get_current_stream()
         self._cuda.runtime.memsetAsync(begun, self._last_begun % 256, 1, stream.ptr)
 

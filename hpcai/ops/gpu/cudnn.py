@@ -33,7 +33,7 @@ Layout = tuple[tuple[int, ...], tuple[int, ...], np.dtype]
 """An array's shape, its strides in bytes, and its dtype."""
 
 
-class _Use(threading.local):
+class _ThreadUse(threading.local):
     """How a thread uses cuDNN. A handle has one stream, so threads cannot share it.
 
     Attributes:
@@ -48,7 +48,7 @@ class _Use(threading.local):
         self.handles: dict[int, Any] = {}
 
 
-use = _Use()
+use = _ThreadUse()
 
 
 def library() -> Any:
