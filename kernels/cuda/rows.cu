@@ -24,7 +24,7 @@
 //       double* losses, long* right, rows, columns, double scale)
 //       a row's loss and whether its largest logit is the label's; weights may be null. NaN where a
 //       label is no class.
-//   squared_errors_S(dy, y, const float* target, double* losses, long* right, n, long part_size,
+//   squared_errors_S(dy, y, target, bool is_f64, double* losses, long* right, n, long part_size,
 //       float factor, double weight)
 //       dy = factor * (y - target); a part's loss is its sum of squares times weight
 //   sum_losses(double* total, long* correct, losses, right, rows)
@@ -351,21 +351,22 @@ HPCAI_TILE void cross_entropy_backward(T* out, const double* sums, const long* l
 }
 
 // A block takes a part of the flat arrays, since a field is one long row.
-template <class T>
-HPCAI_TILE void squared_errors(T* dy, const T* y, const float* target, double* losses, long* right,
+template <class T, class Target>
+HPCAI_TILE void squared_errors(T* dy, const T* y, const Target* target, double* losses, long* right,
                                long n, long part_size, float factor, double weight) {
     each_row((n + part_size - 1) / part_size, [&](long i) {
         const long length = n - i * part_size < part_size ? n - i * part_size : part_size;
         const Row<const T> predicted(y, i, length, part_size);
-        const Row<const float> wanted(target, i, length, part_size);
+        const Row<const Target> wanted(target, i, length, part_size);
         const Row<T> to(dy, i, length, part_size);
         float sum = 0.0f;
         each_column(length, [&](long at) {
-            float local[kColumns], goal[kColumns];
+            float local[kColumns];
+            Target goal[kColumns];
             predicted.get(local, at);
-            wanted.get(goal, at);
+            load<kColumns>(goal, wanted.x, at, length, wanted.aligned);
             for (int k = 0; k < kColumns; ++k) {
-                const float error = local[k] - goal[k];
+                const float error = local[k] - float(goal[k]);
                 sum += error * error;
                 local[k] = error * factor;
             }
@@ -503,76 +504,81 @@ extern "C" __global__ void cross_entropy_totals(double* total, long* correct, co
 }
 
 #define PARTS float *partial, unsigned *ended, long part_size
-#define KERNELS(S, T)                                                                             \
-    extern "C" __global__ void relu_##S(T* out, const T* x, long n) {                             \
-        map_elements(out, n, Relu{}, x);                                                          \
-    }                                                                                             \
-    extern "C" __global__ void relu_backward_##S(T* dx, const T* dy, const T* y, long n) {        \
-        map_elements(dx, n, Relu{}, dy, y);                                                       \
-    }                                                                                             \
-    extern "C" __global__ void gelu_##S(T* out, const T* x, long n) {                             \
-        map_elements(out, n, Gelu{}, x);                                                          \
-    }                                                                                             \
-    extern "C" __global__ void gelu_backward_##S(T* dx, const T* dy, const T* x, long n) {        \
-        map_elements(dx, n, Gelu{}, dy, x);                                                       \
-    }                                                                                             \
-    extern "C" __global__ void add_##S(T* out, const T* a, const T* b, long n) {                  \
-        map_elements(out, n, Add{}, a, b);                                                        \
-    }                                                                                             \
-    extern "C" __global__ void repeat_row_##S(T* out, const T* row, long rows, long columns) {    \
-        repeat_row(out, row, rows, columns);                                                      \
-    }                                                                                             \
-    extern "C" __global__ void bias_gelu_##S(T* y, T* slope, const T* bias, long rows,            \
-                                             long columns, bool by_tanh) {                        \
-        bias_gelu(y, slope, bias, rows, columns, by_tanh);                                        \
-    }                                                                                             \
-    extern "C" __global__ void layer_norm_##S(T* y, float* mean, float* inverse, const T* x,      \
-                                              const T* weight, const T* bias, long rows,          \
-                                              long columns, float epsilon, float offset) {        \
-        layer_norm(y, mean, inverse, x, weight, bias, rows, columns, epsilon, offset);            \
-    }                                                                                             \
-    extern "C" __global__ void layer_norm_backward_##S(                                           \
-        T* dx, const T* dy, const T* x, const float* mean, const float* inverse, const T* weight, \
-        long rows, long columns, bool centered, float offset) {                                   \
-        layer_norm_backward(dx, dy, x, mean, inverse, weight, rows, columns, centered, offset);   \
-    }                                                                                             \
-    extern "C" __global__ void row_max_##S(float* top, const T* x, long rows, long columns,       \
-                                           long stride) {                                         \
-        row_max(top, x, rows, columns, stride);                                                   \
-    }                                                                                             \
-    extern "C" __global__ void exponentials_##S(T* out, double* sums, double* picked, const T* x, \
-                                                const float* top, const long* labels, long rows,  \
-                                                long columns, long stride, long first) {          \
-        exponentials(out, sums, picked, x, top, labels, rows, columns, stride, first);            \
-    }                                                                                             \
-    extern "C" __global__ void cross_entropy_backward_##S(                                        \
-        T* out, const double* sums, const long* labels, long rows, long columns, long stride,     \
-        long first, float scale) {                                                                \
-        cross_entropy_backward(out, sums, labels, rows, columns, stride, first, scale);           \
-    }                                                                                             \
-    extern "C" __global__ void squared_errors_##S(T* dy, const T* y, const float* target,         \
-                                                  double* losses, long* right, long n,            \
-                                                  long part_size, float factor, double weight) {  \
-        squared_errors(dy, y, target, losses, right, n, part_size, factor, weight);               \
-    }                                                                                             \
-    extern "C" __global__ void softmax_cross_entropy_##S(                                         \
-        T* dlogits, const T* logits, const long* labels, const double* weights, double* losses,   \
-        long* right, long rows, long columns, double scale) {                                     \
-        softmax_cross_entropy(dlogits, logits, labels, weights, losses, right, rows, columns,     \
-                              scale);                                                             \
-    }                                                                                             \
-    extern "C" __global__ void __launch_bounds__(256)                                             \
-        column_sums_##S(float* sums, const T* x, long rows, long columns, PARTS) {                \
-        column_sums(sums, x, rows, columns, {partial, ended, part_size});                         \
-    }                                                                                             \
-    extern "C" __global__ void __launch_bounds__(256)                                             \
-        multiply_and_sum_##S(T* x, const T* by, float* sums, long rows, long columns, PARTS) {    \
-        multiply_and_sum(x, by, sums, rows, columns, {partial, ended, part_size});                \
-    }                                                                                             \
-    extern "C" __global__ void __launch_bounds__(256) layer_norm_gradients_##S(                   \
-        float* dweight, float* dbias, const T* dy, const T* x, const float* mean,                 \
-        const float* inverse, long rows, long columns, PARTS) {                                   \
-        layer_norm_gradients(dweight, dbias, dy, x, mean, inverse, rows, columns,                 \
-                             {partial, ended, part_size});                                        \
+#define KERNELS(S, T)                                                                              \
+    extern "C" __global__ void relu_##S(T* out, const T* x, long n) {                              \
+        map_elements(out, n, Relu{}, x);                                                           \
+    }                                                                                              \
+    extern "C" __global__ void relu_backward_##S(T* dx, const T* dy, const T* y, long n) {         \
+        map_elements(dx, n, Relu{}, dy, y);                                                        \
+    }                                                                                              \
+    extern "C" __global__ void gelu_##S(T* out, const T* x, long n) {                              \
+        map_elements(out, n, Gelu{}, x);                                                           \
+    }                                                                                              \
+    extern "C" __global__ void gelu_backward_##S(T* dx, const T* dy, const T* x, long n) {         \
+        map_elements(dx, n, Gelu{}, dy, x);                                                        \
+    }                                                                                              \
+    extern "C" __global__ void add_##S(T* out, const T* a, const T* b, long n) {                   \
+        map_elements(out, n, Add{}, a, b);                                                         \
+    }                                                                                              \
+    extern "C" __global__ void repeat_row_##S(T* out, const T* row, long rows, long columns) {     \
+        repeat_row(out, row, rows, columns);                                                       \
+    }                                                                                              \
+    extern "C" __global__ void bias_gelu_##S(T* y, T* slope, const T* bias, long rows,             \
+                                             long columns, bool by_tanh) {                         \
+        bias_gelu(y, slope, bias, rows, columns, by_tanh);                                         \
+    }                                                                                              \
+    extern "C" __global__ void layer_norm_##S(T* y, float* mean, float* inverse, const T* x,       \
+                                              const T* weight, const T* bias, long rows,           \
+                                              long columns, float epsilon, float offset) {         \
+        layer_norm(y, mean, inverse, x, weight, bias, rows, columns, epsilon, offset);             \
+    }                                                                                              \
+    extern "C" __global__ void layer_norm_backward_##S(                                            \
+        T* dx, const T* dy, const T* x, const float* mean, const float* inverse, const T* weight,  \
+        long rows, long columns, bool centered, float offset) {                                    \
+        layer_norm_backward(dx, dy, x, mean, inverse, weight, rows, columns, centered, offset);    \
+    }                                                                                              \
+    extern "C" __global__ void row_max_##S(float* top, const T* x, long rows, long columns,        \
+                                           long stride) {                                          \
+        row_max(top, x, rows, columns, stride);                                                    \
+    }                                                                                              \
+    extern "C" __global__ void exponentials_##S(T* out, double* sums, double* picked, const T* x,  \
+                                                const float* top, const long* labels, long rows,   \
+                                                long columns, long stride, long first) {           \
+        exponentials(out, sums, picked, x, top, labels, rows, columns, stride, first);             \
+    }                                                                                              \
+    extern "C" __global__ void cross_entropy_backward_##S(                                         \
+        T* out, const double* sums, const long* labels, long rows, long columns, long stride,      \
+        long first, float scale) {                                                                 \
+        cross_entropy_backward(out, sums, labels, rows, columns, stride, first, scale);            \
+    }                                                                                              \
+    extern "C" __global__ void squared_errors_##S(                                                 \
+        T* dy, const T* y, const void* target, bool is_f64, double* losses, long* right, long n,   \
+        long part_size, float factor, double weight) {                                             \
+        if (is_f64)                                                                                \
+            squared_errors(dy, y, static_cast<const double*>(target), losses, right, n, part_size, \
+                           factor, weight);                                                        \
+        else                                                                                       \
+            squared_errors(dy, y, static_cast<const float*>(target), losses, right, n, part_size,  \
+                           factor, weight);                                                        \
+    }                                                                                              \
+    extern "C" __global__ void softmax_cross_entropy_##S(                                          \
+        T* dlogits, const T* logits, const long* labels, const double* weights, double* losses,    \
+        long* right, long rows, long columns, double scale) {                                      \
+        softmax_cross_entropy(dlogits, logits, labels, weights, losses, right, rows, columns,      \
+                              scale);                                                              \
+    }                                                                                              \
+    extern "C" __global__ void __launch_bounds__(256)                                              \
+        column_sums_##S(float* sums, const T* x, long rows, long columns, PARTS) {                 \
+        column_sums(sums, x, rows, columns, {partial, ended, part_size});                          \
+    }                                                                                              \
+    extern "C" __global__ void __launch_bounds__(256)                                              \
+        multiply_and_sum_##S(T* x, const T* by, float* sums, long rows, long columns, PARTS) {     \
+        multiply_and_sum(x, by, sums, rows, columns, {partial, ended, part_size});                 \
+    }                                                                                              \
+    extern "C" __global__ void __launch_bounds__(256) layer_norm_gradients_##S(                    \
+        float* dweight, float* dbias, const T* dy, const T* x, const float* mean,                  \
+        const float* inverse, long rows, long columns, PARTS) {                                    \
+        layer_norm_gradients(dweight, dbias, dy, x, mean, inverse, rows, columns,                  \
+                             {partial, ended, part_size});                                         \
     }
 HPCAI_EACH_STORAGE(KERNELS)

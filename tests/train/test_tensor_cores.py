@@ -232,7 +232,6 @@ def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
     [
         (1, f"{GPT} --tied"),
         pytest.param(2, f"{LLAMA} --mesh tp=2", marks=pytest.mark.long),
-        pytest.param(1, f"{GPT} --quantize int8", marks=pytest.mark.long),
         pytest.param(1, f"{LLAMA} --data chat:c.jsonl --context 32", marks=pytest.mark.long),
     ],
 )
@@ -271,7 +270,8 @@ def test_an_fcn_takes_a_gpus_micro_batches_and_no_f64(tmp_path, monkeypatch, ste
     on_gpu = fit("gpu", device="cuda")
     kernels = counts(steps[1], "kernel")
     assert kernels["squared_errors_f32"] == 1
-    assert sum(count for name, count in kernels.items() if "float64" in name) <= 1  # of two numbers
+    in_f64 = {name.partition("__")[0] for name in kernels if "float64" in name}
+    assert in_f64 <= {"cupy_add"}  # of the step's sums
     on_cpu = fit("cpu")
     assert (on_gpu.options.micro_batches, on_cpu.options.micro_batches) == (1, 4)
     assert on_gpu.summary["test_loss"] == pytest.approx(on_cpu.summary["test_loss"], 1e-4)

@@ -113,7 +113,7 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
         return _gemm_in_aligned_parts(out, a, b, alpha, beta)
     a, a_operation, a_leading = _operand(a)
     b, b_operation, b_leading = _operand(b)
-    out_leading = out.strides[0] // out.itemsize if m > 1 else n
+    out_leading = max(n, out.strides[0] // out.itemsize)  # a single row may have any stride
     if max(m, n, k, a_leading, b_leading, out_leading) > MAX_SIZE:
         raise ValueError(
             f"matmul: expected sizes and strides below 2**31 on a GPU, got {a.shape} times "

@@ -214,7 +214,7 @@ def mean_squared_error_into(
     parts = ceil_div(y.size, ERRORS_OF_PART)
     losses = xp.empty(parts, np.float64)
     is_correct = xp.empty(parts, np.int64)
-    arrays = dy, y, target.astype(np.float32, copy=False), losses, is_correct
+    arrays = dy, y, target, np.bool_(target.dtype == np.float64), losses, is_correct
     scalars = y.size, ERRORS_OF_PART, np.float32(2 / y.shape[1] * scale), 1 / y.shape[1]
     launch_rows(y, "rows.cu", typed("squared_errors", y), parts, ERRORS_OF_PART, *arrays, *scalars)
     return _totals("sum_losses", losses, is_correct)
