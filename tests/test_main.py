@@ -221,5 +221,5 @@ def test_a_program_of_a_job_has_one_name(way):
 @pytest.mark.slow
 def test_a_plain_folder_named_hpcai_does_not_hide_the_package(tmp_path):
     (tmp_path / "hpcai").mkdir()
-    process = python("-c", "import hpcai.ops; print(hpcai.Run.__name__)", folder=tmp_path)
+    process = python("-c", "import hpcai.core; print(hpcai.Run.__name__)", folder=tmp_path)
     assert (process.stdout, process.stderr) == ("Run\n", "")

@@ -120,10 +120,8 @@ def _logits(
     # Only on a CPU does the head of packed windows need the targets (see packed.py).
     needed_target = target if namespace(x) is np else None
     # Tensor cores need rows of whole 16 bytes. Of the work on logits, only the loss takes padding.
-    is_last = span.stop - span.start == 1
-    caches[span.start]["pads_rows"] = (
-        x.dtype in HALVES and is_last and takes_16_bits(model.loss.evaluate)
-    )
+    goes_to_loss = span.stop - span.start == 1 and takes_16_bits(model.loss.evaluate)
+    caches[span.start]["pads_rows"] = goes_to_loss and x.dtype in HALVES
     return models.forward(model, params, caches, x, span, position, needed_target)
 
 

@@ -33,7 +33,7 @@ from hpcai.core.options import option
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import checks, gpus, launchers, schedulers, script, slurm, sweep
+from hpcai.submit import checks, gpus, launchers, schedulers, script, sweep
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
 from hpcai.submit.walltime import seconds
@@ -218,9 +218,12 @@ def _with_cores(job: BatchJob, notes: list[str]) -> tuple[BatchJob, list[str]]:
     gpus_per_rank = min(1, SCHEDULERS[job.scheduler].reservation(job).per_rank)
     if gpus_per_rank and job.cpus_per_rank == 1:
         return job, [*notes, gpus.ONE_CORE]
-    options = " ".join([*job.more, job.select, *filter(os.environ.get, slurm.CPU_VARIABLES)])
     cpus = round(gpus.CORES_PER_GPU * gpus_per_rank * job.ranks_per_node)
-    if job.cpus_per_rank or cpus <= job.ranks_per_node or re.search("(?i)cpus|excl", options):
+    options = " ".join([*job.more, job.select])
+    has_chosen = re.search(r"(--cpus-per-gpu|--mincpus|\bncpus|\bcpu)[= :]", options)
+    if job.cpus_per_rank or has_chosen or os.environ.get("SBATCH_CPUS_PER_GPU"):
+        return job, notes
+    if cpus <= job.ranks_per_node:
         return job, notes
     note = f"each GPU gets at least {gpus.CORES_PER_GPU} cores; --cpus-per-rank changes that"
     return job._replace(min_cpus=cpus), [*notes, note]

@@ -135,7 +135,9 @@ def _slurm_gpus(
     return gpus.Reservation(whole_nodes=whole_nodes, present=gpus_on_node > 0)
 
 
-def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: bool) -> Allocation:
+def of_pbs(
+    tasks: Sequence[int], select: str, seen: Processors, whole_nodes: bool, is_minimum: bool = False
+) -> Allocation:
     """Return the allocation of a PBS job.
 
     Args:
@@ -143,6 +145,7 @@ def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: boo
         select: the job's select statement; empty if PBS did not answer.
         seen: the processors of the first node.
         whole_nodes: whether the site gives whole nodes, whatever a job asks for.
+        is_minimum: whether hpcai.submit has chosen the cores, and not the user.
     """
     if not tasks:
         return Allocation()
@@ -152,14 +155,11 @@ def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: boo
     whole_nodes = whole_nodes or cpus >= seen.machine_cpus
     owns_visible_cpus = whole_nodes or cpus >= seen.visible_cpus
     cores_per_rank = seen.cores // max(tasks)
-    chunk_gpus = count(chunk.get("ngpus"))
-    # hpcai.submit asks for so many by itself
-    default_cpus = max(chunk_ranks, gpus.CORES_PER_GPU * min(chunk_gpus, chunk_ranks))
-    asked_for_cores = cpus > max(tasks) and count(chunk.get("ncpus")) != default_cpus
+    asked_for_cores = cpus > max(tasks) and not is_minimum  # more than one for each rank
     if asked_for_cores or not owns_visible_cpus:
         cores_per_rank = min(cores_per_rank, cpus // max(tasks))
     reservation = gpus.Reservation(whole_nodes=whole_nodes)
-    if chunk_gpus:
+    if chunk_gpus := count(chunk.get("ngpus")):
         reservation = gpus.Reservation(chunk_gpus / chunk_ranks, f"ngpus={chunk_gpus}")
     return Allocation(
         tasks, len(tasks), cores_per_rank, owns_visible_cpus, reservation if select else None

@@ -80,7 +80,7 @@ pbs_begin() {
     if [[ -r $PBS_NODEFILE ]]; then
         facts+=("--tasks=$(sort "$PBS_NODEFILE" | uniq -c | awk '{ print $1 }')")
     fi
-    facts+=("--select=$(pbs_attribute Resource_List.select)")
+    facts+=("--select=$(pbs_attribute Resource_List.select)" "--min-cpus=${min_cpus:-}")
     trap pbs_end EXIT
     pbs_start_timer
 }

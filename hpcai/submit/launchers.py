@@ -14,9 +14,8 @@ from hpcai.submit.allocation import Allocation, Processors, count
 PASSED_VARIABLES = (
     *("PATH", "LD_LIBRARY_PATH", "PYTHON", "HPCAI_", "OMP_", "UCX_", "FI_"),
     *("PBS_JOBID", "PBS_ARRAY_INDEX"),
-    # For GPUs; CUDA_VISIBLE_DEVICES differs between nodes.
     *("NCCL_", "EBROOTNCCL", "OFI_NCCL_", "CUPY_", "CUDNN_", "CUBLAS_", "TORCH_", "PYTORCH_"),
-    *("CUDA_HOME", "CUDA_PATH", "CUDA_CACHE_", "CUDA_DEVICE_", "CUDA_MODULE_", "CUDA_MPS_"),
+    *("CUDA_", "NVIDIA_", "TRITON_"),
 )
 """Prefixes of the variables that Open MPI is told to pass to its ranks under PBS."""
 
@@ -204,7 +203,8 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
             options += ["--hostfile", facts.variables["PBS_NODEFILE"]]
         # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
         for name in sorted(name for name in facts.variables if name.startswith(PASSED_VARIABLES)):
-            options += ["-x", name]
+            if not name.endswith("_VISIBLE_DEVICES"):  # which differ between nodes
+                options += ["-x", name]
     if not _has_option(facts, "bind-to"):
         options += ["--bind-to", "core" if cores else "none"]
     if (ranks_per_node or cores) and not _has_option(facts, "map-by"):

@@ -183,6 +183,8 @@ def setup(job: BatchJob) -> list[str]:
         f"signal_seconds={job.signal_seconds}",
         "first_job=${HPCAI_FIRST_JOB:-${PBS_JOBID%%[.[]*}}",
     ]
+    if job.min_cpus:
+        lines.append(f"min_cpus={job.min_cpus}")
     if job.tasks:
         only_task = ":-0" if len(job.tasks) == 1 else ""
         task = f"${{PBS_ARRAY_INDEX:-${{HPCAI_SWEEP_INDEX{only_task}}}}}"

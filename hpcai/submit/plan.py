@@ -35,6 +35,7 @@ class HostFacts:
     mpi_default: str = option("", "Slurm: the line of MpiDefault in its configuration")
     tasks: str = option("", "PBS: the number of ranks on each node")
     select: str = option("", "PBS: the job's select statement")
+    min_cpus: str = option("", "PBS: not empty if its cores are only the minimum for its GPUs")
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -59,7 +60,10 @@ def statements(
     launcher = _choose(args, variables) if args.launcher == "auto" else args.launcher
     if args.scheduler == "pbs":
         tasks = [int(word) for word in args.tasks.split()]
-        job_allocation = allocation.of_pbs(tasks, args.select, seen, whole_nodes=launcher == "pals")
+        whole_nodes = launcher == "pals"
+        job_allocation = allocation.of_pbs(
+            tasks, args.select, seen, whole_nodes, bool(args.min_cpus)
+        )
     else:
         job_allocation = allocation.of_slurm(variables, seen)
     options = args.launcher_options.split()

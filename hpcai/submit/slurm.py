@@ -26,8 +26,6 @@ GPU_VARIABLES = (
 )
 """sbatch reads these options also from variables with the prefix SBATCH_."""
 
-CPU_VARIABLES = ("SBATCH_CPUS_PER_GPU", "SBATCH_EXCLUSIVE")
-
 GONE_AFTER = 5
 """Following stops after this many answers in a row that do not list the job."""
 

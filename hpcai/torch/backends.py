@@ -190,7 +190,7 @@ def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]
             _, group_store = pg_map[group]
             # get_backend() reads this entry, and must return what the program asked for.
             pg_map[group] = (requested, group_store)
-        if substitute != "hpcai" and not arguments["global_ranks_in_group"]:
+        if substitute != "hpcai":
             stacks.details["collectives"] = _collectives_so_far
         _replacement.has_group = True
         while _replacement.listeners:
@@ -201,13 +201,14 @@ def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]
     return wrapper
 
 
-def _collectives_so_far() -> int | None:
-    """Return how many collectives the default group has begun, for a stall report, if it tells."""
-    with contextlib.suppress(AttributeError, IndexError, RuntimeError):
-        group: Any = dist.group.WORLD
-        backends = map(group._get_backend, group._device_types)
-        return sum(backend._get_sequence_number_for_group() for backend in backends)
-    return None
+def _collectives_so_far() -> dict[str, int] | None:
+    """Return how many collectives each of PyTorch's own groups has begun, for a stall report."""
+    counts = {}
+    for group, name in list(distributed_c10d._world.pg_names.items()):
+        with contextlib.suppress(AttributeError, RuntimeError):  # not every backend tells
+            backends = map(group._get_backend, group._device_types)
+            counts[name] = sum(backend._get_sequence_number_for_group() for backend in backends)
+    return counts or None
 
 
 def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:

@@ -187,7 +187,7 @@ def test_the_doctor_runs_the_trials(executed):
 def test_a_run_learns_as_without_cudnn(tmp_path, monkeypatch, capsys, executed, flags):
     by_cudnn = run(tmp_path, flags, 2, "cudnn", *ON_GPU)
     assert len(executed) > 2 * 6  # more than the trials
-    assert "cuDNN" not in capsys.readouterr().err
+    assert capsys.readouterr().err.count("cuDNN has passed its trial") == 1
     executed.clear()
     monkeypatch.setenv("HPCAI_CUDNN", "0")
     np.testing.assert_allclose(by_cudnn, run(tmp_path, flags, 2, "own", *ON_GPU), rtol=5e-3)
@@ -202,7 +202,7 @@ def test_all_ranks_fall_back_with_one_notice_if_one_rank_finds_a_difference(
     losses = run(tmp_path, GPT, 2, "planted", *ON_GPU)
     assert len(executed) == 2 * 4  # only the trials
     (notice,) = (line for line in capsys.readouterr().err.splitlines() if "cuDNN" in line)
-    assert "hpcai's slower kernels take the attention, since on rank" in notice
+    assert "no cuDNN for the attention, which is slower; on rank" in notice
     monkeypatch.setenv("HPCAI_CUDNN", "0")
     assert losses == run(tmp_path, GPT, 2, "own", *ON_GPU)
 
@@ -212,12 +212,12 @@ def test_reproducible_takes_the_own_kernels(tmp_path, executed):
     assert not executed
 
 
-def test_a_run_without_the_frontend_names_the_extra(tmp_path, monkeypatch, capsys):
+def test_a_run_without_the_frontend_says_what_to_install(tmp_path, monkeypatch, capsys):
     device.library("cupy")
     monkeypatch.setitem(sys.modules, "cudnn", None)
     log.notice_once.cache_clear()
     run(tmp_path, GPT, 1, "run", *ON_GPU)
-    assert "install hpcai's extra cudnn13" in capsys.readouterr().err
+    assert "pip install nvidia-cudnn-frontend" in capsys.readouterr().err
 
 
 @pytest.mark.long

@@ -7,11 +7,11 @@ import pytest
 
 import hpcai
 from hpcai import nn
-from hpcai.comm import threads
 from hpcai.core.xp import to_host
 from hpcai.nn import grouped
 from hpcai.nn.rotary import Rotary
 from tests.support import device
+from tests.support.comm.executor import run_on_gpus
 
 pytestmark = [pytest.mark.slow, device.only_standin]
 
@@ -90,8 +90,10 @@ KEEPERS = {
 }
 
 
+@pytest.mark.parametrize("algorithm", ["auto", "nccl"])
 @pytest.mark.parametrize("name", KEEPERS)
-def test_two_streams_by_turns_give_the_results_of_one(monkeypatch, name):
+def test_two_streams_by_turns_give_the_results_of_one(monkeypatch, name, algorithm):
+    monkeypatch.setenv("HPCAI_ALGORITHM", algorithm)
     xp = device.library("cupy")
     monkeypatch.setattr(xp.cuda.machine, "LATE_S", 5.0)  # work runs when somebody waits for it
 
@@ -110,4 +112,4 @@ def test_two_streams_by_turns_give_the_results_of_one(monkeypatch, name):
             stream.synchronize()
         return [to_host(x).tobytes() for x in results]
 
-    assert threads.run(2, program, True) == threads.run(2, program, False)
+    assert run_on_gpus(2, program, True) == run_on_gpus(2, program, False)

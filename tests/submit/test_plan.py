@@ -330,7 +330,8 @@ def test_gpus_and_a_device_that_contradict_each_other_get_a_warning(
         ("--gpus-per-rank=1 --cpus-per-rank=8 -- -m json", "--cpus-per-task=8"),
         ("--gpus-per-rank=1 --sbatch=--cpus-per-gpu=2 -- -m json", "--cpus-per-gpu=2"),
         ("--scheduler=pbs --select=ngpus=4:ncpus=32 -- -m json", "ncpus=32"),
-        ("--gpus-per-rank=1 --sbatch=--exclusive -- -m json", ""),
+        ("--gpus-per-rank=1 --sbatch=--exclude=n7 -- -m json", "--mincpus=16"),
+        ("--sbatch=--tres-per-task=cpu=2,gres/gpu=1 -- -m json", ""),
         ("--scheduler=slurm -- -m json", ""),
     ],
 )
@@ -359,7 +360,11 @@ def test_a_running_job_warns_of_one_core_for_a_gpu(cpus, warns):
 
 def test_the_default_cores_leave_whole_nodes_whole_and_all_nodes_get_nccls_variables():
     facts = {"scheduler": "pbs", "tasks": "4\n4", "select": "2:ncpus=16:mpiprocs=4:ngpus=4"}
-    assert "--depth 8" in planned(POLARIS._replace(cpus=32), launcher="pals", **facts)["launch"]
+    for min_cpus, cores in (("16", 8), ("", 4)):
+        plan_of_pals = planned(
+            POLARIS._replace(cpus=32), launcher="pals", min_cpus=min_cpus, **facts
+        )
+        assert f"--depth {cores}" in plan_of_pals["launch"]
     variables = dict.fromkeys(
         ("PBS_NODEFILE", "NCCL_IB_HCA", "CUDA_HOME", "CUDA_VISIBLE_DEVICES"), "x"
     )

@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_map
 
 from hpcai.comm.gpu.nccl import OPERATIONS, TYPES
+from hpcai.torch import other_groups
 from hpcai.torch.group import ProcessGroupIdentity
 from tests.support import device
 
@@ -233,9 +234,8 @@ class VendorGroup(ProcessGroupIdentity):
     def allreduce(self, tensors, options=None):
         x = as_cupy(tensors[0])
         self.sent_bytes += 2 * x.nbytes * (self.size() - 1) // self.size()
-        op = OPERATIONS["sum"]
-        if options is not None and options.reduceOp == dist.ReduceOp.MAX:
-            op = OPERATIONS["max"]
+        asked = dist.ReduceOp.SUM if options is None else options.reduceOp
+        op = next(OPERATIONS[name] for name, its in other_groups.OPERATIONS.items() if asked == its)
         arguments = x.data.ptr, x.data.ptr, x.size, TYPES[x.dtype.name], op
         return self._launch(functools.partial(self._comm.allReduce, *arguments), tensors)
 

@@ -74,6 +74,7 @@ def test_a_stall_in_the_other_backend_gets_warnings_with_the_late_rank(tmp_path)
     assert in_plain_loop.startswith("PyTorch has begun no collective for ")
     for report in (in_run, in_plain_loop):
         headline, late_rank, frame, *_ = report.splitlines()
-        assert headline.endswith("waits for rank 1; the job goes on")
+        assert headline.endswith("with rank 1 behind the others")
         assert late_rank.startswith("rank 1: alive")
         assert frame.endswith("read_batch")
+        assert "hpcai/torch/program.py" not in report

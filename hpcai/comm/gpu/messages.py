@@ -23,6 +23,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -66,6 +67,7 @@ class GpuMessages:
         self._layout = layout
         self.refusing: set[int] = set()
         self._streams: dict[Hashable, CopyStream] = {}
+        self._on_program_stream: dict[int, streams.WatchedWork] = {}
 
     def way_to(self, peer: int) -> int:
         """Return the way of the next message to a rank."""
@@ -93,6 +95,16 @@ class GpuMessages:
             activity = "a receive" if receives else "a send"
             self._streams[key] = CopyStream(self.transport, xp, activity)
         return self._streams[key]
+
+    def watching(self, xp: Any, activity: str) -> AbstractContextManager[None]:
+        """Watch a message's work on the current stream, which shows whether the GPU reaches it."""
+        gpu = xp.cuda.get_device_id()
+        if gpu not in self._on_program_stream:
+            event = xp.cuda.Event(disable_timing=True)
+            self._on_program_stream[gpu] = streams.WatchedWork(self.transport, event)
+        work = self._on_program_stream[gpu]
+        work.begin()
+        return work.watching(activity)
 
     def _is_on_node(self, peer: int) -> bool:
         return self._layout.node_of(peer) == self._layout.node_of(self.transport.rank)
@@ -260,7 +272,7 @@ class GpuTransfer:
         self._requests = _InOrder(gpu=x.device)
         self._last_from_host: Pending | None = None
         start_expected(self._transport.expected)  # answers release slots
-        with self._device:
+        with self._device, messages.watching(self._xp, "a send"):
             self.way = messages.way_to(to)
             ticket = None if self.way == PIECES else self._by_slot(x)
             if ticket is None:
@@ -392,6 +404,7 @@ class GpuDestination:
         self.size = x.nbytes
         self.mpi_takes_address = messages.takes_addresses(source)
         self._transport = messages.transport
+        self._messages = messages
         self._held = [x]  # until `join`
         with self.device:
             self._stream = messages.stream(self.xp, lane, receives=True)
@@ -430,7 +443,7 @@ class GpuDestination:
     def join(self) -> None:
         """Make the current stream wait for the copies into the array, and release the array."""
         if self._written is not None:
-            with self.device:
+            with self.device, self._messages.watching(self.xp, "a receive"):
                 self.xp.cuda.get_current_stream().wait_event(self._written)
         self._held.clear()
 

@@ -92,9 +92,13 @@ class Nccl:
         may_round: sum bf16 in bf16. Sums in f16 could overflow, so that always travels as f32.
         """
         self.check()
-        parts = 1 if kind == "allreduce" else self._size
+        parts = self._size
         longest = round_up(ceil_div(x.size, parts), ALIGNMENT // x.itemsize)
-        if x.data.ptr % ALIGNMENT == 0 and (parts == 1 or x.size == parts * longest):
+        if kind == "allreduce":
+            parts = 1
+            longest = x.size
+        # Addresses differ between ranks, so the count that NCCL gets must not depend on them.
+        if x.data.ptr % ALIGNMENT == 0 and x.size == parts * longest:
             self._on_equal_chunks(kind, x, op, may_round)
             return
         padded = self._xp.empty(parts * longest, x.dtype)

@@ -52,15 +52,21 @@ def seems_ended(answer: RankAnswer) -> bool:
     return not answer.reached and answer.process is not None and bool(answer.process.port)
 
 
-def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: float) -> list[str]:
-    """Return lines that describe each rank, the likely causes first, and advise the user."""
-    late = list(late)
+def descriptions(answers: Mapping[int, RankAnswer], late: Sequence[int]) -> list[str]:
+    """Return lines that describe each rank, the likely causes first."""
     by_host = has_other_hosts(answers.values())
     groups = causes_first(answers, late)
     lines = hung_gpus(answers)
     lines += [f"{name(answers, ranks, by_host)}: {text}" for text, ranks in groups[:GROUPS]]
     if len(groups) > GROUPS:
         lines.append(f"and {len(groups) - GROUPS} other answers, not shown")
+    return lines
+
+
+def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: float) -> list[str]:
+    """Return the `descriptions`, and lines that advise the user."""
+    late = list(late)
+    lines = descriptions(answers, late)
     if _is_cut_off(answers):
         lines.append(
             "no other host could be reached: the cause may be this host's network, or a firewall "
@@ -198,7 +204,10 @@ def _describe(answer: RankAnswer, short: bool) -> str:
         _, frames = snapshot["stacks"][0] if snapshot["stacks"] else ("", [])
         location = frames[0] if frames else "an unknown place"
         return f"alive and at work at {location}"
-    text = f"alive and at work (collectives called so far: {snapshot['made']:,})"
+    made = snapshot["made"]
+    if in_torch := detail(answer, "collectives"):
+        made = sum(in_torch.values())
+    text = f"alive and at work (collectives called so far: {made:,})"
     for thread, lines in snapshot["stacks"]:
         text += f"\n  in {thread}: " + "\n    called by ".join(lines)
     return text

@@ -33,6 +33,9 @@ _WITHIN_CALL = (COMM, os.path.join(PACKAGE_DIR, "released.py"))
 _OF_TORCH = ("hpcai.torch.", "torch.distributed.")
 """The modules between a PyTorch program and the communicator."""
 
+_LAUNCHERS = ("hpcai/torch/__main__.py", "hpcai/torch/program.py")
+"""The files that run a PyTorch program, whose frames tell its user nothing."""
+
 PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep
 LIBRARY = os.path.dirname(os.__file__) + os.sep
 
@@ -342,7 +345,8 @@ def lines(frame: FrameType | None) -> list[str]:
     """Return the locations of a stack's INNERMOST innermost frames, innermost first."""
     locations: list[str] = []
     while frame is not None and len(locations) < INNERMOST:
-        if "<frozen " not in frame.f_code.co_filename:
+        file = frame.f_code.co_filename
+        if "<frozen " not in file and not file.endswith(_LAUNCHERS):
             locations.append(location(frame)[:200])
         frame = frame.f_back
     return locations

@@ -1,17 +1,19 @@
 """A warning for a program that stalls outside of hpcai's calls, as in PyTorch's NCCL.
 
 A rank's position consists of two of `stacks.details`, each of which may be None: "step", the step
-that a loop is in, and "collectives", the number that it has called in another library. If the
-position stands still for the timeout, the lowest rank that answers asks all others. The job goes
-on, since a step may rightly be long.
+that a loop is in, and "collectives", the number that it has begun in each of PyTorch's groups. If
+the position stands still for the timeout, the lowest rank that answers asks all others. The job
+goes on, since a step may rightly be long.
 """
 
 from __future__ import annotations
 
 import threading
+from collections.abc import Mapping
+from typing import Any
 
 from hpcai.comm.watchdog import election, findings, stacks
-from hpcai.comm.watchdog.answers import detail, waits
+from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
 from hpcai.comm.watchdog.watch import Watch
 from hpcai.core import log
 
@@ -23,7 +25,7 @@ class StepWarnings:
 
     def __init__(self, watcher: Watch):
         self._watcher = watcher
-        self._position: list[int | None] = []
+        self._position: list[Any] = []
         self._still_s = 0.0
         self._warnings = 0
 
@@ -39,12 +41,12 @@ class StepWarnings:
         if self._still_s > timeout_s * 2**self._warnings:
             self._warnings += 1
             # On a thread of its own: this thread must keep answering other ranks meanwhile.
-            arguments = position[0], self._still_s, timeout_s
+            arguments = position[0], self._still_s
             threading.Thread(
                 target=self._warn, args=arguments, daemon=True, name="hpcai warn"
             ).start()
 
-    def _warn(self, step: int | None, still_s: float, timeout_s: float) -> None:
+    def _warn(self, step: int | None, still_s: float) -> None:
         for answer in election.lower_answers(self._watcher):
             if any(detail(answer, name) is not None for name in POSITION):
                 return
@@ -52,13 +54,8 @@ class StepWarnings:
         if any(map(waits, answers.values())):
             return  # a wait in hpcai has warnings of its own
 
-        late = [rank for rank in sorted(answers) if findings.is_silent(answers[rank])]
-        for name in POSITION:
-            counts = {rank: detail(answers[rank], name) for rank in sorted(answers)}
-            known = set(counts.values()) - {None}
-            if not late and len(known) > 1:
-                lowest = min(known)
-                late = [rank for rank, count in counts.items() if count == lowest]
+        silent = [rank for rank in sorted(answers) if findings.is_silent(answers[rank])]
+        late = silent or _behind(answers)
         if step is None and not late:
             return  # all ranks are at work between two collectives
 
@@ -66,7 +63,29 @@ class StepWarnings:
         if step is None:
             headline = f"PyTorch has begun no collective for {still_s:.0f} s"
         if late:
-            by_host = findings.has_other_hosts(answers.values())
-            headline += f", and waits for {findings.name(answers, late, by_host)}"
-        lines = [f"{headline}; the job goes on", *findings.report(answers, late, timeout_s)]
-        log.warn("\n".join(lines))
+            names = findings.name(answers, late, findings.has_other_hosts(answers.values()))
+            headline += f", with {names} behind the others"
+        lines = findings.descriptions(answers, late)
+        advice = "The job goes on. To get this warning later, raise $HPCAI_TIMEOUT_S"
+        log.warn("\n".join([headline, *lines, advice]))
+
+
+def _behind(answers: Mapping[int, RankAnswer]) -> list[int]:
+    """Return the ranks that are behind in their step or in a group, and ahead in none.
+
+    A rank that is ahead in one group waits there, and so falls behind in others.
+    """
+    counts_by_group: dict[str | None, dict[int, int]] = {}
+    for rank, answer in answers.items():
+        counts = {None: detail(answer, "step"), **(detail(answer, "collectives") or {})}
+        for group, count in counts.items():
+            if count is not None:
+                counts_by_group.setdefault(group, {})[rank] = count
+    behind = set[int]()
+    ahead = set[int]()
+    for by_rank in counts_by_group.values():
+        lowest = min(by_rank.values())
+        if leading := {rank for rank, count in by_rank.items() if count > lowest}:
+            ahead |= leading
+            behind |= by_rank.keys() - leading
+    return sorted(behind - ahead or behind)

@@ -180,13 +180,8 @@ def _gemm_in_aligned_parts(out: Any, a: Any, b: Any, alpha: float, beta: float) 
         parts(b.shape[1], True),
         parts(a.shape[1], a_has_rows or not b_has_rows),
     ):
-        gemm(
-            sums[rows, columns],
-            a[rows, terms],
-            b[terms, columns],
-            alpha,
-            1 if terms.start else beta,
-        )
+        old_weight = 1 if terms.start else beta
+        gemm(sums[rows, columns], a[rows, terms], b[terms, columns], alpha, old_weight)
     if sums is not out:
         out[...] = sums
     return out

@@ -25,7 +25,7 @@ CONVOLUTIONS = "convolutions"
 TYPES = {DTYPES["f16"]: "HALF", DTYPES["bf16"]: "BFLOAT16", DTYPES["f32"]: "FLOAT"}
 """The names in cudnn.data_type."""
 
-MISSING = "cuDNN's frontend is not installed; install hpcai's extra cudnn13 or cudnn12"
+MISSING = "it is not installed: pip install nvidia-cudnn-frontend nvidia-cudnn-cu13, or -cu12"
 
 MAX_PLANS = 1024
 
@@ -107,14 +107,7 @@ def _plan(
     Cost: up to some seconds, in which cuDNN compiles a kernel.
     """
     cudnn = library()
-    described = [
-        (
-            list(shape),
-            [s // dtype.itemsize for s in strides],
-            getattr(cudnn.data_type, TYPES[dtype]),
-        )
-        for shape, strides, dtype in layouts
-    ]
+    described = list(map(_description, layouts))
     f32 = cudnn.data_type.FLOAT
     _, _, data_type = described[0]
     try:
@@ -126,9 +119,8 @@ def _plan(
         )
         tensors = [graph.tensor(*description) for description in described[:input_count]]
         outputs = operation(graph, *tensors, *settings)
-        for output, (shape, strides, data_type) in zip(
-            outputs, described[input_count:], strict=True
-        ):
+        for output, description in zip(outputs, described[input_count:], strict=True):
+            shape, strides, data_type = description
             output.set_output(True).set_dim(shape).set_stride(strides).set_data_type(data_type)
         graph.validate()
         graph.build_operation_graph()
@@ -144,6 +136,13 @@ def _plan(
             f"cuDNN has no plan for the {name} of {list(layouts[0][0])} ({one_line(error)[:200]})"
         )
     return graph, [*tensors, *outputs], graph.get_workspace_size()
+
+
+def _description(layout: Layout) -> tuple[list[int], list[int], Any]:
+    """Return the dims, the strides in elements and the data type of a tensor."""
+    shape, strides, dtype = layout
+    steps = [stride // dtype.itemsize for stride in strides]
+    return list(shape), steps, getattr(library().data_type, TYPES[dtype])
 
 
 # Attention. Arrays are (sequences, context, heads, width), and `norms` (sequences, heads, context).

@@ -34,13 +34,14 @@ def problem(kind: str, xp: Any, dtype: np.dtype) -> str:
     except ModuleNotFoundError:
         return cudnn.MISSING
     except Exception as error:  # the frontend raises many kinds
-        return f"cuDNN failed its trial: {one_line(error)}"
+        return f"it failed its trial: {one_line(error)}"
     finally:
         cudnn.use.kinds, cudnn.use.on_refusal = before
     for (name, ours), (_, theirs) in zip(expected, actual, strict=True):
-        difference = abs(theirs - ours).max() / abs(ours).max()
+        with np.errstate(all="ignore"):
+            difference = abs(theirs - ours).max() / abs(ours).max()
         if not difference <= TOLERANCE:
-            return f"cuDNN failed its trial: its {name} differs from hpcai's by {difference:.0%}"
+            return f"it failed its trial: its {name} differs from hpcai's by {difference:.0%}"
     return ""
 
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array, copy_into, on_its_gpu, to_host
+from hpcai.core.xp import Array, constant, copy_into, to_host
 from hpcai.errors import CheckpointError
 
 DTENSOR = "dtensor"
@@ -90,11 +90,27 @@ def _numpy_write(x: Array, values: Array) -> bool:
     return True
 
 
+def _between_streams(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function of a cupy array that runs after all work of its GPU, and before any later.
+
+    The program may use the array on any stream.
+    """
+
+    def ordered(x: Any, *arguments: Any) -> Any:
+        with x.device as gpu:
+            gpu.synchronize()
+            result = function(x, *arguments)
+            gpu.synchronize()
+        return result
+
+    return ordered
+
+
 def _cupy_make(values: Array, traits: Sequence[str], like: Any) -> Any:
     cupy = sys.modules["cupy"]
     device = cupy.cuda.Device() if like is None else like.device
     with device:
-        return cupy.array(values)
+        return constant(values, cupy)
 
 
 def is_dtensor(x: Any) -> bool:
@@ -232,7 +248,13 @@ _NUMPY = ArrayLibrary(
     write=_numpy_write,
     make=lambda values, traits, like: np.array(values),
 )
-_CUPY = _NUMPY._replace(module="cupy", host=to_host, copy=on_its_gpu(_numpy_copy), make=_cupy_make)
+_CUPY = _NUMPY._replace(
+    module="cupy",
+    host=_between_streams(to_host),
+    copy=_between_streams(_numpy_copy),
+    write=_between_streams(_numpy_write),
+    make=_cupy_make,
+)
 _TORCH = ArrayLibrary(
     module="torch",
     array_class="Tensor",

@@ -81,7 +81,7 @@ def choose_cudnn(settings: TrainingSettings, model: Model, comm: Communicator, x
 
     say = log.notice_once if comm.rank == 0 else lambda message: None
     cudnn.use.kinds = ()
-    cudnn.use.on_refusal = lambda refusal: say(f"{refusal}, so hpcai's slower kernels take it")
+    cudnn.use.on_refusal = lambda refusal: say(f"{refusal}, so hpcai's slower kernel runs")
     if not settings.is_half or votes.any_true(comm, environment.value_of("CUDNN") == "0"):
         return
     trusted = []
@@ -89,8 +89,9 @@ def choose_cudnn(settings: TrainingSettings, model: Model, comm: Communicator, x
         problem = cudnn_trial.problem(kind, xp, settings.storage_dtype)
         if failure := votes.first(comm, (comm.rank, problem) if problem else None):
             rank, reason = failure
-            say(f"hpcai's slower kernels take the {kind}, since on rank {rank} {reason}")
+            say(f"no cuDNN for the {kind}, which is slower; on rank {rank} {reason}")
         else:
+            say(f"cuDNN has passed its trial, and takes the {kind}")
             trusted.append(kind)
     cudnn.use.kinds = trusted
 

@@ -104,7 +104,8 @@ def test_the_library_gets_only_addresses_and_chunks_of_16_bytes(monkeypatch):
 
     def program(comm):
         for kind in ("allreduce", "reduce_scatter", "allgather", "alltoall"):
-            for dtype, n, first in (("f4", 9, 0), (bfloat16, 100, 0), ("f4", 24, 1), ("f8", 2, 1)):
+            for dtype, n in (("f4", 9), (bfloat16, 100), ("f4", 24), ("f8", 5)):
+                first = comm.rank  # only rank 0's address is always aligned
                 values = np.random.default_rng(comm.rank).integers(50, size=n + first).astype(dtype)
                 result = called(comm, kind, xp.asarray(values)[first:], "sum")
                 assert result.get().tobytes() == called(comm, kind, values[first:], "sum").tobytes()
@@ -201,7 +202,7 @@ def test_a_communicator_is_reused_only_if_all_ranks_have_dropped_it(monkeypatch)
     assert run_on_gpus(2, program) == [(False, True)] * 2
 
 
-def hang_on_rank_2():
+def hang_on_rank_2(by_messages):
     xp = device.library("cupy")
     comm = hpcai.init()
     xp.cuda.Device(comm.rank).use()
@@ -212,21 +213,29 @@ def hang_on_rank_2():
     if comm.rank == 2:
         xp.cuda.machine.launch_queue().give(lambda: False)
     for _ in range(3):  # the hosts run ahead
-        comm.allreduce(gradient)
+        if by_messages:  # a pipeline from rank 2 to rank 0
+            if comm.rank < 2:
+                comm.recv(gradient, comm.rank + 1)
+            if comm.rank > 0:
+                comm.send(gradient, comm.rank - 1)
+        else:
+            comm.allreduce(gradient)
     gradient.get()
 
 
 @needs_mpirun
 @pytest.mark.parametrize(
-    "variables",
+    "by_messages, variables",
     [
-        {"HPCAI_ALGORITHM": "nccl"},
-        pytest.param({}, marks=pytest.mark.long, id="CUDA IPC"),
-        pytest.param({"HPCAI_RANKS_PER_NODE": "1"}, marks=pytest.mark.long, id="staged"),
+        (False, {"HPCAI_ALGORITHM": "nccl"}),
+        (True, {}),
+        pytest.param(False, {}, marks=pytest.mark.long),
+        pytest.param(False, {"HPCAI_RANKS_PER_NODE": "1"}, marks=pytest.mark.long),
+        pytest.param(True, {"HPCAI_RANKS_PER_NODE": "1"}, marks=pytest.mark.long),
     ],
 )
-def test_a_hung_gpu_is_named(variables):
-    program = "-c", f"from {__name__} import hang_on_rank_2; hang_on_rank_2()"
+def test_a_hung_gpu_is_named(by_messages, variables):
+    program = "-c", f"from {__name__} import hang_on_rank_2; hang_on_rank_2({by_messages})"
     code, _, stderr = run(3, program=program, STANDIN_DEVICES="3", **variables)
     assert code != 0
     assert "the GPU of rank 2 has not reached the call" in stderr

@@ -3,7 +3,7 @@
 import pytest
 
 import hpcai
-from tests.support.device import library
+from tests.support.device import library, only_standin
 from tests.support.run.helpers import after_failure, no_step, train
 
 pytestmark = pytest.mark.slow
@@ -49,3 +49,23 @@ def test_arrays_return_to_the_start_of_the_step():
         2, [], make, lambda values, comm: step(values, 0, comm), lambda values, comm: values
     )[:1]
     assert [x.get().sum() for x in (*values["x"], values["part"])] == [0, 0, 0]
+
+
+@only_standin
+def test_steps_on_another_stream_are_in_the_checkpoint(tmp_path, monkeypatch):
+    cupy = library("cupy")
+    monkeypatch.setattr(cupy.cuda.machine, "LATE_S", 5.0)
+    stream = cupy.cuda.Stream(non_blocking=True)
+
+    def count(steps):
+        with stream:
+            w = cupy.zeros(3)
+        with hpcai.Run(tmp_path, comm=hpcai.comm.alone()) as run:
+            run.track(w=w)
+            for _ in run.steps(steps):
+                with stream:
+                    w += 1
+        stream.synchronize()
+        return w.tolist()
+
+    assert (count(3), count(5)) == ([3] * 3, [5] * 3)

@@ -49,6 +49,7 @@ def stall():
     with hpcai.Run(sys.argv[2]) as run:
         for step in run.steps(4):
             model(read_batch(step)).sum().backward()
+    model = DistributedDataParallel(torch.nn.Linear(8, 1), process_group=dist.new_group())
     for step in range(4):
         model(read_batch(step)).sum().backward()
 
