@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -217,6 +218,8 @@ def new_replica(
         )
     if xp is not np:
         device.choose_cudnn(settings, full_model, comm, xp)
+        if comm.size > 1:
+            gc.collect()  # an earlier run's shared GPU memory, which cupy's pool cannot reclaim
     teacher_record = None
     if settings.teacher:
         from hpcai.train.builders import teacher

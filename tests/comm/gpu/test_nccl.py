@@ -186,6 +186,26 @@ def test_a_sweep_reuses_the_communicators_of_its_first_run(tmp_path, monkeypatch
         assert counts == [12, 12, 12]  # on each rank for all, for tp and for dp
 
 
+def sweep(folder):
+    xp = device.library("cupy")
+    comm = hpcai.init()
+    gc.disable()
+    used = []
+    for number in range(4):
+        options = {"hidden": (8,), "mesh": "tp=2", "steps": 1, "run_dir": f"{folder}/{number}"}
+        hpcai.fit("mlp", "digits", device="cuda", **options)
+        free, total = xp.cuda.Device().mem_info
+        used.append(total - free)
+    assert used[3] <= used[1], (used, len(comm.family))
+
+
+@needs_mpirun
+def test_a_sweep_does_not_fill_the_gpu(tmp_path):
+    program = "-c", f"from {__name__} import sweep; sweep({str(tmp_path)!r})"
+    code, _, stderr = run(4, program=program, STANDIN_DEVICES="4", STANDIN_DRY="1")
+    assert code == 0, stderr
+
+
 def test_a_communicator_is_reused_only_if_all_ranks_have_dropped_it(monkeypatch):
     monkeypatch.setattr(nccl, "_idle", {})
     xp = device.library("cupy")
