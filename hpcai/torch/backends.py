@@ -38,7 +38,7 @@ from hpcai.core.commands import as_typed
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import start
-from hpcai.torch.group import waits_limited
+from hpcai.torch.group import ProcessGroupHpcai, waits_limited
 from hpcai.torch.work import seconds
 
 UNNAMED = "undefined"
@@ -132,6 +132,11 @@ def after_first_group(listener: Callable[[], object]) -> None:
     _replacement.listeners.append(listener)
 
 
+def is_rank() -> bool:
+    """Return whether this process is a rank of MPI, and not a child or a worker of torchrun."""
+    return os.getpid() == _replacement.pid and start.is_mpi_rank()
+
+
 def has_made_group() -> bool:
     """Return whether this process has ever made a process group."""
     return _replacement.has_group
@@ -205,6 +210,8 @@ def _collectives_so_far() -> dict[str, int] | None:
     """Return how many collectives each of PyTorch's own groups has begun, for a stall report."""
     counts = {}
     for group, name in list(distributed_c10d._world.pg_names.items()):
+        if isinstance(group, ProcessGroupHpcai):
+            continue
         with contextlib.suppress(AttributeError, RuntimeError):  # not every backend tells
             backends = map(group._get_backend, group._device_types)
             counts[name] = sum(backend._get_sequence_number_for_group() for backend in backends)

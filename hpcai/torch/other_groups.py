@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 
 from hpcai.comm import Communicator, device_of
-from hpcai.core.text import counted
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import import_cupy
 from hpcai.torch import backends, start
@@ -37,11 +36,12 @@ def twin(group: dist.ProcessGroup, device: torch.device, is_flat: bool) -> Proce
     is_flat: whether each rank counts as a node, so that all its collectives have all ranks.
     Raises: UsageError, on all ranks, if MPI has not started them, or they cannot use the device.
     """
-    if start.world_size() != dist.get_world_size():
+    size = dist.get_world_size()
+    mpi_size = start.world_size() if backends.is_rank() else 1
+    if size != mpi_size:
         raise UsageError(
-            f"expected ranks that MPI has started, got {dist.get_world_size()} in PyTorch and "
-            f"{counted(start.world_size(), 'rank')} in MPI; run "
-            f"{backends.command(dist.get_world_size())}"
+            f"expected ranks that MPI has started, got {size} in PyTorch and {mpi_size} in MPI; "
+            f"run {backends.command(size)}"
         )
     world = start.all_ranks()
     members = torch.zeros(group.size(), dtype=torch.int64, device="cpu")

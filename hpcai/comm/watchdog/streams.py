@@ -289,7 +289,7 @@ def _is_unused(event: Any, used: object) -> bool:
 
 
 class _WorkNumbers(ctypes.Structure):
-    """The numbers of the last works that a GPU has finished and begun, modulo 256."""
+    """The number of the last work that a GPU has finished, and has begun, modulo 256."""
 
     _fields_ = (("finished", ctypes.c_uint8), ("begun", ctypes.c_uint8))
 
