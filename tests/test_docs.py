@@ -202,7 +202,7 @@ OTHERS = {
     "hpcai doctor": "tune largest kernels",
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
-        "cpus-per-rank max-parallel scheduler sbatch qsub select queue partition"
+        "cpus-per-rank gpus-per-rank max-parallel scheduler sbatch qsub select queue partition"
     ),
     "hpcai bench": (
         "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms "

@@ -109,11 +109,15 @@ def test_buckets_move_into_memory_that_ranks_share(world):
 
 
 @pytest.mark.mpi
-def test_a_hook_refuses_invalid_arguments(world, gloo):
+def test_a_hook_compresses_alike_over_another_backend(world, gloo):
+    ours, theirs = (train(started(group, "int8")[0]) for group in (world, gloo))
+    assert torch.allclose(ours, theirs, atol=1e-6)
+
+
+@pytest.mark.mpi
+def test_a_hook_refuses_invalid_arguments(world):
     with pytest.raises(UsageError, match="one of none"):
         hpcai.torch.hook(data_parallel(world), "int9")
-    with pytest.raises(UsageError, match='backend "hpcai"'):
-        hpcai.torch.hook(data_parallel(gloo))
     net, hook, _ = started(world, "int8")
     with pytest.raises(UsageError, match="hook"):
         hpcai.torch.hook(net)
