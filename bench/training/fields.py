@@ -1,8 +1,8 @@
 """From field to field: the time until an R2 of 0.97 against PyTorch, and a large grid's memory.
 
-    mpirun -n 2 --bind-to core python -m bench.training.fields [large]
+    mpirun -n 2 --bind-to core python -m bench.training.fields [large | channels]
 
-Needs h5py, and PyTorch for the first.
+Needs the extra science, and PyTorch without an argument.
 """
 
 from __future__ import annotations
@@ -98,6 +98,39 @@ def race(comm: Communicator, path: str) -> None:
 def large(comm: Communicator, path: str) -> None:
     comm.on_root(lambda: write_plates(path, 60, (721, 1440)))
     hpcai.fit(None, path, epochs=2, run_dir=f"{path}.run")
+    print_peak(comm)
+
+
+def write_weather(path: str, days: int, shape: tuple[int, int]) -> None:
+    """Write 2 variables on 8 levels and 4 at the surface, each with a climate."""
+    import netCDF4
+
+    rng = np.random.default_rng(0)
+    climate = 50 * np.cos(np.linspace(-1.5, 1.5, shape[0], dtype="f4"))[:, None]
+    lengths = dict(zip(("time", "level", "lat", "lon"), (days, 8, *shape), strict=True))
+    with netCDF4.Dataset(path, "w") as file:
+        for dim, length in lengths.items():
+            file.createDimension(dim, length)
+        for number in range(6):
+            dims = [dim for dim in lengths if dim != "level" or number < 2]
+            variable = file.createVariable(f"v{number}", "f4", dims)
+            anomaly = rng.standard_normal(variable.shape[1:], "f4")
+            for day in range(days):
+                anomaly = 0.9 * anomaly + 0.44 * rng.standard_normal(anomaly.shape, "f4")
+                variable[day] = 10.0 ** (number - 3) * (250 + climate + anomaly)
+
+
+def channels(comm: Communicator, path: str) -> None:
+    """Train a forecast of 20 channels, resume it, and write its predictions."""
+    comm.on_root(lambda: write_weather(path, 21, (721, 1440)))
+    for epochs in (1, 2):
+        hpcai.fit(None, path, lead=1, epochs=epochs, resume="auto", run_dir=f"{path}.run")
+        print_peak(comm)
+    hpcai.predictions(f"{path}.run", path, output=f"{path}.run/forecast.nc")
+    print_peak(comm)
+
+
+def print_peak(comm: Communicator) -> None:
     peak = comm.allreduce(1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, "max")
     print_on_root(comm, f"peak memory of a rank: {peak / 1e9:.2f} GB")
 
@@ -105,7 +138,7 @@ def large(comm: Communicator, path: str) -> None:
 def main() -> None:
     comm = hpcai.init()
     with tempfile.TemporaryDirectory() as folder:
-        measure = large if sys.argv[1:] == ["large"] else race
+        measure = {"large": large, "channels": channels}[sys.argv[1]] if sys.argv[1:] else race
         measure(comm, comm.broadcast_object(f"{folder}/plates.h5"))
         comm.barrier()
 

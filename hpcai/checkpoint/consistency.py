@@ -20,6 +20,7 @@ from hpcai.checkpoint.boxes import Box
 from hpcai.checkpoint.contents import ArraySpan, Manifest, Shard
 from hpcai.checkpoint.schema import SchemaError, describe_json
 from hpcai.checkpoint.shards import itemsize
+from hpcai.core import cells
 from hpcai.core.arena import ALIGN
 from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.text import counted
@@ -30,7 +31,7 @@ PARTIAL = ("memory", "residual", "owed")
 "memory" is a rank's residual, "residual" a node's, and "owed" that of a chunk's owner.
 """
 
-WITHOUT_LAYOUT = ("reducer.", "levels", "untrained", "state.")
+WITHOUT_LAYOUT = ("reducer.", "levels", "untrained", "state.", "cells.")
 """Prefixes of the names of arrays that are not laid out like the parameters."""
 
 REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
@@ -119,6 +120,11 @@ def check_shards(manifest: Manifest) -> None:
                 "shards",
             )
     _check_levels(manifest)
+    for name, fields, key in cells.places(manifest.meta.get("encoding")):
+        count = prod(fields.get("shape") or manifest.meta.get("inputs", {}).get("shape", ()))
+        elements = sum(span.elements for span in spans.get((0, name), ()))
+        if (elements, dtypes.get(name)) != (count, "int8" if key == "mask" else "float32"):
+            raise SchemaError(f"do not have a value for each cell in {name}", "shards")
     if manifest.kind == "state":
         index_offset = manifest.meta["state"]["index"]
         _check_state(index_offset, dtypes, spans.get((0, "state.shared"), []))
@@ -224,7 +230,8 @@ def _check_scales(field: str, fields: dict[str, Any]) -> None:
     if not fits or prod(dims) != len(fields.get("scales", ())):
         raise SchemaError("does not fit the scales and the shape", f"{field}.scale_shape")
     for key, nbytes in (("cell_means", 4 * prod(shape)), ("mask", prod(shape))):
-        if key in fields and _unpacked_size(fields[key], nbytes + 1) != nbytes:
+        is_inline = key in fields and not fields[key].startswith(cells.PREFIX)
+        if is_inline and _unpacked_size(fields[key], nbytes + 1) != nbytes:
             raise SchemaError("does not have a value for each cell", f"{field}.{key}")
 
 

@@ -25,6 +25,7 @@ class ModelInputs(NamedTuple):
         eos_token_ids: the tokens that end a text.
         config: the config.json of a model that came from transformers.
         target_shape: that of a field.
+        grid: the fields of nn.fields.Grid, if the files named their variables.
     """
 
     shape: tuple[int, ...] = ()
@@ -39,6 +40,7 @@ class ModelInputs(NamedTuple):
     eos_token_ids: tuple[int, ...] = ()
     config: dict[str, Any] | None = None
     target_shape: tuple[int, ...] = ()
+    grid: Mapping[str, Any] | None = None
 
     @classmethod
     def parse(cls, fields: Mapping[str, Any]) -> ModelInputs:
@@ -161,6 +163,7 @@ class StoredModel:
             self.inputs.classes,
             split,
             self.inputs.target_shape or self.inputs.targets,
+            self.inputs.grid,
         )
 
     def with_context(self, context: int) -> StoredModel:

@@ -11,6 +11,7 @@ checksums of all runs.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -27,7 +28,7 @@ from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import StoredRun, checksum, name_and_copy
 from hpcai.checkpoint.storage import Readable, Store
 from hpcai.checkpoint.streams import Destination, Destinations, blocks_of
-from hpcai.core import arena
+from hpcai.core import arena, cells
 from hpcai.core.arena import merge_slices
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
@@ -77,6 +78,9 @@ class CheckpointReader:
                 self.dtypes[span.array] = np.dtype(span.dtype)
                 self._spans.setdefault((span.layout, span.array), []).append((shard, span))
         self._runs: dict[str, dict[tuple[int, str], list[StoredRun]]] = {}
+        for array, fields, key in cells.places(self.meta.get("encoding")):
+            fields[key] = cells.CellArray(fields[key])
+            fields[key].source = functools.partial(self.read_full, array, 0)
         self.base: CheckpointReader | None = None
         """The base model of a LoRA run, once `adapters.base_of` has checked it.
 

@@ -21,7 +21,7 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
 
-FORMAT = 7
+FORMAT = 8
 """The format that this version writes."""
 
 OLDEST_FORMAT = 2

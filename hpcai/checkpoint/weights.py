@@ -20,7 +20,7 @@ from hpcai.checkpoint.retention import Retention
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
-from hpcai.core import arena
+from hpcai.core import arena, cells
 from hpcai.core.lazy_array import converted, lazy_array
 from hpcai.core.xp import Array, int4
 from hpcai.errors import CheckpointError
@@ -212,6 +212,7 @@ def write(weights: Weights, folder: Path) -> str:
     runs.append(ArrayRun("levels", 0, packed))
     if weights.untrained:
         runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(weights.untrained)))
+    runs += [ArrayRun(name, 0, array) for name, array in cells.arrays(weights.encoding).items()]
     parameters = [[key, list(shape)] for key, shape in shapes.items()]
     meta: dict[str, Any] = {
         "identity": weights.identity | {"parameters": parameters},

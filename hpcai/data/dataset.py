@@ -128,6 +128,8 @@ class Dataset(NamedTuple):
             inputs["targets"] = self.outputs
         if np.ndim(self.target_unit) > 1:
             inputs["target_shape"] = [*self.target_unit.shape]
+        if "grid" in (encoding := self.encoding or {}):
+            inputs["grid"] = encoding["grid"]
         return inputs
 
     @property

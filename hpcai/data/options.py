@@ -56,7 +56,8 @@ class DataOptions(NamedTuple):
         template: turns a conversation into text; None: a plain template.
         as_released: read conversations (see `conversations.load`) and the comments of tables as
             old checkpoints expect.
-        sample_dim, lead: as the options of training.
+        sample_dim, lead, target_scale: as the options of training.
+        inputs: the variables of named arrays that the model takes; () for all.
         convolves: whether fields on one grid will get the model fcn.
     """
 
@@ -84,3 +85,5 @@ class DataOptions(NamedTuple):
     sample_dim: str | None = None
     lead: int = 0
     convolves: bool = False
+    inputs: Sequence[str] = ()
+    target_scale: str | None = None

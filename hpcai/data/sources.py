@@ -235,6 +235,7 @@ SOURCES = {
             "task",
             "sample_dim",
             "lead",
+            "input_columns",
             "data_memory",
             "skip_broken",
         ),
@@ -437,9 +438,11 @@ def with_kind(spec: str, kind: str = "") -> str:
     """
     if re.match(r"\w+://", spec) and spec.partition(":")[0] not in kinds():
         return f"data-files:{spec}"
+    path = os.path.expanduser(spec)
+    if re.match(r"([^:]*/)?wrfout_", spec) and not kind_by_suffix(spec):
+        return f"data-files:{spec}"  # the names of WRF's files have colons, and no suffix
     if spec in SOURCES or ":" in spec:
         return ""
-    path = os.path.expanduser(spec)
     if ("/" in spec or not kind_by_suffix(spec)) and os.path.isdir(path):
         return f"{_kind_of_folder(path)}:{spec}"
     if is_pattern(spec) and not os.path.exists(path):

@@ -15,6 +15,7 @@ from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
+from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.spec import LABELS, DataSpec, choose_label, column_positions
 from hpcai.data.loading import encoders, fitting, held_out, listing
 from hpcai.data.loading.columns import FileColumn
@@ -22,11 +23,11 @@ from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.formats.format import ReadOptions
-from hpcai.data.loading.formats.named_arrays import JoinedBlock
 from hpcai.data.loading.index import SourceIndex, build, build_splits
 from hpcai.data.loading.loader import memory_limit
 from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
+from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
 from hpcai.data.table import apply, cells
 from hpcai.data.table.names import has_class_names
 from hpcai.data.validation import Validation
@@ -49,50 +50,51 @@ class FileRows(NamedTuple):
     is_subset: bool
     memory: int
 
-    def sample_axis(self) -> tuple[Any, ...]:
+    @property
+    def grid(self) -> dict[str, Any] | None:
         """See PartedData."""
-        index = self.samples
-        if not isinstance(index.shards[0].layout, JoinedBlock):
-            return ("sample",)
-        dim, _, attributes = index.shards[0].layout.sample_axis
-        times = np.concatenate([shard.layout.sample_axis[1] for shard in index.shards])
-        return dim, times[index.original_numbers(np.arange(index.samples))], attributes
+        return getattr(self.samples.shards[0].layout, "grid", None)
 
 
 def find_rows(
     place: str,
-    restored: Restored,
+    encoding: Mapping[str, Any],
     subset: str,
     keep: Sequence[str],
     ranks: WorkGroup,
     labeled: bool = True,
+    storage: Storage | None = None,
 ) -> FileRows:
     """Return "all" samples of a source, or those that training took for "test" or "train".
 
     Collective.
 
+    encoding: the model's, with the fields of Dataset.inputs.
     Raises: UsageError, DataError, on all ranks.
     """
     memory = memory_limit(None, ranks)
-    rule = listing.listing_like(None if subset == "all" else restored.encoding)
-    record = restored.encoding.get(held_out.FILES, {})
+    rule = listing.listing_like(None if subset == "all" else encoding)
+    record = encoding.get(held_out.FILES, {})
     unread = record.get("unread_npy", [])
     options = ReadOptions(
         memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
     )
-    if axes := copy.deepcopy(restored.encoding.get("axes")):
+    if axes := copy.deepcopy(encoding.get("axes")):
         if subset == "all":
             if not labeled and not axes["lead"]:
-                axes["ignored"] += DataSpec.parse(restored.encoding).target_variables
+                axes["ignored"] += DataSpec.parse(encoding).target_variables
             axes |= {"predicts": True, "targets": axes["targets"] if labeled else []}
         axes["ignored"] = [name for name in axes["ignored"] if not _is_kept(name, keep)]
+        if axes.get("inputs"):
+            axes["inputs"] += keep
         options = options._replace(axes=axes)
-    context = restored.inputs.context
-    if context:
-        token_dtype = encoders.token_dtype(restored.inputs.classes)
+    if context := encoding["context"]:
+        token_dtype = encoders.token_dtype(encoding["classes"])
         options = options._replace(context=context, token_dtype=token_dtype)
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
-    indexes = build_splits(listing.source_paths(place), options, Storage(), ranks, choose)
+    indexes = build_splits(
+        listing.source_paths(place), options, storage or Storage(), ranks, choose
+    )
     first_index = next(iter(indexes.values()))
     warnings = first_index.warnings
     if record.get("transformed"):
@@ -107,6 +109,16 @@ def find_rows(
     if unread and keep:
         index = _with_kept_files(index, keep, ranks)
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
+
+
+def inputs_of(dataset: Any, encoding: Mapping[str, Any]) -> Array:
+    """Return all samples of an xarray Dataset in the model's layout. Not collective."""
+    storage = XarrayStorage.of(dataset)
+    rows = find_rows(PLACE, encoding, "all", (), WorkGroup(), labeled=False, storage=storage)
+    source = FileSource(Feed(rows.samples, WorkGroup(), rows.memory, cache=False))
+    batch = source.values(np.arange(len(source)))
+    names = fitting.unnamed_inputs(DataSpec.parse(encoding), batch, None, "x")
+    return encoders.stacked(batch, names, channels_in(encoding))
 
 
 def _is_kept(name: str, keep: Sequence[str]) -> bool:
@@ -225,7 +237,8 @@ class FileParts:
         if self.spec.context:
             return encoders.token_windows(self.rows.samples.name, self.spec.classes, batch)
         if self._inputs:
-            x = self._by_position(encoders.stacked(batch, self._inputs))
+            channels = channels_in(self.spec.encoding)
+            x = self._by_position(encoders.stacked(batch, self._inputs, channels))
         else:
             x, batch_unseen = self._table.encode(batch)
             unseen.update(merged_unseen([unseen, batch_unseen]))

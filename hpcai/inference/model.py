@@ -21,7 +21,7 @@ from hpcai.checkpoint.pretrained import config
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm import threads
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import log
+from hpcai.core import cells, log
 from hpcai.core.xp import DTYPES, Array
 from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import CheckpointError, UsageError
@@ -155,6 +155,7 @@ def restore(
 
     described = source.described  # after the download, which may show that the head is not tied
     encoding = source.meta["inputs"] | (source.meta.get("encoding") or {})
+    cells.arrays(encoding)  # read now, since a run may remove the checkpoint while it is served
     if described.is_language and (for_engine or is_pretrained):
         described = _with_even_context(described, mesh.tp.size)
         encoding |= {"context": described.inputs.context, "shape": list(described.inputs.shape)}

@@ -25,6 +25,7 @@ from hpcai.data.in_memory.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.in_memory.sparse import CsrMatrix, SparseRows
 from hpcai.data.language import text
 from hpcai.data.language.stored_tokenizer import load_tokenizer
+from hpcai.data.loading import xarray_storage
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.parallel.predictor import MAX_ELEMENTS
@@ -35,6 +36,9 @@ PART_SIZE = 1 << 13
 
 A table is cut by its own reader.
 """
+
+MAX_PART_VALUES = 1 << 25
+"""Of very large fields a part has fewer samples than MIN_PART_SIZE."""
 
 MEASURED_WINDOWS = 64
 """The number of windows of token files from which the bytes per token are estimated."""
@@ -62,8 +66,8 @@ class PartedData(NamedTuple):
         kept: the columns of a table that go into the output, as Arrow arrays without rows.
         style: how a CSV file is written.
         would_read: whether a file at this resolved path would be read as samples.
-        sample_axis: returns the rows' dim and, if it has any, its values and attributes.
-        axes: those of the encoding, with the coordinates of these files.
+        sample_coordinates: returns by dim the "values" and "attributes" of the rows, if named.
+        grid: the coordinates of the cells by dim, if the files name their dims.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
@@ -73,8 +77,8 @@ class PartedData(NamedTuple):
     kept: Mapping[str, Any] = {}
     style: CsvStyle = CsvStyle()
     would_read: Callable[[Path], bool] | None = None
-    sample_axis: Callable[[], tuple[Any, ...]] = lambda: ("sample",)
-    axes: Mapping[str, Any] | None = None
+    sample_coordinates: Callable[[], dict[str, Any]] = dict
+    grid: Mapping[str, Any] | None = None
 
 
 class RowSelection(NamedTuple):
@@ -105,6 +109,9 @@ def open_on_all(
         spec = comm.on_root(lambda: _full_name(data, restored, selection))
         if sources.uses_loader(spec):
             return _open_files(spec, restored, selection, comm)
+    elif (dataset := xarray_storage.as_dataset(data, restored.encoding)) is not None:
+        storage = comm.on_root(lambda: xarray_storage.XarrayStorage.of(dataset))
+        return _open_files(f"data-files:{xarray_storage.PLACE}", restored, selection, comm, storage)
     return comm.on_all(lambda: open_data(data, restored, selection))
 
 
@@ -128,11 +135,15 @@ def _full_name(data: str, restored: Restored, selection: RowSelection) -> str:
 
 
 def _open_files(
-    spec: str, restored: Restored, selection: RowSelection, comm: Communicator | None = None
+    spec: str,
+    restored: Restored,
+    selection: RowSelection,
+    comm: Communicator | None = None,
+    storage: Any = None,
 ) -> PartedData:
     """Open a source of the loader. Collective."""
     # Imported here, since other data needs none of the loader's modules.
-    from hpcai.data.loading import held_out
+    from hpcai.data.loading import fields, held_out
     from hpcai.inference import file_rows
 
     form = sources.require(spec).form
@@ -145,7 +156,13 @@ def _open_files(
     if is_text:
         ranks.on_root(lambda: _require_same_tokenizer(place, restored))
     rows = file_rows.find_rows(
-        place, restored, selection.subset, selection.keep, ranks, selection.labeled
+        place,
+        restored.encoding,
+        selection.subset,
+        selection.keep,
+        ranks,
+        selection.labeled,
+        storage,
     )
 
     by_position = partial(_encode_unnamed, restored, selection)
@@ -173,8 +190,8 @@ def _open_files(
         bytes_per_token=bytes_per_token,
         kept=files.kept,
         would_read=partial(_is_listed, place, rows.samples.format.suffixes),
-        sample_axis=rows.sample_axis,
-        axes=rows.samples.format.options.axes,
+        sample_coordinates=partial(fields.sample_coordinates, rows.samples),
+        grid=rows.grid,
     )
 
 
@@ -196,7 +213,8 @@ def _encode_unnamed(restored: Restored, selection: RowSelection, x: Array) -> Ar
 
 def _part_size(restored: Restored) -> int:
     """Return the number of samples in a part; those of a language model are windows."""
-    size = min(PART_SIZE, max(MIN_PART_SIZE, MAX_ELEMENTS // max(1, restored.inputs.targets)))
+    targets = max(1, restored.inputs.targets)
+    size = min(PART_SIZE, max(MIN_PART_SIZE, MAX_ELEMENTS // targets), MAX_PART_VALUES // targets)
     return max(1, size // (restored.inputs.context or 1))
 
 
@@ -271,7 +289,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     """Open x or a pair (x, y), where x is an array or a DataFrame."""
     is_pair = isinstance(data, tuple) and len(data) == 2
     x, y = data if is_pair else (data, None)
-    x = with_all_inputs(x, restored.encoding)
+    x = with_named_inputs(x, restored.encoding)
     if restored.encoding.get("columns"):
         frame = as_frame(x)
         if is_frame(frame):
@@ -282,6 +300,16 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
         named["y"] = as_array("data", "y", y, impute=True)
     count, take = _open_arrays("data", named, restored, selection)
     return PartedData(_split_into_parts(count, take, restored))
+
+
+def with_named_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
+    """As `with_all_inputs`; an object of xarray is read as its file would be."""
+    dataset = xarray_storage.as_dataset(x, encoding)
+    if dataset is None:
+        return with_all_inputs(x, encoding)
+    from hpcai.inference import file_rows
+
+    return file_rows.inputs_of(dataset, encoding)
 
 
 def _one_or_all(files: Mapping[str, Sequence[Path]]) -> Any:

@@ -25,28 +25,38 @@ MIN_SIDE = 8
 
 
 class Grid(NamedTuple):
-    """The one or two adjacent dims that inputs and targets share, and where they begin in each."""
+    """The one or two adjacent dims that inputs and targets share, and where they begin in each.
 
-    sides: Shape
+    copies: for each channel of a forecast, the input channel that it starts as, or -1.
+    """
+
+    sides: Sequence[int]
     in_inputs: int
     in_targets: int
+    copies: Sequence[int] = ()
 
 
-def common_grid(inputs: Shape, targets: Shape) -> Grid | None:
-    """Return the largest grid of both shapes, or None. All other dims hold channels.
-
-    >>> common_grid((64, 32, 3), (2, 64, 32))
-    Grid(sides=(64, 32), in_inputs=0, in_targets=1)
-    """
-    grids = [
+def grids(inputs: Shape, targets: Shape) -> list[Grid]:
+    """Return all grids that both shapes have. All other dims hold channels."""
+    return [
         Grid(inputs[i : i + dims], i, j)
         for dims, i, j in itertools.product((2, 1), range(len(inputs)), range(len(targets)))
         if inputs[i : i + dims] == targets[j : j + dims] and min(inputs[i : i + dims]) >= MIN_SIDE
     ]
-    return max(grids, key=lambda grid: prod(grid.sides), default=None)
 
 
-def fcn(inputs: Shape, targets: Shape, loss: Loss, channels: Sequence[int]) -> Model:
+def common_grid(inputs: Shape, targets: Shape) -> Grid | None:
+    """Return the largest of `grids`, or None.
+
+    >>> common_grid((64, 32, 3), (2, 64, 32))
+    Grid(sides=(64, 32), in_inputs=0, in_targets=1, copies=())
+    """
+    return max(grids(inputs, targets), key=lambda grid: prod(grid.sides), default=None)
+
+
+def fcn(
+    inputs: Shape, targets: Shape, loss: Loss, channels: Sequence[int], grid: Grid | None = None
+) -> Model:
     """Return a fully convolutional net: convolutions with ReLU between them, plus the input.
 
     The first has 7x7 cells, the last 1x1, and all others 3x3.
@@ -55,8 +65,8 @@ def fcn(inputs: Shape, targets: Shape, loss: Loss, channels: Sequence[int]) -> M
 
     Raises: UsageError unless the shapes share a grid.
     """
-    grid = common_grid(inputs, targets)
-    if grid is None:
+    grid = grid or common_grid(inputs, targets)
+    if grid is None or not grid.sides:
         raise UsageError(
             f"model fcn: expected inputs and targets on one grid of at least {MIN_SIDE} cells a "
             f"side, got the shapes {inputs} and {targets}; use --model mlp"
@@ -70,10 +80,15 @@ def fcn(inputs: Shape, targets: Shape, loss: Loss, channels: Sequence[int]) -> M
         conv.parameters["weight"] = conv.parameters["weight"]._replace(initial=f"isotropic {side}")
         branch += [conv, layers.relu(f"relu{number}")]
     shortcut = []
-    if widths[0] != widths[-1]:
+    if widths[0] != widths[-1] or [*grid.copies] not in ([], [*range(widths[0])]):
         shortcut.append(layers.conv2d("shortcut", widths[0], widths[-1], kernel=1))
     for last in (branch[-2], *shortcut):  # so the model starts as a copy of its input, or as 0
         last.parameters["weight"] = last.parameters["weight"]._replace(scale=0.0)
+        if grid.copies:
+            last.parameters["bias"] = last.parameters["bias"]._replace(scale=0.0)
+    if shortcut and grid.copies:
+        weight: Any = np.equal.outer(range(widths[0]), grid.copies).astype(float)
+        shortcut[0].parameters["weight"] = layers.Parameter(weight.shape, weight, "constant")
 
     # Channels before the grid are moved behind it, and back in the end.
     parts = []

@@ -36,12 +36,14 @@ class Adapters(NamedTuple):
         targets: patterns for the names of layers, in full or after the last "/". Empty: all linear
             layers except a language model's head.
         tokens: the tokens whose rows of the embedding and the head are trained too.
+        convolutions: whether these count as linear layers, as in an fcn, which has no others.
     """
 
     rank: int
     alpha: float
     targets: tuple[str, ...] = ()
     tokens: tuple[int, ...] = ()
+    convolutions: bool = False
 
     @property
     def scale(self) -> float:
@@ -51,13 +53,12 @@ class Adapters(NamedTuple):
     def adapts(self, layer: Layer) -> bool:
         """Return whether this layer gets an adapter."""
         patterns = self.targets or ("*",)
-        return _is_linear(layer) and any(_matches(layer, pattern) for pattern in patterns)
+        return self.is_linear(layer) and any(_matches(layer, pattern) for pattern in patterns)
 
-
-def _is_linear(layer: Layer) -> bool:
-    return (
-        layer.matrix == "weight" and layer.kind != "conv2d" and layer.shares_parameters_with is None
-    )
+    def is_linear(self, layer: Layer) -> bool:
+        """Return whether a layer could get an adapter."""
+        has_matrix = layer.matrix == "weight" and layer.shares_parameters_with is None
+        return has_matrix and (self.convolutions or layer.kind != "conv2d")
 
 
 def _matches(layer: Layer, pattern: str) -> bool:
@@ -66,7 +67,7 @@ def _matches(layer: Layer, pattern: str) -> bool:
 
 def check(model: Model, adapters: Adapters) -> None:
     """Raise UsageError if a target matches no layer, or the rank exceeds that of every matrix."""
-    linear = [layer for layer in model.layers if _is_linear(layer)]
+    linear = [layer for layer in model.layers if adapters.is_linear(layer)]
     if not linear:
         raise UsageError(
             f"--lora-rank is for linear layers, and model {model.name} has none; leave it out"
@@ -115,6 +116,8 @@ def numbered_like(part: Model, full_model: Model) -> Model:
 
 def _adapt_layer(layer: Layer, frozen: Params, adapters: Adapters, split: Split) -> Layer:
     """Return the layer frozen, with an adapter or with trained token rows if it gets any."""
+    if adapters.adapts(layer) and layer.kind == "conv2d":
+        return _with_adapted_kernel(layer, frozen, adapters)
     if adapters.adapts(layer):
         return _with_adapter(layer, frozen, adapters, split)
     if adapters.tokens and token_rows.has_token_rows(layer):
@@ -226,6 +229,31 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         parameters=factors,
         forward=forward,
         backward=backward,
+        gradients=gradients,
+        matrix="",
+        kind="",
+    )
+
+
+def _with_adapted_kernel(layer: Layer, frozen: Params, adapters: Adapters) -> Layer:
+    """Return a convolution with the kernel W + scale * A B, which is small beside the images."""
+
+    def merged(params: Params) -> Params:
+        weight = _matmul(params[LEFT], params[RIGHT], adapters.scale)
+        return {**frozen, "weight": ops.fold_into(weight, frozen["weight"], "sum")}
+
+    def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        assert layer.gradients is not None
+        full = {key: buffer(array.shape, array) for key, array in frozen.items()}
+        layer.gradients(merged(params), full, cache, dy)
+        dw = ops.scale_into(full["weight"], full["weight"], adapters.scale)
+        ops.matmul_into(grads[LEFT], dw, params[RIGHT].T)
+        ops.matmul_into(grads[RIGHT], params[LEFT].T, dw)
+
+    return layer._replace(
+        parameters=_factors(layer, adapters.rank),
+        forward=lambda params, cache, x: layer.forward(merged(params), cache, x),
+        backward=lambda params, cache, dy: layer.backward(merged(params), cache, dy),
         gradients=gradients,
         matrix="",
         kind="",

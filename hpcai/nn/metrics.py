@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -40,12 +40,15 @@ MAX_NAME_LENGTH = 24
 class RegressionMoments(NamedTuple):
     """Moments of n samples for each of k outputs, arrays of (k,) f64.
 
+    Of a Field, `n` and `mean` have its shape, and the sums have its `pooled` shape.
+
     Attributes:
         n: the number of samples; an array if some lack some targets.
         mean: of the targets.
         spread: the sum of the targets' squared deviations from their mean.
         absolute: the sum of absolute errors.
         squared: the sum of squared errors.
+        persisted: the same for persistence, which repeats the inputs; 0 without.
     """
 
     n: Any
@@ -53,18 +56,40 @@ class RegressionMoments(NamedTuple):
     spread: Array
     absolute: Array
     squared: Array
+    persisted: Any = 0.0
 
     def merge(self, other: RegressionMoments) -> RegressionMoments:
         """Return the moments of both parts together."""
         n = self.n + other.n
         delta = other.mean - self.mean
+        between = pooled(delta**2 * (self.n * other.n / np.maximum(n, 1)), self.spread.shape)
         return RegressionMoments(
             n=n,
             mean=self.mean + delta * (other.n / np.maximum(n, 1)),
-            spread=self.spread + other.spread + delta**2 * (self.n * other.n / np.maximum(n, 1)),
+            spread=self.spread + other.spread + between,
             absolute=self.absolute + other.absolute,
             squared=self.squared + other.squared,
+            persisted=self.persisted + other.persisted,
         )
+
+
+class Field(NamedTuple):
+    """Targets whose errors are summed over cells.
+
+    Attributes:
+        pooled: `shape` with 1 for each axis that is summed over.
+        persistence: returns the targets that repeat a batch's inputs; None if they cannot.
+    """
+
+    shape: tuple[int, ...]
+    pooled: tuple[int, ...]
+    persistence: Callable[[Array], Array] | None
+
+
+def pooled(cells: Array, shape: tuple[int, ...]) -> Array:
+    """Return the sums along each axis that has the length 1 in `shape`."""
+    axes = tuple(axis for axis, length in enumerate(shape) if length == 1)
+    return np.asarray(cells.sum(axes, keepdims=True)) if axes else cells
 
 
 class MetricAccumulator:
@@ -74,16 +99,17 @@ class MetricAccumulator:
         model: the model that is evaluated.
         classes: their number in the data; 0 for regression.
         context: of a language model, for which only the loss is counted.
+        field: describes targets that are one.
 
     Attributes:
         weight: (1,) the total weight of the targets if targets have weights, else (0,).
         counts: the confusion matrix, (classes, predicted classes) int64. With more than
             MAX_CONFUSION_CLASSES classes (3, classes): the correct, predicted and true samples of
             each class. None without classification.
-        moments: None without regression.
     """
 
-    def __init__(self, model: Model, classes: int, context: int = 0):
+    def __init__(self, model: Model, classes: int, context: int = 0, field: Field | None = None):
+        self.field = field
         self.classes = classes
         self.loss = model.loss
         self.predicts = not context and (model.loss.counts or not is_external(model))
@@ -92,7 +118,20 @@ class MetricAccumulator:
             rows = classes if classes <= MAX_CONFUSION_CLASSES else 3
             self.counts = np.zeros((rows, classes), np.int64)
         self.weight = np.zeros(1 if model.loss.is_weighted else 0)
-        self.moments: RegressionMoments | None = None
+        self._moments: RegressionMoments | None = None
+        self._persisted: Any = 0.0
+
+    @property
+    def moments(self) -> RegressionMoments | None:
+        """The moments of all batches; None without regression."""
+        return self._moments and self._moments._replace(persisted=self._persisted)
+
+    def add_inputs(self, x: Array, target: Array | None) -> None:
+        """Count the errors of persistence in a batch."""
+        if self.field and self.field.persistence and target is not None:
+            errors = self.field.persistence(to_host(x))
+            errors -= to_host(target).reshape(errors.shape)
+            self._persisted += pooled(np.nansum(errors**2, 0), self.field.pooled)
 
     def add(self, y: Array, target: Array | None) -> None:
         """Count the predictions y, (b, outputs), of a batch with these targets, if it has any."""
@@ -106,10 +145,11 @@ class MetricAccumulator:
         if self.counts is not None and target.ndim == 1 and y.shape == (len(target), self.classes):
             self._count(np.asarray(y).argmax(1), target)
         elif not self.classes and len(y) == len(target) and y.size == target.size:
-            outputs = np.asarray(y, np.float64).reshape(len(y), -1)
-            targets = np.asarray(target, np.float64).reshape(len(y), -1)
-            part = _batch_moments(outputs, targets)
-            self.moments = part if self.moments is None else self.moments.merge(part)
+            shape = self.field.shape if self.field else (y[0].size,)
+            targets = np.asarray(target, np.float64).reshape(len(y), *shape)
+            outputs = np.asarray(y, np.float64).reshape(targets.shape)
+            part = _batch_moments(outputs, targets, self.field.pooled if self.field else shape)
+            self._moments = part if self._moments is None else self._moments.merge(part)
 
     def _count(self, predicted: Array, target: Array) -> None:
         """Add a batch's predicted and true class indices to `counts`.
@@ -130,8 +170,8 @@ class MetricAccumulator:
             )
 
 
-def _batch_moments(y: Array, target: Array) -> RegressionMoments:
-    """Return the moments of one batch, from predictions and targets of shape (samples, outputs)."""
+def _batch_moments(y: Array, target: Array, shape: tuple[int, ...]) -> RegressionMoments:
+    """Return the moments of one batch of predictions and targets, with sums of this shape."""
     is_present = ~np.isnan(target)
     n = len(y) if is_present.all() else is_present.sum(0)
     mean = np.nansum(target, 0) / np.maximum(n, 1)
@@ -139,9 +179,9 @@ def _batch_moments(y: Array, target: Array) -> RegressionMoments:
     return RegressionMoments(
         n=n,
         mean=mean,
-        spread=np.nansum((target - mean) ** 2, 0),
-        absolute=np.abs(errors).sum(0),
-        squared=(errors**2).sum(0),
+        spread=pooled(np.nansum((target - mean) ** 2, 0), shape),
+        absolute=pooled(np.abs(errors).sum(0), shape),
+        squared=pooled((errors**2).sum(0), shape),
     )
 
 
@@ -163,25 +203,33 @@ def regression_metrics(
     if not present:
         return {}, []
     total = functools.reduce(RegressionMoments.merge, present)
+    if np.ndim(unit) > 1 or np.ndim(total.n):
+        return pooled_metrics(total, unit), []
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
-        is_field = np.ndim(unit) > 1
-        unit = np.ravel(unit)
-        mae = unit * total.absolute / total.n
-        rmse = unit * np.sqrt(total.squared / total.n)
+        mae = np.ravel(unit) * total.absolute / total.n
+        rmse = np.ravel(unit) * np.sqrt(total.squared / total.n)
         r2_if_constant = np.where(total.squared == 0, 1.0, 0.0)
         r2 = np.where(total.spread > 0, 1 - total.squared / total.spread, r2_if_constant)
-
-    def record(mae: float, rmse: float, r2: float) -> dict[str, float | None]:
-        return {"test_mae": mae, "test_rmse": rmse, "test_r2": r2 if np.max(total.n) > 1 else None}
-
-    if is_field or np.ndim(total.n):
-        shares = np.broadcast_to(total.n, mae.shape) / max(1, np.mean(total.n) * len(mae))
-        explained = 1 - total.squared.sum() / total.spread.sum() if total.spread.any() else 0
-        pooled_rmse = np.hypot.reduce((rmse * np.sqrt(shares))[shares > 0])
-        pooled_mae = (mae * shares)[shares > 0].sum()
-        return record(float(pooled_mae), float(pooled_rmse), float(explained)), []
     per_output = np.stack([mae, rmse, r2], 1)
-    return record(*per_output.mean(0).tolist()), [record(*row) for row in per_output.tolist()]
+    means = _record(total, *per_output.mean(0).tolist())
+    return means, [_record(total, *row) for row in per_output.tolist()]
+
+
+def _record(total: RegressionMoments, mae: float, rmse: float, r2: float) -> dict[str, Any]:
+    return {"test_mae": mae, "test_rmse": rmse, "test_r2": r2 if np.max(total.n) > 1 else None}
+
+
+def pooled_metrics(total: RegressionMoments, unit: Any, part: Any = ...) -> dict[str, Any]:
+    """Return MAE, RMSE and R2 of all cells together, or of this part of the sums."""
+    shape = total.spread.shape
+    units = np.reshape(unit, total.mean.shape)[tuple(map(slice, shape))][part]
+    count = max(1, pooled(np.broadcast_to(total.n, total.mean.shape), shape)[part].sum())
+    spread = total.spread[part].sum()
+    with np.errstate(over="ignore", invalid="ignore"):
+        mae = (units * (total.absolute[part] / count)).sum()
+        rmse = np.hypot.reduce(units * np.sqrt(total.squared[part] / count), None)
+        r2 = 1 - total.squared[part].sum() / spread if spread else 0
+    return _record(total, float(mae), float(rmse), float(r2))
 
 
 def class_metrics(total: Array | None, names: list[str]) -> dict[str, Any]:
@@ -322,6 +370,20 @@ def format_regression(record: dict[str, Any], target: str) -> str:
     if r2 is not None:
         text += f", R2 {r2:.4f}" if math.isfinite(r2) else ", R2 not finite"
     return text
+
+
+def format_variables(variables: Sequence[Mapping[str, Any]]) -> list[tuple[str, str]]:
+    """Return the name and the errors of each variable of a field, beside the trivial rule's."""
+    rows = []
+    for variable in variables:
+        units = f" {shorten_name(variable['units'])}".rstrip()
+        rmse, rival = variable["test_rmse"], variable["baseline_rmse"]
+        rule = {"mean": "the mean"}.get(variable["baseline"], variable["baseline"])
+        text = f"RMSE {format_amount(rmse)}{units}, {rule} {format_amount(rival)}{units}"
+        if all(isinstance(error, float) for error in (rmse, rival)) and rmse > rival:
+            text += f": the model is worse than {rule}"
+        rows.append((shorten_name(variable["name"]), text))
+    return rows
 
 
 def format_amount(value: float | None) -> str:

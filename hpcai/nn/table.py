@@ -61,11 +61,11 @@ def _resnet(
 
 
 def _fcn(
-    inputs: Inputs, outputs: Inputs, loss: Loss, split: Split, seed: int, channels: Any
+    inputs: Inputs, outputs: Inputs, loss: Loss, split: Split, seed: int, channels: Any, grid: Any
 ) -> Model:
     from hpcai.nn import fields
 
-    return fields.fcn(inputs, outputs, loss, channels)
+    return fields.fcn(inputs, outputs, loss, channels, grid and fields.Grid(**grid))
 
 
 def _gpt(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
@@ -205,20 +205,27 @@ class ModelSpec(NamedTuple):
         return Transformer.from_settings(cast(Family, self.name), self.settings, tokens)
 
     def build(
-        self, inputs: Inputs, classes: int, split: Split = UNSPLIT, targets: int | Inputs = 1
+        self,
+        inputs: Inputs,
+        classes: int,
+        split: Split = UNSPLIT,
+        targets: int | Inputs = 1,
+        grid: Any = None,
     ) -> Model:
         """Return the model for samples of shape `inputs`.
 
         classes: their number; 0 for a regression of `targets` numbers, or of that shape.
+        grid: for an fcn, the fields of its Grid; by default the shapes decide.
 
         Raises: UsageError.
         """
         loss = models.default_loss(classes)
         shape = (classes or targets,) if isinstance(targets, int) else targets
-        outputs = shape if self.name == "fcn" else prod(shape)
-        model: Model = MODELS[self.name].make(
-            inputs, outputs, loss, split, self.seed, **self.settings
-        )
+        make = MODELS[self.name].make
+        if self.name == "fcn":
+            model: Model = make(inputs, shape, loss, split, self.seed, grid=grid, **self.settings)
+        else:
+            model = make(inputs, prod(shape), loss, split, self.seed, **self.settings)
         return model
 
 

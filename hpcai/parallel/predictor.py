@@ -161,6 +161,9 @@ class Predictor(NamedTuple):
         loss = 0.0
         correct = 0.0
         while group := list(itertools.islice(remaining, group_size)):
+            for batch in group:
+                metrics.add_inputs(*batch)
+            del batch
             group_loss, group_correct = self.forward(group, count)
             loss += float(group_loss)
             correct += float(group_correct)

@@ -63,7 +63,11 @@ def groups(model: Model) -> list[slice]:
             starts.append(i)
         i += 1
     if len(starts) > 1 and not any(layer.parameters for layer in layers[: starts[1]]):
-        del starts[1]  # a first group without parameters joins the second
+        end = _residual_end(layers, starts[1])
+        if len(starts) == 2 and end and layers[end + 1 :]:
+            starts.append(end + 1)  # else an fcn's checkpoint could not go on in a pipeline
+        else:
+            del starts[1]  # a first group without parameters joins the second
     return [slice(a, b) for a, b in itertools.pairwise([*starts, len(layers)])]
 
 

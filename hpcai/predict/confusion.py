@@ -21,12 +21,14 @@ _REGRESSION_LABELS = {"test_mae": "MAE", "test_rmse": "RMSE", "test_r2": "R2"}
 def format_summary(summary: dict[str, Any]) -> str:
     """Return the metrics, the table of classes and the confusion matrix as text, or ""."""
     lines = []
+    variables = summary.get("variables", ())
     for key, label in _METRIC_LABELS.items():
         if key in summary:
             lines.append(f"  {label:<14} {summary[key]:.4f}")
     for key, label in _REGRESSION_LABELS.items():
-        if key in summary:
+        if key in summary and len(variables) < 2:  # several have different units
             lines.append(f"  {label:<14} {metrics.format_amount(summary[key])}")
+    lines += [f"  {name:<14} {text}" for name, text in metrics.format_variables(variables)]
     for number, errors in enumerate(summary.get("outputs", ())[: metrics.MAX_SHOWN], 1):
         lines.append("  " + metrics.format_regression(errors, f"target {number}"))
     names = [entry["name"] for entry in summary.get("classes", [])]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -36,8 +36,11 @@ def _join(
     """Write the file from memory maps of the columns, which need not fit into memory."""
     import xarray
 
-    sample_dim, *times = data.sample_axis()
-    dataset = xarray.Dataset(coords={sample_dim: (sample_dim, *times)} if times else {})
+    along = data.sample_coordinates()
+    *members, sample_dim = along or ["sample"]
+    dataset = xarray.Dataset(
+        coords={dim: (sample_dim, own["values"], own["attributes"]) for dim, own in along.items()}
+    )
     targets = iter({}.items() if spec.classes else spec.target_variables.items())
     with tempfile.TemporaryDirectory(dir=Path(file.name).parent) as folder:
         for number, (column, stream) in enumerate(zip(columns, streams, strict=True)):
@@ -59,12 +62,28 @@ def _join(
                 values,
                 variable.get("attributes"),
             )
-        axes = data.axes or spec.encoding.get("axes", {})
-        for dim, coordinate in axes.get("coordinates", {}).items():
+        for dim, coordinate in grid_of(spec, data).items():
             fits = dim != sample_dim and dataset.sizes.get(dim) == len(coordinate["values"])
             if fits and "is_derived" not in coordinate:
                 dataset.coords[dim] = dim, coordinate["values"], coordinate["attributes"]
+        if members:
+            dataset = _by_member(dataset, [*along])
         path = Path(folder, "whole.nc")
         dataset.to_netcdf(path, engine="netcdf4")
         with path.open("rb") as whole:
             shutil.copyfileobj(whole, file)
+
+
+def grid_of(spec: DataSpec, data: PartedData) -> Mapping[str, Any]:
+    """Return the coordinates of the predicted cells: those of the files, or else of training."""
+    return spec.encoding.get("axes", {}).get("coordinates", {}) if data.grid is None else data.grid
+
+
+def _by_member(dataset: Any, dims: list[str]) -> Any:
+    """Return predictions with each of these dims as an axis, unless two have the same place."""
+    rows = dataset.drop_indexes(dims[-1]).rename_dims({dims[-1]: "_rows"}).set_index(_rows=dims)
+    if not rows.indexes["_rows"].is_unique:
+        return dataset
+    unstacked = rows.unstack("_rows").transpose(*dims, ...)
+    unstacked[dims[-1]].attrs = dataset[dims[-1]].attrs
+    return unstacked

@@ -212,6 +212,10 @@ class FolderStore:
             part = self.read(number)
             if parts:
                 part = part._replace(tally=pool_counts(part.tally, parts[0].tally))
+            if parts and parts[0].tally.moments and part.tally.moments:  # a field's are large
+                moments = parts[0].tally.moments.merge(part.tally.moments)
+                parts[0] = parts[0]._replace(tally=parts[0].tally._replace(moments=moments))
+                part = part._replace(tally=part.tally._replace(moments=None))
             parts.append(part)
         num_streams = len(parts[0].pieces) if parts else len(columns)
         streams = [

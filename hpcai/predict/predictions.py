@@ -150,7 +150,8 @@ def _plot_field(work: PredictionJob, path: Path) -> None:
         x, target = next(work.data.parts())().take(np.arange(1))
         if target is None:
             raise UsageError("--plot compares a prediction with its label, but the data have none")
-        field_plot.plot(restored.predictor, DataSpec.parse(restored.encoding), x, target, path)
+        spec = DataSpec.parse(restored.encoding)
+        field_plot.plot(restored.predictor, spec, x, target, path, netcdf.grid_of(spec, work.data))
 
 
 def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
@@ -159,6 +160,8 @@ def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
     # The split of the model changes the rounding; the number of replicas does not.
     identity = [work.restored.digest, work.data.identity, work.top, mesh.sizes[1:]]
     identity += [column.array.shape for column in work.empty_columns if column.array.ndim > 1]
+    if work.field:  # earlier versions stored other sums
+        identity.append(work.field.pooled)
     path = Path(os.path.expanduser(output))
     file_format = None
     if path.suffix == ".nc":
@@ -200,7 +203,7 @@ def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
     if inputs.targets > 1:
         data = data._replace(target_unit=(1.0,) * inputs.targets)
     if inputs.target_shape:
-        data = data._replace(target_unit=np.ones(inputs.target_shape))
+        data = data._replace(target_unit=np.broadcast_to(1.0, inputs.target_shape))
     built = called_with("model", model, data, "data set")
     if is_module(built):
         from hpcai.torch import modules  # the user has imported PyTorch already

@@ -5,17 +5,22 @@ Each part has its own tally, so that parts of an earlier run count too.
 
 from __future__ import annotations
 
+import base64
+import functools
+import io
 from collections.abc import Sequence
 from math import log
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from hpcai.core.xp import Array
 from hpcai.data.encoding.preprocessing import label_unit
 from hpcai.data.encoding.spec import DataSpec
+from hpcai.inference import field_scores
 from hpcai.inference.model import Restored
 from hpcai.inference.scores import class_names
-from hpcai.nn.metrics import RegressionMoments, class_metrics, regression_metrics
+from hpcai.nn.metrics import MAX_LISTED, RegressionMoments, class_metrics, regression_metrics
 from hpcai.parallel.predictor import Tally
 from hpcai.predict.formats import OutputColumn
 
@@ -28,7 +33,7 @@ def tally_to_json(tally: Tally) -> dict[str, Any]:
         fields["counts"] = tally.counts.tolist()
     fields["quantities"] = None
     if moments is not None:
-        fields["quantities"] = [np.asarray(part).tolist() for part in moments]
+        fields["quantities"] = [_to_json(np.asarray(part)) for part in moments]
     return fields
 
 
@@ -39,10 +44,24 @@ def tally_from_json(fields: dict[str, Any]) -> Tally:
         counts = np.array(fields["counts"], np.int64)
     moments = None
     if fields["quantities"] is not None:
-        moments = RegressionMoments(*map(np.array, fields["quantities"]))
+        moments = RegressionMoments(*map(_from_json, fields["quantities"]))
     return Tally(
         fields["targets"], fields["loss"], fields["correct"], fields["weight"], counts, moments
     )
+
+
+def _to_json(array: Array) -> Any:
+    """Return an array as lists, or the many cells of a field as a .npy file in base64."""
+    if array.size <= MAX_LISTED:
+        return array.tolist()
+    np.save(file := io.BytesIO(), array)
+    return base64.b64encode(file.getbuffer()).decode()
+
+
+def _from_json(stored: Any) -> Array:
+    if isinstance(stored, str):
+        return np.asarray(np.load(io.BytesIO(base64.b64decode(stored))))
+    return np.array(stored)
 
 
 def pool_counts(tally: Tally, first: Tally) -> Tally:
@@ -70,8 +89,12 @@ def summarize(
     loss = sum(tally.loss for tally in tallies) / weight if weight else 0.0
     summary: dict[str, Any] = {"test_loss": loss}
     if names is None:
-        units = label_unit(DataSpec.parse(encoding).output_label)
-        errors, outputs = regression_metrics([tally.moments for tally in tallies], units)
+        spec = DataSpec.parse(encoding)
+        moments = [tally.moments for tally in tallies if tally.moments]
+        total = functools.reduce(RegressionMoments.merge, moments) if moments else None
+        errors, outputs = regression_metrics([total], label_unit(spec.output_label))
+        if variables := field_scores.by_variable(total, spec):
+            summary["variables"] = variables
         summary |= errors
         if len(outputs) > 1:
             summary["outputs"] = outputs

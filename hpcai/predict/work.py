@@ -9,10 +9,13 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk
-from hpcai.data.encoding.preprocessing import class_values, decode_labels, label_scale, num_outputs
+from hpcai.data.encoding.channels import by_variable
+from hpcai.data.encoding.preprocessing import class_values, decode_labels, num_outputs, shaped_scale
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.in_memory.arrays import flat_labels
 from hpcai.data.table.names import unique_names
 from hpcai.errors import HpcaiError, NonFiniteError
+from hpcai.inference import field_scores
 from hpcai.inference.model import Restored
 from hpcai.inference.rows import PartedData
 from hpcai.nn.metrics import MetricAccumulator
@@ -40,9 +43,10 @@ class PredictionJob:
         self.classes = restored.inputs.classes
         self.context = restored.inputs.context
         self.label = restored.encoding.get("label") or {}
+        self.field = field_scores.field_of(DataSpec.parse(restored.encoding))
         self._is_narrow = False
         if self.label and not self.classes:
-            scale = label_scale(self.label)
+            scale = shaped_scale(self.label)
             self._is_narrow = bool((np.abs(scale.mean) > _NARROW * scale.deviation).any())
         self._empty_outputs = np.zeros((0, self.comm.on_root(self._outputs)), restored.dtype)
 
@@ -118,7 +122,7 @@ class PredictionJob:
                 # The scores themselves, rows times classes, may not fit into memory.
                 batch_columns.append(self._columns(y))
 
-        metrics = MetricAccumulator(self.restored.model, self.classes, self.context)
+        metrics = MetricAccumulator(self.restored.model, self.classes, self.context, self.field)
         tally = self.restored.predictor.evaluate(self._batches(part), metrics, keep_columns)
         is_writer = mesh.pp.rank == mesh.pp.size - 1 and mesh.tp.rank == 0
         if not is_writer:
@@ -153,8 +157,9 @@ class PredictionJob:
         values = flat_labels(decode_labels(y.astype(np.float64), 0, self.label))
         named = {"prediction": values}
         if "values" in self.label:
-            names = enumerate(self.label["values"])
-            named = {f"prediction_{name}": values[..., i] for i, name in names}
+            named = {
+                f"prediction_{name}": part for name, part in by_variable(values, self.label).items()
+            }
         return [OutputColumn(name, part, is_narrow=self._is_narrow) for name, part in named.items()]
 
     def _class_columns(self, logits: Array) -> list[OutputColumn]:

@@ -15,6 +15,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array
+from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.preprocessing import label_shape
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.language import chat, stored_tokenizer
@@ -186,7 +187,9 @@ def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
     """
     classes = restored.inputs.classes
     if not classes:
-        shape = label_shape(DataSpec.parse(restored.encoding).output_label)
+        label = DataSpec.parse(restored.encoding).output_label
+        channels = channels_in(label)
+        shape = channels.shape if channels else label_shape(label)
         return [tensor_metadata("quantity", "FP64", -1, *shape)]
     return [
         tensor_metadata("label", "BYTES", -1),

@@ -23,7 +23,6 @@ from hpcai.core.options import flag
 from hpcai.core.xp import Array, to_library
 from hpcai.data.dataset import Dataset, unseen_warnings
 from hpcai.data.encoding.array_scales import Scaler
-from hpcai.data.encoding.number_columns import with_all_inputs
 from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.in_memory.arrays import as_frame, as_samples, is_frame, require_scale
 from hpcai.data.in_memory.rank_rows import require_no_shards
@@ -253,7 +252,9 @@ class Trained:
             )
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
         encoding = self.data.encoding or {}
-        samples = as_frame(with_all_inputs(samples, encoding))
+        from hpcai.inference.rows import with_named_inputs  # here, since fit does not need it
+
+        samples = as_frame(with_named_inputs(samples, self.data.inputs | encoding))
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 
@@ -333,9 +334,9 @@ def fit(
             "price"); arrays (x, y) or (x, y, x_test, y_test), of which only rank 0's are read:
             other ranks have the same rows, in any order and split, or None; a pair of objects with
             __len__ and take(index) (see data.Samples); the result of data.from_arrays or
-            from_samples; a pair of results of data.loader, for training and testing; a function
-            that returns one of these, called on rank 0, and for such objects on all ranks; or the
-            function's name.
+            from_samples; a pair of results of data.loader, for training and testing; an xarray
+            Dataset, which is read as its file would be; a function that returns any of these but a
+            Dataset, called on rank 0, and for such objects on all ranks; or the function's name.
         comm: the ranks that train, as a communicator of hpcai or as for `hpcai.init`. Default:
             those of `hpcai.init()`, or of the program's only `hpcai.init(comm)`.
         optimizer: a name such as "adam", an optim.Optimizer, a function of the model that returns

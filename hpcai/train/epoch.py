@@ -20,6 +20,7 @@ from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import RankMismatch
+from hpcai.inference import field_scores
 from hpcai.nn.metrics import (
     MAX_LISTED,
     MetricAccumulator,
@@ -47,6 +48,9 @@ MAX_MERGED_IN_ORDER = 256
 
 More ranks merge them in a tree.
 """
+
+MAX_GATHERED_MEANS = 1 << 24
+"""The errors of large fields are merged in a tree too, since they have a mean for each cell."""
 
 MAX_RETURNED_RANKS = 1024
 """With more ranks, only summary.json lists each rank's waiting time.
@@ -240,9 +244,10 @@ def _plot_field(training: Training) -> None:
     spec = DataSpec.of(training.dataset)
     replica = training.replica
     if field_plot.is_field(spec):
-        x, target = training.dataset.source(train=False).gather(np.arange(1), replica.params.dtype)
+        source = training.dataset.source(train=False)
+        x, target = source.gather(np.arange(1), replica.params.dtype)
         path = None if replica.mesh.dp.rank else training.settings.folder / field_plot.FILE
-        field_plot.plot(replica.predictor, spec, x, target, path)
+        field_plot.plot(replica.predictor, spec, x, target, path, getattr(source, "grid", {}))
 
 
 def _detailed_metrics(training: Training) -> dict[str, Any]:
@@ -259,7 +264,7 @@ def _detailed_metrics(training: Training) -> dict[str, Any]:
     metrics = class_metrics(counts, training.dataset.class_names)
     if len(evaluation.outputs) > 1:
         metrics = metrics | {"outputs": evaluation.outputs[:MAX_LISTED]}
-    return metrics
+    return metrics | ({"variables": evaluation.variables} if evaluation.variables else {})
 
 
 def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
@@ -268,7 +273,9 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     Collective.
     """
     mesh = replica.mesh
-    metrics = MetricAccumulator(replica.full_model, dataset.classes, dataset.context)
+    spec = DataSpec.of(dataset)
+    field = field_scores.field_of(spec)
+    metrics = MetricAccumulator(replica.full_model, dataset.classes, dataset.context, field)
     tally = replica.predictor.evaluate(_test_batches(replica, dataset), metrics)
     sums = np.array([tally.loss, tally.correct, *metrics.weight])
     if mesh.tp.rank:  # tensor-parallel ranks have the same sums, which must count once
@@ -283,8 +290,9 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
         targets = weight
     errors: dict[str, float | None] = {}
     outputs: list[dict[str, float | None]] = []
+    moments = None
     if not dataset.classes and metrics.predicts:
-        moments = _allreduce_moments(mesh.world, tally.moments)
+        moments = _allreduce_moments(mesh.world, tally.moments, dataset.outputs)
         errors, outputs = regression_metrics([moments], dataset.target_unit)
     has_accuracy = dataset.classes and replica.full_model.loss.counts
     return Evaluation(
@@ -293,14 +301,15 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
         regression=errors,
         outputs=outputs,
         counts=tally.counts,
+        variables=field_scores.by_variable(moments, spec),
     )
 
 
 def _allreduce_moments(
-    comm: Communicator, local: RegressionMoments | None
+    comm: Communicator, local: RegressionMoments | None, outputs: int = 1
 ) -> RegressionMoments | None:
     """Return the moments of all ranks' samples. Collective."""
-    if comm.size > MAX_MERGED_IN_ORDER:
+    if comm.size > MAX_MERGED_IN_ORDER or comm.size * outputs > MAX_GATHERED_MEANS:
         return comm.allreduce_object(local, _merge)
     by_rank = comm.gather_object(local)
     return comm.broadcast_object(None if by_rank is None else functools.reduce(_merge, by_rank))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -131,6 +131,7 @@ class Evaluation(NamedTuple):
     regression: the errors of all outputs together, in the target's unit (see nn/metrics.py).
     outputs: the same errors for each output.
     counts: the counts behind the per-class metrics, for this rank's samples only.
+    variables: the errors of each variable of a field, and those of a trivial rule.
     """
 
     loss: float
@@ -138,3 +139,4 @@ class Evaluation(NamedTuple):
     regression: dict[str, float | None]
     outputs: list[dict[str, float | None]]
     counts: Array | None
+    variables: Sequence[dict[str, Any]] = ()

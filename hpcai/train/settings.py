@@ -23,6 +23,7 @@ from hpcai.run.sinks import Monitoring
 from hpcai.strategies import named as strategies
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.options import defaults
+from hpcai.train.options.defaults import suits_fcn
 from hpcai.train.options.options import SMALL_TABLE, Options
 
 if TYPE_CHECKING:
@@ -153,7 +154,8 @@ class TrainingSettings(Options):
         from hpcai.nn.lora import Adapters
 
         assert self.lora_rank is not None
-        return Adapters(self.lora_rank, self.lora_alpha or 2.0 * self.lora_rank, self.lora_targets)
+        alpha = self.lora_alpha or 2.0 * self.lora_rank
+        return Adapters(self.lora_rank, alpha, self.lora_targets, convolutions=self.model == "fcn")
 
     @property
     def monitoring(self) -> Monitoring:
@@ -191,5 +193,8 @@ class TrainingSettings(Options):
             validation_if_small=validation_if_small,
             sample_dim=self.sample_dim,
             lead=self.lead or 0,
-            convolves=self.model == "fcn" or "model" in (self.auto_options or ()),
+            convolves=self.model == "fcn"
+            or ("model" in (self.auto_options or ()) and suits_fcn(self)),
+            inputs=self.input_columns,
+            target_scale=self.target_scale,
         )

@@ -1,7 +1,10 @@
-"""Small data sets of fields, which xarray writes."""
+"""Small data sets of fields, which xarray writes, and runs on them in the working folder."""
 
 import numpy as np
 import pytest
+
+import hpcai
+from hpcai.comm import threads
 
 xr = pytest.importorskip("xarray")
 
@@ -35,3 +38,17 @@ def write(folder, parts):
     for number, part in enumerate(parts):
         part.to_netcdf(folder / f"{number}.nc")
     return str(folder)
+
+
+def fit(data, model=None, ranks=1, **options):
+    options = {"epochs": 2, "run_dir": "run"} | options
+    return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **options))[0]
+
+
+def predict(data, run="run", **options):
+    return hpcai.predictions(run, data, threads.alone(), **options)
+
+
+def predicted_file(data, run="run", **options):
+    predict(data, run, output="out.nc", **options)
+    return xr.load_dataset("out.nc")

@@ -12,7 +12,7 @@ from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.errors import DataError, UsageError
 from tests.support import command, device
-from tests.support.fields import DIMS, weather, write, xr
+from tests.support.fields import DIMS, fit, predict, predicted_file, weather, write, xr
 
 h5py = pytest.importorskip("h5py")
 pytestmark = pytest.mark.slow
@@ -21,20 +21,6 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def fit(data, model=None, ranks=1, **options):
-    options = {"epochs": 2, "run_dir": "run"} | options
-    return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **options))[0]
-
-
-def predict(data, run="run", **options):
-    return hpcai.predictions(run, data, threads.alone(), **options)
-
-
-def predicted_file(data, run="run", **options):
-    predict(data, run, output="out.nc", **options)
-    return xr.load_dataset("out.nc")
 
 
 def by_variable(data):
@@ -67,7 +53,7 @@ def test_any_layout_of_the_same_data_gives_the_same_losses_and_predictions(tmp_p
     weather().to_netcdf("a.nc")
     plain = fit("a.nc", **options)
     assert plain.options.model == "fcn"
-    assert "warning" not in capsys.readouterr().err
+    assert capsys.readouterr().err.count("warning") == bool(lead)  # nothing forecasts white noise
     expected = predicted_file("a.nc")
     for name, layout in LAYOUTS.items():
         folder = write(tmp_path / name, layout(weather()))

@@ -5,7 +5,7 @@ An encoding, or its label, stores the result as "scales" and "scale_shape"; see 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import cached_property
 from math import ceil, prod
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
+from hpcai.data.encoding.cell_sums import CellSums
 from hpcai.data.encoding.preprocessing import (
     MAX_ENCODED_COLUMNS,
     UNSCALED,
@@ -21,9 +22,9 @@ from hpcai.data.encoding.preprocessing import (
     column_groups,
     encoded,
     fit_scale,
-    label_scale,
-    packed,
     require_finite,
+    scale_of,
+    shaped_scale,
 )
 
 LARGE = 10
@@ -51,11 +52,9 @@ UNIT_FACTOR = 30
 INSPECTED_ROWS = 1024
 """The most samples that decide whether to standardize, or on which a field's scales are fitted."""
 
-CHANCE_FACTOR = 4
-"""Means that vary by less than this many times their squared standard error count as equal."""
-
 INSPECTED_CELLS = 1 << 21
 MIN_INSPECTED_FIELDS = 16
+"""Fields are inspected up to INSPECTED_CELLS, but at least so many, or two of the largest."""
 
 STANDARDIZED = "x: each feature is standardized by the training rows, in predictions too"
 
@@ -64,7 +63,9 @@ def stride(samples: int, shape: tuple[int, ...]) -> int:
     """Return the distance between the samples that are inspected."""
     count = INSPECTED_ROWS
     if grid_axes(shape):
-        count = min(count, max(MIN_INSPECTED_FIELDS, INSPECTED_CELLS // prod(shape)))
+        affordable = INSPECTED_CELLS / prod(shape)
+        at_least = min(MIN_INSPECTED_FIELDS, MIN_INSPECTED_FIELDS * affordable)
+        count = min(count, int(max(affordable, at_least, 2)))
     return ceil(samples / count)
 
 
@@ -95,7 +96,7 @@ def _spread(x: Array, axes: tuple[int, ...]) -> tuple[Array, Array]:
         return deviation, distance.mean(axes) > deviation / 2
 
 
-def _shared_axes(x: Array) -> tuple[int, ...]:
+def shared_axes(x: Array) -> tuple[int, ...]:
     """Return the `grid_axes` of samples, except a first or last one along which the unit changes.
 
     A field may also fade at its boundary, or toward cells that few samples reach.
@@ -113,7 +114,7 @@ def _shared_axes(x: Array) -> tuple[int, ...]:
 def far_features(x: Array) -> Array:
     """Return for each feature or channel of samples whether it is far from 1 in size or spread."""
     x = x[:: stride(len(x), x.shape[1:])].astype(np.float64)
-    axes = (0, *_shared_axes(x))
+    axes = (0, *shared_axes(x))
     with np.errstate(all="ignore"):
         size = np.abs(x).mean(axes)
         extent = np.ptp(x, axes)
@@ -124,29 +125,22 @@ def far_features(x: Array) -> Array:
     return (size > LARGE) | ((extent > 0) & ((extent < 2 * SMALL) | (is_narrow & varies_often)))
 
 
-def fit_scales(x: Array, by_cell: bool = True) -> dict[str, Any]:
+def fit_scales(
+    x: Array, by_cell: bool = True, axes: tuple[int, ...] | None = None
+) -> dict[str, Any]:
     """Return the fields of an encoding that standardize samples, (n, ...). NaN is left out.
 
-    The cells of a channel share their deviation, since some hardly vary, as at a boundary. They
-    share their mean too, unless their means differ by more than chance.
+    by_cell: whether the cells of a field may get means of their own.
+    axes: those along which a scale is shared, if the file's names tell; else `shared_axes`.
     """
-    shape = x.shape[1:]
-    inspected = x[:: stride(len(x), shape)]
-    axes = _shared_axes(inspected)
-    scale = _fit_along(inspected, axes) if axes else _fit_along(x)
-    fields = {}
-    if axes and by_cell:
-        means = _fit_along(x).restore(0)
-        anomalies = _fit_along(inspected - means, axes)
-        if (scale.unit > anomalies.unit * np.sqrt(1 + CHANCE_FACTOR / len(inspected))).any():
-            unit = np.where(anomalies.unit > scale.unit / 1e6, anomalies.unit, scale.unit)
-            scale = scale._replace(deviation=np.ldexp(unit, -scale.exponent))
-            offsets = scale.apply(np.where(np.isnan(x).all(0), np.nan, means))
-            fields["cell_means"] = packed(offsets.astype("<f4"))
-    flat = scale.flat(scale.mean.shape)
-    return fields | {
-        "scales": [flat.described(i) for i in range(scale.mean.size)],
-        "scale_shape": [*scale.mean.shape],
+    inspected = x[:: stride(len(x), x.shape[1:])]
+    axes = shared_axes(inspected) if axes is None else axes
+    if axes:
+        return CellSums(_fit_along(inspected, axes), x.shape[1:]).add(x).scales(by_cell)
+    scale = _fit_along(x).flat(x.shape[1:])
+    return {
+        "scales": [scale.described(i) for i in range(scale.mean.size)],
+        "scale_shape": [*x.shape[1:]],
     }
 
 
@@ -159,18 +153,23 @@ def _fit_along(x: Array, axes: tuple[int, ...] = ()) -> Scale:
 
 
 def input_scales(
-    x: Array, impute: str | None, is_complete: bool = True, is_forced: bool = False
+    x: Array,
+    impute: str | None,
+    is_complete: bool = True,
+    is_forced: bool = False,
+    axes: tuple[int, ...] | None = None,
 ) -> dict[str, Any]:
     """Return the fields of an encoding that standardize inputs; none if they need no scales.
 
     is_complete: whether x are all training samples.
     is_forced: whether numbers near 1 get scales too. A convolution cannot learn the cells' means,
         so its inputs and targets must both lose them.
+    axes: as for `fit_scales`.
     """
     if not (impute or is_forced or far_features(x).any()):
         return {}
-    fields = fit_scales(x)
-    if not is_complete or grid_axes(x.shape[1:]):
+    fields = fit_scales(x, axes=axes)
+    if not is_complete or axes or grid_axes(x.shape[1:]):
         fields["scales"] = without_zero_deviation(fields["scales"])
     return fields | ({"impute": impute} if impute else {})
 
@@ -183,29 +182,40 @@ def without_zero_deviation(scales: list[Any], default: float = 1.0) -> list[dict
 
 
 def array_label(
-    y: Array, impute: str | None = None, is_forced: bool = False, raw_inputs: Iterable[Array] = ()
+    y: Array,
+    impute: str | None = None,
+    target_scale: str | None = None,
+    by_cell: bool = True,
+    axes: tuple[int, ...] | None = None,
 ) -> dict[str, Any]:
     """Return the encoding of regression targets, (n, ...), that are predicted in their shape.
 
-    is_forced: as for `input_scales`.
-    raw_inputs: fields of the same shape that the model gets unscaled.
+    target_scale: "standard" or "none"; by default targets near 1 stay as they are.
+    by_cell, axes: as for `fit_scales`.
     """
     label = unscaled_label(y.shape[1:])
-    fields = fit_scales(y, by_cell=not any(_brings_means(x, y) for x in raw_inputs))
-    scale = array_scale(label | fields)
-    units = scale.unit[scale.unit > 0]
-    sizes = np.concatenate([units, np.abs(scale.restore(0)).ravel()])
-    are_near_one = sizes.max() < TARGET_FACTOR and units.min(initial=1) > 1 / TARGET_FACTOR
     if impute:
-        label["masked"] = int(np.isnan(y).all(0).sum())
-        label["mask"] = packed(np.asarray(np.isnan(y).all(0)))
-    elif (are_near_one and not is_forced) or ((y == 0) | (y == 1)).all():
+        label |= CellSums(array_scale(label), y.shape[1:]).add(y).mask()
+    if target_scale == "none" or (not impute and ((y == 0) | (y == 1)).all()):
         return label
-    fields["scales"] = without_zero_deviation(fields["scales"], float(units.min(initial=1)))
-    return label | fields
+    fields = fit_scales(y, by_cell, axes)
+    if not (impute or target_scale):
+        scale = array_scale(label | fields)
+        units = scale.unit[scale.unit > 0]
+        largest = max(units.max(initial=0), np.abs(scale.restore(0)).max())
+        if largest < TARGET_FACTOR and units.min(initial=1) > 1 / TARGET_FACTOR:
+            return label
+    return label | with_learnable_scales(fields)
 
 
-def _brings_means(x: Array, y: Array) -> bool:
+def with_learnable_scales(fields: dict[str, Any]) -> dict[str, Any]:
+    """Give constant targets the smallest deviation of the others, in place of 0."""
+    units = scale_of(fields["scales"]).unit
+    smallest = float(units[units > 0].min(initial=1))
+    return fields | {"scales": without_zero_deviation(fields["scales"], smallest)}
+
+
+def brings_means(x: Array, y: Array) -> bool:
     """Return whether the multiple of x that follows y's changes comes near y's cell means too."""
     changes = x - x.mean(0)
     slope = (changes * (y - y.mean(0))).sum() / max(np.square(changes).sum(), 1e-30)
@@ -243,7 +253,7 @@ class Scaler:
 
     @cached_property
     def _target_scale(self) -> Scale:
-        return label_scale(self.encoding["label"])
+        return shaped_scale(self.encoding["label"])
 
     def inputs(self, where: str, x: Array) -> Array:
         """Return samples, flat or not, in their shape; as f32 if there are scales.

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.text import name_list
+from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.preprocessing import scale_of
 from hpcai.data.encoding.spec import DataSpec, column_positions, match_columns
 from hpcai.data.in_memory.arrays import as_array, as_frame, is_frame
@@ -23,6 +24,8 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
     if fields and isinstance(x, Mapping):  # as a Dataset of xarray is
         names = match_columns(fields, [*x], "x")
         parts = [as_array("x", name, x[name], impute=encoding.get("impute")) for name in names]
+        if channels := channels_in(encoding):
+            return channels.stack(parts)
         if len({part.shape for part in parts}) > 1:
             raise DataError(f"x: expected one shape in {name_list(names)}, got several")
         return np.stack(parts, -1) if parts[1:] else parts[0]

@@ -12,8 +12,10 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from hpcai.core.cells import CellArray
 from hpcai.core.text import counted, name_list, printable
 from hpcai.core.xp import Array
+from hpcai.data.encoding.channels import rearranged
 from hpcai.errors import DataError
 
 FEW_CLASSES = 20
@@ -168,13 +170,10 @@ def array_scale(fields: Mapping[str, Any]) -> Scale:
     return scale
 
 
-def packed(cells: Array) -> str:
-    """Return a value for each cell of a field as a text, which a manifest holds at any size."""
-    return base64.b64encode(zlib.compress(cells.tobytes(), 1)).decode()
-
-
 def unpacked(text: str, dtype: Any, shape: Sequence[int]) -> Array:
-    """Return the array that `packed` got."""
+    """Return the value of each cell that an encoding has as this text."""
+    if isinstance(text, CellArray):
+        return text.values.view(dtype).reshape(shape)
     content = zlib.decompressobj().decompress(base64.b64decode(text), 4 * prod(shape))
     return np.frombuffer(content, dtype).reshape(shape)
 
@@ -191,9 +190,16 @@ def label_scale(label: Mapping[str, Any]) -> Scale:
     return scale_of(label_columns(label))
 
 
+def shaped_scale(label: Mapping[str, Any]) -> Scale:
+    """Return the scale of a regression in arrays that broadcast to `label_shape`."""
+    return array_scale(label) if label["kind"] == "array" else label_scale(label)
+
+
 def label_unit(label: Mapping[str, Any]) -> Any:
     """Return Dataset.target_unit for a regression's label."""
-    unit = label_scale(label).unit.reshape(label_shape(label))
+    shape = label_shape(label)
+    unit = shaped_scale({key: label[key] for key in label.keys() - {"cell_means"}}).unit
+    unit = np.broadcast_to(unit, shape) if shape else unit.reshape(())
     if not unit.ndim:
         return float(unit)
     return unit if unit.ndim > 1 else tuple(unit.tolist())
@@ -398,10 +404,10 @@ def decode_labels(scores: Array, classes: int, label: dict[str, Any] | None) -> 
         if not label or (label["kind"] == "array" and prod(scores.shape[1:]) != prod(shape)):
             return scores
         outputs = scores.reshape(len(scores), prod(scores.shape[1:]))[:, : prod(shape)]
-        values = label_scale(label).restore(outputs).reshape(len(scores), *shape)
+        values = shaped_scale(label).restore(outputs.reshape(len(scores), *shape))
         if "mask" in label:
             values[:, unpacked(label["mask"], bool, shape)] = np.nan
-        return values
+        return rearranged(values, label, for_model=False)
     best = scores.argmax(1)
     if "values" not in label:
         return best
@@ -422,12 +428,13 @@ def class_values(label: Mapping[str, Any]) -> list[Any]:
 def encoded(values: Array, label: Mapping[str, Any], scale: Scale | None = None) -> Array:
     """Encode labels (n, ...) as training did: the inverse of `decode_labels`.
 
-    scale: `label_scale(label)`, if the caller has it.
+    scale: `shaped_scale(label)`, if the caller has it.
     Raises: DataError for a label that is none of the classes.
     """
     if label["kind"] != "classes":
-        flat = flat_targets(values, label)
-        z = (scale or label_scale(label)).apply(flat)
+        flat = flat_targets(rearranged(values, label, for_model=True), label)
+        shaped = flat.reshape(len(flat), *(label_shape(label) or (1,)))
+        z = (scale or shaped_scale(label)).apply(shaped).reshape(flat.shape)
         if "mask" in label:  # runs of version 0.3 have none, and learn 0 there
             z[np.isnan(flat) | unpacked(label["mask"], bool, flat.shape[1:])] = np.nan
         return z

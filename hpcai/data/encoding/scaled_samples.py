@@ -44,7 +44,7 @@ def fit_encoding(dataset: Dataset, options: DataOptions) -> Dataset:
             return dataset  # tokens, or samples that training will report
         fields = _input_fields(x, model, options.impute)
         is_regression = not dataset.classes and (y.dtype.kind == "f" or y.ndim > 1)
-        label = _label(y, model, options.impute) if is_regression else None
+        label = _label(y, model, options) if is_regression else None
         if model.shape or not (fields or label):
             break
     warnings = (*dataset.warnings, *fill_warning("x", x), *fill_warning("y", y))
@@ -70,9 +70,9 @@ def _input_fields(x: Array, model: DataSpec, impute: str | None) -> dict[str, An
     return model.input_scales if _is_raw(x, z, model) else {}
 
 
-def _label(y: Array, model: DataSpec, impute: str | None) -> dict[str, Any] | None:
+def _label(y: Array, model: DataSpec, options: DataOptions) -> dict[str, Any] | None:
     """Return the encoding of regression targets; None for a single one that stays as it is."""
-    label = label_like(model, array_scales.array_label(y, impute))
+    label = label_like(model, array_scales.array_label(y, options.impute, options.target_scale))
     if model.shape and not _is_raw(y, encoded(y, label), model):
         label |= array_scales.unscaled_label(y.shape[1:])
     return None if label == array_scales.unscaled_label((1,)) else label

@@ -528,7 +528,7 @@ def has_other_target(model: DataSpec, data: DataSpec) -> bool:
 
 def _compare_targets(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     """Compare the regression targets of model and data, by name and by scale."""
-    if model.classes or data.classes or not model.shape:
+    if model.classes or data.classes or not model.shape or model.label == data.label:
         return None
     expected = label_columns(model.label)
     actual = label_columns(data.label)
@@ -567,6 +567,8 @@ def label_like(model: DataSpec, label: dict[str, Any]) -> dict[str, Any]:
         keys = ["scales", "scale_shape", "cell_means"]
         if "masked" in saved:
             keys += ["masked", "mask"]
+        if "channels" not in label:  # arrays have the layout of the model's files
+            keys += ["channels", "outputs"]
         own = {key: value for key, value in label.items() if key not in keys}
         return own | {key: saved[key] for key in keys if key in saved}
     scale = label_scale(saved)

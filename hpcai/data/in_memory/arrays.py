@@ -434,7 +434,8 @@ def _array_targets(train: Array, test: Array, options: DataOptions) -> Targets:
             f"expected one class for each row, got the shape {train.shape[1:]}; if rows are "
             "one-hot, give y_train.argmax(1), and for numbers --task regression"
         )
-    label = array_scales.array_label(train, options.impute, options.convolves and train.ndim > 2)
+    for_fcn = "standard" if options.convolves and train.ndim > 2 else None
+    label = array_scales.array_label(train, options.impute, options.target_scale or for_fcn)
     return encoded_targets(train, test, label_like(DataSpec.parse(options.like or {}), label))
 
 

@@ -17,6 +17,7 @@ from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data.dataset import unseen_warnings
 from hpcai.data.encoding.array_scales import Scaler
+from hpcai.data.encoding.channels import Channels, channels_in
 from hpcai.data.encoding.preprocessing import is_number, num_outputs
 from hpcai.data.encoding.spec import DataSpec, class_positions, match_columns
 from hpcai.data.in_memory.arrays import flat_labels
@@ -38,17 +39,19 @@ ADDED_COLUMNS = (
 """The columns that formats and pandas add. They are not inputs."""
 
 
-def input_columns(batch: Columns, label: str | None, where: str) -> list[str]:
+def input_columns(
+    batch: Columns, label: str | None, where: str, has_dims: bool = False
+) -> list[str]:
     """Return the array x, else all columns of arrays, else all columns of single numbers.
 
-    Raises: UsageError if the arrays have several shapes.
+    Raises: UsageError if the arrays have several shapes, and no names of dims to join them by.
     """
     unused = (*label_names(label or "", [*batch]), *ADDED_COLUMNS)
     others = {name: cells for name, cells in batch.items() if name not in unused}
     of_arrays = [name for name, cells in others.items() if isinstance(cells[0], np.ndarray)]
     if "x" in of_arrays:
         return ["x"]
-    if len({others[name][0].shape for name in of_arrays}) > 1:
+    if not has_dims and len({others[name][0].shape for name in of_arrays}) > 1:
         raise UsageError(
             f"{where}: expected arrays of one shape or columns of numbers beside the label, got "
             f"arrays in {name_list(of_arrays)}; leave the others out with --ignore-columns"
@@ -66,9 +69,10 @@ def _column(batch: Columns, name: str) -> Array:
     return batch[name] if name in batch else batch[match_columns([name], [*batch], "the sample")[0]]
 
 
-def stacked(batch: Columns, names: Sequence[str]) -> Array:
+def stacked(batch: Columns, names: Sequence[str], channels: Channels | None = None) -> Array:
     """Return columns of at least one sample as one array; several along its last dim.
 
+    channels: their layout, if the spec has one.
     Raises: DataError unless they are numbers of one shape.
     """
     columns = [_column(batch, name) for name in names]
@@ -86,6 +90,8 @@ def stacked(batch: Columns, names: Sequence[str]) -> Array:
         for cell in cells:
             if not isinstance(cell, (int, float, Decimal, np.number, np.bool_)):
                 raise DataError(f"column {name!r}: expected numbers, got {short_repr(cell)}")
+    if channels:
+        return channels.stack(columns)
     field = max((cells.shape for cells in columns), key=len)
     # A number for each sample becomes a channel.
     columns = [
@@ -124,7 +130,7 @@ class ArrayInputs:
         spec = self.spec
         if not num_rows(batch):
             return np.zeros((0, *spec.shape), self.dtype)
-        x = stacked(batch, self.names)
+        x = stacked(batch, self.names, channels_in(spec.encoding))
         if x.shape[1:] != spec.shape or (x.dtype == np.uint8) != (self.first_dtype == np.uint8):
             raise DataError(
                 f"column {self.names[0]!r}: expected samples like the first, {self.first_dtype} of "
@@ -232,7 +238,9 @@ def _number_targets(name: str, scaler: Scaler, outputs: int, batch: Columns) -> 
     """
     if not num_rows(batch):
         return np.zeros((0, outputs))
-    return scaler.targets(f"column {name!r}", stacked(batch, label_names(name, [*batch])))
+    channels = channels_in(scaler.encoding["label"])
+    values = stacked(batch, label_names(name, [*batch]), channels)
+    return scaler.targets(f"column {name!r}", values)
 
 
 def target_encoder(name: str, spec: DataSpec, stated: Sequence[str]) -> Callable[[Columns], Array]:

@@ -77,6 +77,11 @@ class FileSource(SampleSource):
     def __len__(self) -> int:
         return self.feed.index.samples
 
+    @property
+    def grid(self) -> dict[str, Any]:
+        """The coordinates of the cells by dim, if the files name their dims."""
+        return getattr(self.feed.index.shards[0].layout, "grid", {})
+
     def values(self, index: Array) -> dict[str, Array]:
         """Return these samples by column."""
         share = Share(self.feed.peek(index), index, len(index))

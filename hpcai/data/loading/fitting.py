@@ -14,6 +14,7 @@ from hpcai.core import log
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data.encoding import array_scales
+from hpcai.data.encoding.channels import Channels, channels_in, rearranged
 from hpcai.data.encoding.preprocessing import (
     MAX_REQUESTED_CLASSES,
     UNSCALED,
@@ -37,6 +38,7 @@ from hpcai.data.encoding.spec import (
 from hpcai.data.in_memory import arrays
 from hpcai.data.in_memory.arrays import flat_labels
 from hpcai.data.loading import columns as columnar
+from hpcai.data.loading import fields
 from hpcai.data.loading.batches import Decoder
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.encoders import ADDED_COLUMNS, Columns, input_columns, label_names, stacked
@@ -152,6 +154,7 @@ class FittedLabel(NamedTuple):
         encoding: of a regression; for classes see `with_classes`.
         is_transformed: whether the transforms make or change the label, so that the files do not
             tell its classes.
+        by_cell: whether the cells of a field may get means of their own.
     """
 
     name: str
@@ -160,6 +163,7 @@ class FittedLabel(NamedTuple):
     is_transformed: bool = False
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    by_cell: bool = True
 
 
 class TrainingRows:
@@ -170,6 +174,7 @@ class TrainingRows:
 
     def __init__(self, source: FileSource):
         self.source = source
+        self.axes = source.feed.index.format.options.axes or {}
         affordable = FITTED_BYTES * len(source) // source.feed.index.size
         self.first_ids = np.arange(min(PROBED, len(source), 1 + affordable))
         self.first = source.values(self.first_ids)
@@ -196,14 +201,35 @@ class TrainingRows:
         """Whether all training samples are drawn."""
         return len(self.ids) == len(self.source)
 
-    def stacked(self, names: Sequence[str], impute: Any = None, can_impute: bool = True) -> Array:
+    def channels(
+        self, names: Sequence[str], label: Sequence[str], model: DataSpec, for_model: bool = True
+    ) -> Channels | None:
+        """Return the layout of these columns, unless the checkpoint's model goes by positions.
+
+        label: its columns.
+        for_model: whether the dims have the order of the first input's.
+        """
+        if not self.axes or (model.shape and "channels" not in {*model.encoding, *model.label}):
+            return None
+        arrays = [name for name, cells in self.first.items() if cells.ndim > 1]
+        inputs = [name for name in arrays if name not in label]
+        first = "x" if "x" in inputs else next(iter(inputs), "")
+        return fields.channels_of(self.first, names, self.axes, first if for_model else "")
+
+    def stacked(
+        self,
+        names: Sequence[str],
+        impute: Any = None,
+        can_impute: bool = True,
+        channels: Channels | None = None,
+    ) -> Array:
         """Return some columns of the drawn samples as one array; of fields, fewer samples.
 
         Raises: DataError, which names the sample.
         """
 
         def finite(batch: dict[str, Array]) -> Array:
-            values = stacked(batch, names)
+            values = stacked(batch, names, channels)
             require_finite(name_list(names), values, impute, can_impute)
             return values
 
@@ -246,7 +272,7 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
         requested = ",".join(requested)
     usual = [name for name in LABELS if name in columns]
     if not requested and len(usual) > 1 and "label" not in map(str.lower, columns):
-        inputs = input_columns(rows.first, usual[0], options.name)
+        inputs = input_columns(rows.first, usual[0], options.name, bool(rows.axes.get("variables")))
         if not {*usual} & {*inputs}:  # else the true label might become an input
             requested = usual[0]
             log.warn(f"the label is {requested!r}, not {usual[1]!r}; --label-column names another")
@@ -306,27 +332,36 @@ def _require_numbers(rows: TrainingRows, name: str, cells: Array) -> None:
 def _regression_label(rows: TrainingRows, names: list[str], options: FileOptions) -> FittedLabel:
     """Return a regression label, with the checkpoint's scale if it applies, else a fitted one."""
     name = ",".join(names)
-    is_array = np.size(rows.first[names[0]][0]) > 1
-    impute = options.reading.impute if is_array else None
-    values = rows.stacked(names, impute, can_impute=is_array)
+    reading = options.reading
+    is_array = any(np.size(rows.first[column][0]) > 1 for column in names)
+    impute = reading.impute if is_array else None
+    layouts = _target_layouts(rows, names, options) if is_array else {}
+    channels = channels_in(layouts, "outputs") or channels_in(layouts)
+    values = rows.stacked(channels.names if channels else names, impute, is_array, channels)
     is_prepared = options.for_own_model and (options.numbers_only or not is_array)
     is_scaled = not is_prepared or bool(options.model.label or impute)
     warnings = fill_warning(name, values)
-    if not is_scaled and array_scales.far_features(values).any():
+    if reading.target_scale:
+        is_scaled = reading.target_scale != "none"
+    elif not is_scaled and array_scales.far_features(values).any():
         warnings += (
-            f"{name} is far from 1 in size, and is not scaled for your own model; scale it",
+            f"{name} is far from 1 in size, and is not scaled for your own model; scale it, or "
+            "give --target-scale standard",
         )
+    by_cell = True
     if is_array:
-        label = array_scales.unscaled_label(values.shape[1:])
-        if is_scaled:
-            raw_inputs = (
-                rows.stacked([other], "mean").reshape(values.shape)
-                for other, cells in rows.first.items()
-                if options.for_own_model and not impute and other not in names
-                if cells.dtype.kind == "f" and cells[0].size == values[0].size
-            )
-            is_forced = options.reading.convolves and values.ndim > 2
-            label = array_scales.array_label(values, impute, is_forced, raw_inputs)
+        raw_inputs = (
+            rows.stacked([other], "mean").reshape(values.shape)
+            for other, cells in rows.first.items()
+            if options.for_own_model and not impute and other not in names
+            if cells.dtype.kind == "f" and cells[0].size == values[0].size
+        )
+        by_cell = not any(array_scales.brings_means(x, values) for x in raw_inputs)
+        is_field = (channels or reading.convolves) and values.ndim > 2
+        target_scale = "standard" if is_field and not options.for_own_model else None
+        target_scale = reading.target_scale or (target_scale if is_scaled else "none")
+        axes = fields.shared_axes(values, channels, rows.axes) if channels else None
+        label = array_scales.array_label(values, impute, target_scale, by_cell, axes) | layouts
         label |= {"name": name, "values": names} if names[1:] else {"name": name}
     else:
         columns = []
@@ -343,10 +378,28 @@ def _regression_label(rows: TrainingRows, names: list[str], options: FileOptions
             "its values as classes",
         )
     label = label_like(options.model, label)
-    z = encoded(values, label)
+    z = encoded(rearranged(values, label, for_model=False), label)
     if options.model.shape and not options.for_own_model:
         warnings += array_scales.far_target_warning(z)
-    return FittedLabel(name, values[0].size, label, warnings=warnings)
+    return FittedLabel(name, values[0].size, label, warnings=warnings, by_cell=by_cell)
+
+
+def _target_layouts(rows: TrainingRows, names: list[str], options: FileOptions) -> dict[str, Any]:
+    """Return the label's "channels" as in the files, and the model's "outputs" if they differ.
+
+    A built-in model has the variables sorted, so that their order in the options does not matter.
+    """
+    model = options.model
+    stored = rows.channels(names, names, model, for_model=False)
+    if not stored:
+        return {}
+    order = names if options.for_own_model else sorted(names)
+    earlier = channels_in(model.label, "outputs") or channels_in(model.label)
+    if earlier and {*earlier.names} == {*names}:
+        order = earlier.names
+    outputs = rows.channels(order, names, model) or stored
+    layouts = {"channels": stored._asdict()}
+    return layouts if outputs == stored else layouts | {"outputs": outputs._asdict()}
 
 
 def _is_regression(cells: Array, name: str, options: FileOptions) -> bool:
@@ -534,7 +587,8 @@ def fit_inputs(
     names = (
         model.inputs
         if has_models_columns
-        else unnamed_inputs(model, rows.first, label, options.name)
+        else match_columns(sorted(options.reading.inputs), others, options.name)
+        or unnamed_inputs(model, rows.first, label, options.name, bool(rows.axes.get("variables")))
     )
     has_arrays = not has_models_columns and any(
         isinstance(rows.first[name][0], np.ndarray) for name in names
@@ -565,12 +619,13 @@ def fit_inputs(
         raise _no_inputs(options)
     field = rows.first[unused[0]].shape[1:]
     convolves = options.reading.convolves and has_arrays and len(field) > 1
-    if convolves and not model.shape:
+    if convolves and not model.shape and not options.reading.inputs:
         numbers = [name for name in others if rows.first[name].ndim == 1]
         names += [name for name in numbers if rows.first[name].dtype.kind == "f"]
     options = options._replace(reading=options.reading._replace(convolves=convolves))
     follows_model = has_models_columns or not model.inputs or has_arrays
-    inputs = _array_inputs(rows, names, has_arrays, options, follows_model)
+    channels = rows.channels(names, unused, model) if has_arrays else None
+    inputs = _array_inputs(rows, names, has_arrays, options, follows_model, channels, bool(field))
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
 
 
@@ -602,12 +657,14 @@ def number_columns(rows: TrainingRows, label: str) -> list[str]:
     ]
 
 
-def unnamed_inputs(model: DataSpec, batch: Columns, label: str | None, where: str) -> list[str]:
+def unnamed_inputs(
+    model: DataSpec, batch: Columns, label: str | None, where: str, has_dims: bool = False
+) -> list[str]:
     """Return the arrays on which a model was trained. A single one may have another name here."""
     names: list[str] = model.encoding.get(ARRAYS, [])
     if names[1:] or (names and names[0] in batch and names[0] != label):
         return match_columns(names, [*batch], where)
-    return input_columns(batch, label, where)
+    return input_columns(batch, label, where, has_dims)
 
 
 def _no_inputs(options: FileOptions) -> UsageError:
@@ -633,15 +690,20 @@ def _array_inputs(
     has_arrays: bool,
     options: FileOptions,
     follows_model: bool,
+    channels: Channels | None = None,
+    predicts_field: bool = False,
 ) -> FittedInputs:
     """Return inputs that are a column of arrays or columns of numbers.
 
     They have the checkpoint's scales if `follows_model` and the shapes agree.
     """
-    x = rows.source.encoded(functools.partial(stacked, names=names), rows.first, rows.first_ids)
+    stack = functools.partial(stacked, names=names, channels=channels)
+    x = rows.source.encoded(stack, rows.first, rows.first_ids)
     model = options.model
     follows_model = follows_model and model.is_numeric and x[0].size == np.prod(model.shape or (0,))
     inputs = FittedInputs(names, x.shape[1:], {ARRAYS if has_arrays else INPUTS: names}, x.dtype)
+    if channels:
+        inputs.encoding["channels"] = channels._asdict()
     if x.dtype.kind == "f" and (x % 1).any():
         # Not all values are integers. Predictions then refuse bytes that have missed the transforms
         inputs.encoding["whole"] = False
@@ -658,12 +720,15 @@ def _array_inputs(
     impute = options.reading.impute
     is_prepared = options.for_own_model or (x.ndim > 2 and rows.source.plain.steps)
     if not follows_model and (impute or not is_prepared):
-        x = rows.stacked(names, impute)
-        fields = array_scales.input_scales(
-            x, impute, rows.is_complete, has_arrays and options.reading.convolves
-        )
-        inputs.encoding.update(fields)
-        notes = (array_scales.STANDARDIZED,) if fields else ()
+        x = rows.stacked(names, impute, channels=channels)
+        is_forced = has_arrays and options.reading.convolves
+        axes = None
+        if channels:
+            is_forced |= x.ndim > 2 and (predicts_field or len(names) > 1)
+            axes = fields.shared_axes(x, channels, rows.axes)
+        scales = array_scales.input_scales(x, impute, rows.is_complete, is_forced, axes)
+        inputs.encoding.update(scales)
+        notes = (array_scales.STANDARDIZED,) if scales else ()
         return inputs._replace(notes=notes, warnings=fill_warning(name_list(names), x))
     if options.for_own_model and x.dtype.kind in "iu":
         return inputs  # probably ids for an embedding

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,11 +12,13 @@ import xxhash
 from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, empty_dataset
+from hpcai.data.encoding import array_scales
+from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.preprocessing import label_unit
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.fingerprint import FILE_CHECKSUMS
 from hpcai.data.language.text import Tokens
-from hpcai.data.loading import encoders, fitting, held_out
+from hpcai.data.loading import encoders, fields, fitting, held_out
 from hpcai.data.loading.encoders import (
     ArrayInputs,
     Columns,
@@ -77,7 +79,11 @@ def dataset_of(
         encoding = dataset.encoding or {"label": None}
         if isinstance(index.shards[0].layout, JoinedBlock):
             encoding["axes"] = index.format.options.axes
-            storage = f"along {index.shards[0].layout.sample_axis[0]} (--sample-dim), {storage}"
+            along = ",".join(index.shards[0].layout.samples)
+            storage = f"along {along} (--sample-dim), {storage}"
+            dataset = dataset._replace(
+                warnings=(*dataset.warnings, *fields.shared_times(index, test))
+            )
         dataset = dataset._replace(
             encoding=encoding | {held_out.FILES: record, "listing": index.format.options.listing}
         )
@@ -151,6 +157,7 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
     if not label.outputs:
         by_split = [fitting.classes_in(source, label) for source in sources]
         label = fitting.with_classes(label, by_split, len(sources[0]), options)
+    _fit_cells(sources[0], inputs, label, options.model)
     dataset = _dataset_without_samples(inputs, label, options.name)
 
     spec = DataSpec.of(dataset)
@@ -173,6 +180,38 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
         targets = encoders.target_encoder(label.name, spec, declared)
         source.convert = functools.partial(encoders.sample_of, encode, targets)
     return dataset
+
+
+def _fit_cells(
+    source: FileSource, inputs: FittedInputs, label: FittedLabel, model: DataSpec
+) -> None:
+    """Fit the new scales and masks of fields again, on all training samples. Collective."""
+
+    def is_new(encoding: dict[str, Any], earlier: Mapping[str, Any]) -> bool:
+        is_shared = 1 in encoding.get("scale_shape", ())
+        return is_shared and encoding["scales"] != earlier.get("scales")
+
+    targets = label.encoding or {}
+    has_new_scales = is_new(targets, model.label)
+    has_new_mask = targets.get("mask") not in (None, model.label.get("mask"))
+    measured = {}
+    if fitting.ARRAYS in inputs.encoding and is_new(inputs.encoding, model.encoding):
+        described = inputs.encoding | {"shape": [*inputs.shape], "name": name_list(inputs.names)}
+        measured["x"] = fields.Field(described, inputs.names, channels_in(inputs.encoding))
+    if has_new_scales or has_new_mask:
+        channels = channels_in(targets, "outputs") or channels_in(targets)
+        names = channels.names if channels else targets.get("values", [label.name])
+        measured["y"] = fields.Field(targets, names, channels)
+    sums = fields.measure(source, measured) if measured else {}
+    if "x" in sums:
+        inputs.encoding.pop("cell_means", None)
+        inputs.encoding.update(sums.pop("x").scales())
+        inputs.encoding["scales"] = array_scales.without_zero_deviation(inputs.encoding["scales"])
+    if has_new_scales:
+        targets.pop("cell_means", None)
+        targets.update(array_scales.with_learnable_scales(sums["y"].scales(label.by_cell)))
+    if has_new_mask:
+        targets.update(sums["y"].mask())
 
 
 def _dataset_without_samples(inputs: FittedInputs, label: FittedLabel, name: str) -> Dataset:

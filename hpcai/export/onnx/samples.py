@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
+from hpcai.data.encoding.channels import rearranged
 from hpcai.data.encoding.preprocessing import (
     Scale,
     array_scale,
@@ -137,5 +138,10 @@ def write(graph: Graph, encoding: Encoding, scores: str) -> None:
     x = graph.add("Cast", scores, to=_F64)
     x = graph.add("Mul", x, graph.constant(std))
     x = graph.add("Add", x, graph.constant(mean))
-    x = graph.add("Reshape", _ldexp(graph, x, exponent), graph.constant([-1, *shape]))
+    x = _ldexp(graph, x, exponent)
+    if "outputs" in label:
+        order = rearranged(np.arange(len(mean), dtype=float)[None], label, for_model=False)
+        x = graph.add("Gather", x, graph.constant(order.astype(np.int64).ravel()), axis=1)
+        shape = order.shape[1:]
+    x = graph.add("Reshape", x, graph.constant([-1, *shape]))
     graph.output("quantity", x, np.float64, "batch", *shape)

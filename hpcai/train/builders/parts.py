@@ -139,7 +139,7 @@ def _build_model(settings: TrainingSettings, dataset: Dataset, split: Split) -> 
         inputs = ModelInputs.parse(dataset.inputs)
         targets = inputs.target_shape or dataset.outputs
         return ModelSpec.from_options(settings).build(
-            inputs.model_shape, dataset.classes, split, targets
+            inputs.model_shape, dataset.classes, split, targets, inputs.grid
         )
     if settings.private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)

@@ -7,6 +7,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpcai.checkpoint.contents import FlatLayout, Manifest
+from hpcai.checkpoint.shards import ArrayRun
+from hpcai.core import cells
 from hpcai.core.xp import namespace
 from hpcai.run.state import Capture
 from hpcai.train.checkpoints import identity
@@ -45,9 +47,13 @@ class ReplicaState:
         if replica.role.servers:
             meta["servers"] = replica.role.servers
         is_pruned = any(entry.name == "pruned" and entry.counter for entry in replica.persistent())
+        runs = arrays.runs(replica)
+        if world.rank == 0:
+            of_cells = cells.arrays(replica.dataset.encoding)
+            runs += [ArrayRun(name, 0, array) for name, array in of_cells.items()]
         return Capture(
             Manifest("training", step, meta, self._layouts),
-            arrays.runs(replica),
+            runs,
             arrays.layout_index(replica),
             sparse=is_pruned,
             copier=None if namespace(replica.params) is np else replica.snapshot,

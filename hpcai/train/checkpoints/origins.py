@@ -8,8 +8,15 @@ from typing import Any
 
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.format import CheckpointReader
+from hpcai.core import cells
 from hpcai.errors import CheckpointError
 from hpcai.run.folder import RunFolder
+
+
+def _with_cells(meta: dict[str, Any]) -> dict[str, Any]:
+    """Read the encoding's arrays, since the checkpoint may be removed while the run lasts."""
+    cells.arrays(meta.get("encoding"))
+    return meta
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,7 +55,7 @@ class Origins:
     def readable_resumed_meta(self) -> dict[str, Any]:
         """Return `resumed_meta`; empty after an error, which loading the checkpoint reports."""
         try:
-            return self.resumed_meta
+            return _with_cells(self.resumed_meta)
         except (CheckpointError, OSError):
             return {}
 
@@ -58,7 +65,7 @@ class Origins:
         if not parent:
             return {}
         try:
-            return finding.newest(parent).meta
+            return _with_cells(finding.newest(parent).meta)
         except (CheckpointError, OSError):
             return {}
 

@@ -98,16 +98,8 @@ def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple
 def _for_fields(options: Options, given: Collection[str]) -> tuple[str, ...]:
     """Return the options that get other defaults if inputs and targets are fields on one grid."""
     may_be_fields = sources.form_of(options.data) == "arrays" or own_name.is_own(options.data)
-    needs_mlp = {
-        "model",
-        *MODELS["mlp"].options,
-        "private",
-        "teacher",
-        "quantize",
-        "prune",
-        "lora_rank",
-    }
-    is_open = not needs_mlp & {*given} and "tp" not in options.mesh and "pp" not in options.mesh
+    continues = options.weights is not None or options.resume != "never"  # perhaps an fcn's run
+    is_open = not {"model", *MODELS["mlp"].options} & {*given} and (suits_fcn(options) or continues)
     if options.model != "fcn" and not (may_be_fields and is_open):
         return ()
     excluded = set(given)
@@ -118,6 +110,13 @@ def _for_fields(options: Options, given: Collection[str]) -> tuple[str, ...]:
     if options.compress == "reproducible":  # its results must not depend on the ranks
         excluded.add("batch")
     return tuple(name for name in FIELDS if name not in excluded)
+
+
+def suits_fcn(options: Options) -> bool:
+    """Return whether a fresh run may get the fcn. These options are meant for the mlp."""
+    shrinks = options.teacher or options.quantize or options.prune is not None or options.lora_rank
+    splits = "tp" in options.mesh or "pp" in options.mesh
+    return not (shrinks or splits or options.private or options.optimizer == "muon")
 
 
 def default_lr(optimizer: str) -> float:

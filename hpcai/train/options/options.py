@@ -230,9 +230,21 @@ class Options:
     )
     sample_dim: str | None = _data(
         None,
-        "HDF5, NetCDF, Zarr: the dim along which the samples lie, or 'file' for one sample in "
-        "each file (default: the first dim, unless it is one of space)",
+        "HDF5, NetCDF, Zarr: the dim along which the samples lie, several as member,time, or "
+        "'file' for one sample in each file (default: the first dim, unless it is one of space)",
         metavar="NAME",
+    )
+    input_columns: tuple[str, ...] = _data(
+        (),
+        "HDF5, NetCDF, Zarr: the variables that the model takes, as A,B,... (default: all but the "
+        "label)",
+        column_names,
+        metavar="NAME,...",
+    )
+    target_scale: Literal["standard", "none"] | None = _data(
+        None,
+        "whether targets that are arrays are standardized (default: as in the checkpoint; else "
+        "yes, unless they are near 1 or your own model predicts in their units before training)",
     )
     lead: int | None = _data(
         None,

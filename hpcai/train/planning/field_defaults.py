@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import prod
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from hpcai.core.integers import round_up
 from hpcai.data.dataset import Dataset
+from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kind_of
+from hpcai.data.encoding.spec import NEXT, DataSpec
 from hpcai.strategies.named import workers
+from hpcai.train.options.defaults import suits_fcn
 from hpcai.train.options.options import FIELDS
 from hpcai.train.settings import TrainingSettings
+
+if TYPE_CHECKING:
+    from hpcai.nn.fields import Grid
+
+POOR_R2 = 0.9
+"""A default fcn with a lower test R2 gets a warning."""
 
 CELLS_PER_RANK = 1 << 20
 """A rank computes on about this many cells at once, or on one sample."""
@@ -26,8 +35,13 @@ def choose(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
     names = tuple(name for name in settings.auto_options or () if name in FIELDS)
     if not names and settings.model != "fcn":
         return {}
-    earlier = settings.origins.readable_resumed_meta() or settings.origins.readable_parent_meta()
-    is_field = earlier["identity"]["model"] == "fcn" if earlier else _has_one_grid(dataset)
+    earlier = settings.origins.readable_resumed_meta()
+    if settings.weights or settings.model == "fcn":
+        earlier = earlier or settings.origins.readable_parent_meta()
+    if earlier:
+        is_field = earlier["identity"]["model"] == "fcn"
+    else:
+        is_field = suits_fcn(settings) and _has_one_grid(dataset)
     if not (settings.model == "fcn" or (is_field and "model" in names)):
         return {}
     ranks = workers(settings.strategy, settings.servers, settings.axes.dp)
@@ -56,9 +70,9 @@ def choose(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
 
 def _field_elements(dataset: Dataset, channels: Sequence[int]) -> int:
     """Return a bound on the elements that any layer of an fcn takes for one sample."""
-    from hpcai.nn.fields import FIRST_KERNEL, common_grid
+    from hpcai.nn.fields import FIRST_KERNEL
 
-    grid = common_grid(dataset.shape, np.shape(dataset.target_unit))
+    grid = _grid(dataset)
     cells = prod(grid.sides) if grid else dataset.outputs
     hidden = 9 * cells * max(channels, default=1)  # for kernels of 3x3 cells
     return max(FIRST_KERNEL**2 * prod(dataset.shape), hidden, dataset.outputs)
@@ -66,9 +80,83 @@ def _field_elements(dataset: Dataset, channels: Sequence[int]) -> int:
 
 def _has_one_grid(dataset: Dataset) -> bool:
     """Return whether inputs and targets share two long dims, or one that has coordinates."""
-    from hpcai.nn.fields import common_grid
-
-    grid = common_grid(dataset.shape, np.shape(dataset.target_unit))
+    grid = _grid(dataset)
     axes = (dataset.encoding or {}).get("axes", {})
     lengths = {len(coordinate["values"]) for coordinate in axes.get("coordinates", {}).values()}
     return grid is not None and (len(grid.sides) == 2 or prod(grid.sides) in lengths)
+
+
+def _grid(dataset: Dataset) -> Grid | None:
+    """Return the grid that an fcn would convolve."""
+    from hpcai.nn.fields import Grid, common_grid
+
+    if stated := dataset.inputs.get("grid"):
+        return Grid(**stated) if stated["sides"] else None
+    return common_grid(dataset.shape, np.shape(dataset.target_unit))
+
+
+def with_grid(dataset: Dataset) -> Dataset:
+    """Return a data set of named variables with the grid of an fcn in its encoding."""
+    from hpcai.nn.fields import Grid, grids
+
+    spec = DataSpec.of(dataset)
+    inputs = channels_in(spec.encoding)
+    targets = channels_in(spec.label, "outputs") or channels_in(spec.label)
+    if spec.classes or not (inputs or targets):
+        return dataset
+    axes = spec.encoding.get("axes", {})
+    input_sides = inputs.lengths if inputs else dataset.shape
+    target_sides = targets.lengths if targets else np.shape(dataset.target_unit)
+
+    def rank(grid: Grid) -> tuple[int, int]:
+        """Prefer a map to dims without meaning, and those to levels."""
+        points = {"level": 1, "channel": -9, "member": -9} | dict.fromkeys(GRID_KINDS, 3)
+        score = 0
+        for channels, first in ((inputs, grid.in_inputs), (targets, grid.in_targets)):
+            for dim in channels.dims[first : first + len(grid.sides)] if channels else ():
+                kind = kind_of(dim, axes.get("coordinates", {}))
+                score += points.get(kind, 2) - (kind == "space" and dim[-1] in "zZ")
+        return score if axes else 0, prod(grid.sides)
+
+    grid = max(grids((*input_sides,), (*target_sides,)), key=rank, default=Grid((), 0, 0))
+    if axes.get("lead") and inputs and targets and grid.sides:
+        numbers = {key: i for i, key in enumerate(_channels(inputs, grid.in_inputs, grid))}
+        copies = [numbers.get(key, -1) for key in _channels(targets, grid.in_targets, grid)]
+        grid = grid._replace(copies=copies)
+    stated = grid._asdict() | {"sides": [*grid.sides], "copies": [*grid.copies]}
+    return dataset._replace(encoding=(dataset.encoding or {}) | {"grid": stated})
+
+
+def _channels(layout: Channels, first: int, grid: Grid) -> list[tuple[str, int]]:
+    """Return the variable of each of an fcn's channels, and its number within that variable."""
+    on_grid = layout.dims[first : first + len(grid.sides)]
+    variables: list[list[Any]] = [
+        [name, dims, [1 if dim in on_grid else n for dim, n in zip(dims, shape, strict=True)]]
+        for name, dims, shape in layout.variables
+    ]
+    lengths = [
+        1 if dim in on_grid else n for dim, n in zip(layout.dims, layout.lengths, strict=True)
+    ]
+    keys: list[tuple[str, int]] = []
+    columns = []
+    for name, _, shape in variables:
+        columns.append(len(keys) + np.arange(prod(shape)).reshape(1, *shape))
+        keys += [(name.removesuffix(NEXT), i) for i in range(prod(shape))]
+    cell = Channels(layout.dims, lengths, variables).stack(columns)
+    # The fcn moves the dims before the grid behind all others.
+    return [keys[int(i)] for i in cell.reshape(prod(lengths[:first]), -1).T.ravel()]
+
+
+def poor_fit(settings: TrainingSettings, summary: Mapping[str, Any]) -> str:
+    """Return a warning if the fcn was chosen by default, and explains little; else ""."""
+    from hpcai.nn.fields import FIRST_KERNEL
+
+    r2 = summary.get("test_r2")
+    is_default = settings.model == "fcn" and "model" in (settings.auto_options or ())
+    if not is_default or not isinstance(r2, float) or r2 >= POOR_R2:
+        return ""
+    reach = FIRST_KERNEL // 2 + len(settings.channels) - 1
+    return (
+        f"the default model fcn reached a test R2 of only {r2:.2f}. It sees only {reach} cells "
+        "far; if the targets depend on more distant cells, try --model mlp"
+    )

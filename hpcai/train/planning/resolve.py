@@ -18,7 +18,7 @@ from hpcai.errors import UsageError
 from hpcai.train.builders import class_weights, device
 from hpcai.train.optional import callbacks
 from hpcai.train.options import compatibility
-from hpcai.train.planning import checks, field_defaults, small_table
+from hpcai.train.planning import checks, field_defaults, own_targets, small_table
 from hpcai.train.reporting import curve, outputs, provenance
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data, data_files, memory_check
@@ -125,7 +125,9 @@ def _load(settings: TrainingSettings, comm: Communicator) -> tuple[Dataset, dict
     """Return the checked data set, and its defaults for fields or a small table. Collective."""
     if data_files.is_read_together(settings):
         compatibility.require_for_loaders(settings)
-        dataset = data.load(settings, comm)
+        dataset = field_defaults.with_grid(data.load(settings, comm))
+        if own_targets.are_predicted_raw(settings, dataset, comm):
+            return _load_unscaled(settings, comm)
         # The call is made for its checks and notes. All ranks have the data set, so return only
         # its name, which on_root broadcasts.
         WorkGroup(comm).on_root(lambda: prepare(settings, dataset).name)
@@ -137,7 +139,22 @@ def _load(settings: TrainingSettings, comm: Communicator) -> tuple[Dataset, dict
         lambda: load_local(settings, fits_scales=False),
         function=data.function_of(settings),
     )
+    if own_targets.are_predicted_raw(settings, dataset, comm):
+        return _load_unscaled(settings, comm)
     return dataset, WorkGroup(comm).on_root(lambda: _defaults(settings, dataset))
+
+
+def _load_unscaled(
+    settings: TrainingSettings, comm: Communicator
+) -> tuple[Dataset, dict[str, Any]]:
+    """As `_load`, with --target-scale none."""
+    if comm.rank == 0:
+        log.notice(
+            "your model predicts in the targets' units before it is trained, so it gets them "
+            "unscaled; --target-scale standard scales them"
+        )
+    dataset, chosen = _load(settings.replace(target_scale="none"), comm)
+    return dataset, chosen | {"target_scale": "none"}
 
 
 def _defaults(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
@@ -158,7 +175,10 @@ def prepare(settings: TrainingSettings, opened: Dataset | None = None) -> Datase
     if settings.strategy == "hogwild" and dataset.features and dataset.samples:
         # The first access reorders the cells. After the broadcast each rank would need a copy.
         getattr(dataset.samples[0], "frequent", None)
-    for note in filter(None, (*dataset.notes, small_table.note(settings, dataset))):
+    for note in filter(
+        None,
+        (*dataset.notes, own_targets.note(settings, dataset), small_table.note(settings, dataset)),
+    ):
         print(note if note.startswith(" ") else f"hpcai: {note}", file=sys.stderr)
     for warning in dataset.warnings:
         log.warn(warning)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +10,7 @@ import numpy as np
 
 from hpcai.core import files
 from hpcai.core.xp import Array
+from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, by_variable, kind_of
 from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.nn.metrics import escape_mathtext
@@ -24,16 +25,38 @@ def is_field(spec: DataSpec) -> bool:
     return dims > 1 or (dims == 1 and "axes" in spec.encoding)
 
 
-def plot(predictor: Predictor, spec: DataSpec, x: Array, target: Array, path: Path | None) -> None:
-    """Draw one sample's first variable along its two longest dims. Collective within a replica."""
+def plot(
+    predictor: Predictor,
+    spec: DataSpec,
+    x: Array,
+    target: Array,
+    path: Path | None,
+    coordinates: Mapping[str, Any],
+) -> None:
+    """Draw one sample's first variable on its grid. Collective within a replica."""
     for scores in predictor.scores(x):
         if path and predictor.tp.rank == 0 and scores.size == target.size:
             both = decode_labels(np.stack([target.ravel(), scores.ravel()]), 0, spec.label)
             name, variable = next(iter(spec.target_variables.items()))
-            fields = both[..., 0] if "values" in spec.label else both
-            _draw(
-                fields, name, variable, spec.encoding.get("axes", {}).get("coordinates", {}), path
-            )
+            fields = next(iter(by_variable(both, spec.label).values()))
+            _draw(fields, name, variable, coordinates, path)
+
+
+def _upright(
+    dims: Sequence[str], shape: Sequence[int], coordinates: Mapping[str, Any]
+) -> list[int]:
+    """Return the axes to draw: those of a map or else the longest, with the northward one first."""
+
+    def rank(axis: int) -> tuple[bool, bool, int]:
+        kind = kind_of(dims[axis], coordinates)
+        return shape[axis] > 1, kind in GRID_KINDS, shape[axis]
+
+    def runs_north(axis: int) -> bool:
+        units = coordinates.get(dims[axis], {}).get("attributes", {}).get("units", "")
+        return bool(NORTHWARD.match(dims[axis].lower())) or "north" in units
+
+    shown = sorted(sorted(range(len(shape)), key=rank)[-2:])
+    return sorted(shown, key=runs_north, reverse=True)
 
 
 def _draw(
@@ -46,15 +69,17 @@ def _draw(
     from matplotlib.figure import Figure
 
     shape = fields.shape[1:]
-    shown = sorted(np.argsort(shape, kind="stable")[-2:])
-    truth, predicted = fields[:, *(slice(None) if i in shown else 0 for i in range(len(shape)))]
+    shown = _upright(variable["dims"], shape, coordinates)
+    both = np.moveaxis(fields, np.add(shown, 1).tolist(), range(-len(shown), 0))
+    both = both.reshape(2, -1, *both.shape[-len(shown) :])[:, 0]
+    truth, predicted = both
     dims = [variable["dims"][i] for i in shown]
     ticks = [
         coordinates[dim]["values"] if dim in coordinates else np.arange(length)
         for dim, length in zip(dims, truth.shape, strict=True)
     ]
     error = np.nanmax(np.abs(predicted - truth))
-    colors = {"vmin": np.nanmin(truth), "vmax": np.nanmax(truth)}
+    colors = {"vmin": np.nanmin(both), "vmax": np.nanmax(both)}
     panels = (
         (name, truth, colors),
         ("prediction", predicted, colors),

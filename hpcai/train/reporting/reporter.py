@@ -19,6 +19,7 @@ from hpcai.core.integers import ceil_div
 from hpcai.core.log import notice
 from hpcai.core.text import counted
 from hpcai.data.dataset import constant_score
+from hpcai.data.encoding.spec import DataSpec
 from hpcai.monitor import energy
 from hpcai.monitor.event import Kind
 from hpcai.monitor.steps import KEPT_STEPS
@@ -30,6 +31,7 @@ from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.history import Progress
 from hpcai.train.options import remarks
+from hpcai.train.planning import field_defaults
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
@@ -231,7 +233,9 @@ class Reporter:
                 validation += f" accuracy {record['validation_accuracy']:.4f}"
             fields.append(validation)
         regression = metrics.format_regression(record, self.dataset.target_name)
-        if regression:
+        label = DataSpec.of(self.dataset).label
+        has_several_units = label.get("kind") == "array" and "values" in label
+        if regression and not has_several_units:
             fields.append(regression)
         fields.append(f"{perf_counter() - self.epoch_started:.1f} s")
         return "   ".join(fields)
@@ -267,6 +271,8 @@ class Reporter:
             )
         summary = json.loads(strict_json.dumps(self._summary(timelines) | extras))
         write_summary(path, summary)
+        if warning := field_defaults.poor_fit(self.settings, summary):
+            self.job.events.warn(warning)
         self._emit("end", summary)
         written = [path, self.metrics_path, self.settings.folder / "checkpoints"]
         if self.settings.plot:

@@ -10,7 +10,7 @@ from hpcai.comm import has_two_levels
 from hpcai.comm.launch import placement
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
-from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression
+from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression, format_variables
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers import redundant
 from hpcai.train.options.options import RENAMED
@@ -154,16 +154,19 @@ def _memory_rows(summary: dict[str, Any]) -> list[Row]:
 def _quality_rows(summary: dict[str, Any], target: str) -> list[Row]:
     """Return the rows of the task's own test metrics, of the best epoch and of early stopping."""
     rows: list[Row] = []
-    if summary.get("test_r2") is not None:
+    variables = summary.get("variables", ())
+    is_forecast = any(variable["baseline"] == "persistence" for variable in variables)
+    if summary.get("test_r2") is not None and not is_forecast:  # persistence has a high one too
         r2 = _format_metric(summary["test_r2"])
         rows.append(("test R2", f"{r2}   (a constant predictor: 0)"))
     output_names: list[str] = []
-    if "outputs" in summary:
+    rows += [(f"test {name}", text) for name, text in format_variables(variables)]
+    if "outputs" in summary and not variables:
         label = (summary.get("encoding") or {}).get("label") or {}
         output_names = label.get("values") or [f"y[{i}]" for i in range(MAX_SHOWN)]
     for name, errors in zip(output_names[:MAX_SHOWN], summary.get("outputs", ()), strict=False):
         rows.append(("", format_regression(errors, name)))
-    if "test_rmse" in summary and not output_names:
+    if "test_rmse" in summary and not (output_names or variables):
         mae = format_amount(summary["test_mae"])
         rmse = format_amount(summary["test_rmse"])
         unit = target or "the target"

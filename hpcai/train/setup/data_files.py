@@ -33,6 +33,12 @@ if TYPE_CHECKING:
     from hpcai.data.loading.loader import Loader
 
 
+FOR_NAMED_ARRAYS = (
+    "--lead, --sample-dim and --input-columns are for HDF5, NetCDF, Zarr and a Dataset of xarray; "
+    "leave them out"
+)
+
+
 def loaders_in(data: Any) -> tuple[Loader, ...]:
     """Return the loaders that the argument `data` of `fit` consists of, if any.
 
@@ -80,7 +86,16 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
 def is_read_together(settings: TrainingSettings) -> bool:
     """Return whether the data are read through loaders. Raises: UsageError, as `loaders_in`."""
     loaders = loaders_in(own_name.value_of(settings.data))
-    return bool(loaders) or sources.uses_loader(settings.data)
+    return bool(loaders) or sources.uses_loader(settings.data) or _xarray(settings) is not None
+
+
+def _xarray(settings: TrainingSettings) -> Any:
+    """Return the Dataset of xarray that `fit` got as its data, or None."""
+    if "xarray" not in sys.modules:
+        return None
+    from hpcai.data.loading.xarray_storage import as_dataset
+
+    return as_dataset(own_name.value_of(settings.data))
 
 
 def dataset(
@@ -95,6 +110,7 @@ def dataset(
     # Imported here, since other runs need none of these modules.
     from hpcai.data.loading import fitting, listing, training
     from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
+    from hpcai.data.loading.formats.named_arrays import NamedArrays
 
     loaders = loaders_in(own_name.value_of(settings.data))
     tokenizer = functools.cache(tokens) if sources.form_of(settings.data) == "text" else None
@@ -127,8 +143,11 @@ def dataset(
     reading = settings.reading._replace(like=like)
     axes = train_source.feed.index.format.options.axes or {}
     if (reading.lead or reading.sample_dim) and not axes.get("variables"):
-        raise UsageError("--lead and --sample-dim are for HDF5, NetCDF and Zarr; leave them out")
-    if reading.lead:
+        raise UsageError(FOR_NAMED_ARRAYS)
+    if reading.inputs and not (axes and isinstance(train_source.feed.index.format, NamedArrays)):
+        raise UsageError(FOR_NAMED_ARRAYS)
+    reading = reading._replace(inputs=axes.get("inputs", ()))
+    if axes.get("lead"):
         for name in {*axes["targets"]} - {*axes["variables"]}:
             raise UsageError(
                 f"--label-column: expected some of {name_list([*axes['variables']])}, got {name}"
@@ -155,12 +174,19 @@ def _axes(
     Raises: UsageError if a resumed run gets other samples.
     """
     earlier = copy.deepcopy((like or {}).get("axes", {}))
-    chosen = {"sample_dim": reading.sample_dim, "lead": reading.lead}
+    chosen: dict[str, Any] = {
+        "sample_dim": reading.sample_dim,
+        "lead": reading.lead,
+        "inputs": sorted(reading.inputs),
+    }
     for name, value in chosen.items():
-        if resumes and (value or None) != (earlier.get(name) or None):
+        if not value and (resumes or (name != "sample_dim" and not reading.label)):
+            chosen[name] = earlier.get(name, value)
+        elif resumes and value != earlier.get(name):
+            option = flag({"inputs": "input_columns"}.get(name, name))
             raise UsageError(
-                f"{flag(name)}: expected {earlier.get(name) or 'none'}, as in the resumed run, got "
-                f"{value or 'none'}; for a new run from its model give --weights"
+                f"{option}: expected {earlier.get(name) or 'none'}, as in the resumed run, got "
+                f"{value}; for a new run from its model give --weights"
             )
     if like and not earlier and not any(chosen.values()):
         return None  # the model knows its cells by their positions
@@ -241,6 +267,7 @@ def _open(
     )
     from hpcai.data.loading.formats.format import ReadOptions
     from hpcai.data.loading.storage import Storage
+    from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
 
     ranks = WorkGroup(comm)
     memory_bytes = loader.memory_limit(settings.data_memory, ranks)
@@ -257,15 +284,15 @@ def _open(
         reading = reading._replace(
             context=settings.context, token_dtype=encoders.token_dtype(vocabulary)
         )
-    places = listing.source_paths(sources.place_of(settings.data, settings.data_dir))
-    indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
+    if (in_memory := _xarray(settings)) is None:
+        storage = Storage()
+        places = listing.source_paths(sources.place_of(settings.data, settings.data_dir))
+    else:
+        storage = ranks.on_root(lambda: XarrayStorage.of(in_memory))
+        places = (PLACE,)
+    indexes = index.build_splits(places, reading, storage, ranks, held_out.training_splits)
     is_one_snapshot = all(split.samples == 1 for split in indexes.values())
-    if (
-        axes
-        and axes["variables"]
-        and is_one_snapshot
-        and not (settings.sample_dim or settings.lead)
-    ):
+    if axes and axes["variables"] and is_one_snapshot and not (axes["sample_dim"] or axes["lead"]):
         dims = max((variable["dims"] for variable in axes["variables"].values()), key=len)
         warnings.append(f"the data are one field of {name_list(dims)}; its rows become the samples")
         return _open(settings, comm, vocabulary, rule, warnings, axes=None)

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from hpcai.comm import Transport, gpu_memory
 from hpcai.comm import gpu_streams as streams
 from hpcai.core.xp import Array
@@ -67,8 +69,11 @@ class Snapshot:
         self._may_change = False
 
     def _copy(self, into: Array, x: Array) -> None:
+        if isinstance(x, np.ndarray):  # such as the means of a field's cells
+            into[...] = x
+            return
         destination, _ = into.__array_interface__["data"]  # (address, is read-only)
-        source = x.data.ptr  # type: ignore[attr-defined]
+        source = x.data.ptr
         self._arrays.append(x)  # keeps the GPU from reusing its memory
         gpu_memory.copy(self._xp, destination, source, x.nbytes, self._stream)
 

@@ -3,7 +3,7 @@
 A run records the layout of its first file as the "axes" of its encoding:
 
     sample_dim, lead, targets    from the options; `targets` come from `lead` steps later
-    ignored                      the variables that the run leaves out
+    inputs, ignored              the variables that the options choose, and leave out
     step, clock                  the time between two samples, and its units
     variables                    by name: the "dims" of a sample, and its "attributes"
     coordinates                  by dim: "values" and "attributes"
@@ -12,6 +12,8 @@ A run records the layout of its first file as the "axes" of its encoding:
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -20,6 +22,7 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
+from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, kind_of
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.storage import DataFile
@@ -29,14 +32,6 @@ SNAPSHOTS = "file"
 """The samples' dim if each file is one sample, and states no time."""
 
 EPOCH = "seconds since 1970-01-01"
-
-_TIME = re.compile(r"(t|(\w+_)?time\w*) |.* since ", re.IGNORECASE)
-_SPACE = re.compile(
-    r"([nrp]?([xyzij]|lat(itude)?|lon(gitude)?|lev(el)?|depth|height)"
-    r"|(eta|xi|south|west|bottom)_\w+) |.* degree",
-    re.IGNORECASE,
-)
-"""Both match a dim's name, followed by a space and its units."""
 
 _SYMBOLS = {
     r"(deg(rees?)?[ _]?|°)k(elvin)?|kelvins?": "K",
@@ -64,6 +59,9 @@ class NamedArray(NamedTuple):
         chunk: the samples of a chunk.
         times: the coordinate of each sample, or else its number in the file.
         coordinates: of the file, without the samples' values.
+        members: by further dim of samples, the stored axis (None if the array lacks it) and the
+            coordinate's values.
+        member: by such a dim, the position of this array's samples.
         turn: for each dim of the run, the stored axis of a sample and its cells in the run's order.
     """
 
@@ -77,30 +75,116 @@ class NamedArray(NamedTuple):
     sample_dim: str
     times: Any
     coordinates: Coordinates
+    members: Mapping[str, tuple[int | None, Sequence[Any]]] = {}
+    member: Mapping[str, int] = {}
     turn: Sequence[tuple[int, Any]] = ()
 
+    @property
+    def labels(self) -> tuple[Any, ...]:
+        """The coordinates of its member."""
+        return tuple(self.members[dim][1][position] for dim, position in self.member.items())
 
-def _is(kind: re.Pattern[str], dim: str, coordinates: Coordinates) -> Any:
-    return kind.match(f"{dim} {coordinates.get(dim, {}).get('attributes', {}).get('units')}")
+
+def sample_dims(
+    dims: list[str], others: Sequence[Sequence[str]], coordinates: Coordinates, lead: int
+) -> list[str]:
+    """Return the dims along which an array has its samples, unless an option or a checkpoint tells.
+
+    That is the first dim, unless it is a grid's; and before a time, an ensemble's members.
+
+    others: the dims of the other fields in use.
+    """
+    kinds = {dim: kind_of(dim, coordinates) for dim in dims}
+    if "j" in kinds and "i" in kinds:
+        kinds["i"] = "space"
+    times = _times(dims, coordinates)
+    rest = [dim for dim in dims if kinds[dim] not in ("level", *GRID_KINDS)]
+    has_grid = len(dims) - len(rest) > 1 or {*times} & {*dims}
+    dim = dims[0]
+    if dims[1:] and ((has_grid and dim not in rest) or (lead and times)):
+        dim = [*times, *rest, SNAPSHOTS][0]
+    shared = [other for other in dims if other != dim and all(other in own for own in others)]
+    return [*(other for other in shared if kinds[other] == "member" and dim in times), dim]
 
 
-def sample_dim(dims: list[str], coordinates: Coordinates, lead: int) -> str:
-    """Return the dim along which an array has its samples: the first, unless that is a grid's."""
+def stored_sample_dims(dims: list[str], known: list[str], coordinates: Coordinates) -> list[str]:
+    """Return the dims that a sample of the run does not have, with the time last."""
+    rest = [dim for dim in dims if dim not in known]
+    times = _times(rest, coordinates)
+    last = next((dim for dim in times if dim in rest or dim not in dims), None)
+    if rest and last not in rest and kind_of(rest[-1], coordinates) != "member":
+        return rest
+    return [*(dim for dim in rest if dim != last), last] if last else rest or [SNAPSHOTS]
+
+
+def _times(dims: list[str], coordinates: Coordinates) -> list[str]:
+    """Return the dims and then the file's coordinates that count time."""
     names = *dims, *sorted(coordinates, key=lambda name: name != "valid_time")
-    times = [dim for dim in names if _is(_TIME, dim, coordinates)]
-    others = [dim for dim in dims if not _is(_SPACE, dim, coordinates)]
-    has_grid = len(dims) - len(others) > 1 or {*times} & {*dims}
-    if dims[1:] and ((has_grid and dims[0] not in others) or (lead and times)):
-        return [*times, *others, SNAPSHOTS][0]
-    return dims[0]
+    return [dim for dim in names if kind_of(dim, coordinates) == "time"]
+
+
+def _doubts(array: NamedArray, is_chosen: bool) -> dict[str, str]:
+    """Return a warning for a dim of a sample that may rather hold samples.
+
+    is_chosen: whether the user named the samples' dims.
+    """
+    where = f"{array.file.path}: {array.path}"
+    along = [*array.members, array.sample_dim]
+    stored_before = (array.axis or 0) - sum(
+        axis is not None and axis < (array.axis or 0) for axis, _ in array.members.values()
+    )
+    for position, (dim, length) in enumerate(zip(array.dims, array.column.shape, strict=True)):
+        kind = kind_of(dim, array.coordinates)
+        is_outer = position < stored_before or (array.sample_dim == SNAPSHOTS and not position)
+        if is_outer and not is_chosen and not position and kind in ("space", "level"):
+            advice = f"if they lie along {dim}, give --sample-dim {dim}"
+        elif kind == "member" or (not kind and position < stored_before < len(array.dims)):
+            advice = f"if {dim} holds further samples, give --sample-dim {','.join([dim, *along])}"
+        elif kind == "time" and not is_chosen:
+            advice = f"if {dim} holds further samples, give --sample-dim {','.join([*along, dim])}"
+        else:
+            continue
+        if length > 1:
+            return {"samples": f"{where}: took the samples along {','.join(along)}; {advice}"}
+    return {}
+
+
+def by_member(arrays: Sequence[NamedArray]) -> list[NamedArray]:
+    """Return an array for each member of each file, those of one member together."""
+    groups: dict[tuple[Any, ...], list[NamedArray]] = {}
+    for array in arrays:
+        for positions in itertools.product(*(range(len(v)) for _, v in array.members.values())):
+            one = array._replace(member=dict(zip(array.members, positions, strict=True)))
+            groups.setdefault(one.labels, []).append(one)
+    return [array for group in groups.values() for array in group]
+
+
+def grid_of(arrays: Sequence[NamedArray], axes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the coordinates of turned arrays by dim, without those in which their files differ."""
+    found: dict[str, list[Any]] = {}
+    for array in arrays:
+        dims = axes["variables"][array.column.name]["dims"]
+        for dim, (axis, cells) in zip(dims, array.turn, strict=False):
+            own = array.coordinates.get(array.dims[axis])
+            if own:
+                values = np.array(own["values"])[cells].tolist()
+                found.setdefault(dim, []).append(own | {"values": values})
+    grid = dict(axes["coordinates"])
+    for dim, (first, *others) in found.items():
+        matches = functools.partial(_matching_cells, is_periodic="lon" in dim.lower())
+        if any(matches(other["values"], first["values"]) is None for other in others):
+            grid.pop(dim, None)
+        elif dim in grid and matches(first["values"], grid[dim]["values"]) is None:
+            grid[dim] = first
+    return grid
 
 
 def map_axis(name: str, dims: list[str]) -> int | None:
     """Return the axis along which a curvilinear grid's latitude or longitude tells a flip."""
     kind = re.search("lat|lon", name.lower())
-    if not kind or not all(_is(_SPACE, dim, {}) for dim in dims):
+    if not kind or not all(dim == "i" or kind_of(dim, {}) in GRID_KINDS for dim in dims):
         return None
-    northward = bool(re.match("n?[yj]|eta|south|r?lat|nlat", dims[1].lower()))
+    northward = bool(NORTHWARD.match(dims[1].lower()))
     return int(northward == (kind[0] == "lat"))
 
 
@@ -130,8 +214,9 @@ def _unit(attributes: Mapping[str, str]) -> frozenset[tuple[str, int]]:
 def turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -> NamedArray:
     """Return the array in the run's layout, to which it adds what is new. Raises: DataError."""
     where = f"{array.file.path}: {array.path}"
-    orders = (known["dims"] for known in axes["variables"].values())
-    dims = next((dims for dims in orders if sorted(dims) == sorted(array.dims)), array.dims)
+    dims = array.dims
+    if array.column.name not in axes["variables"] and not axes.get("predicts"):
+        warnings.update(_doubts(array, is_chosen=bool(axes["sample_dim"])) | warnings)
     known = axes["variables"].setdefault(
         array.column.name, {"dims": dims, "attributes": array.attributes}
     )
@@ -163,8 +248,6 @@ def turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) ->
                 warnings[dim] = f"{where}: {dim} has other values than in training's first file"
                 rises = {values[0] < values[-1] for values in (own["values"], expected)}
                 cells = slice(None, None, -1 if len(rises) > 1 else 1)
-                if axes.get("predicts"):  # the predictions lie there
-                    axes["coordinates"][dim] = own | {"values": own["values"][cells]}
         turn.append((axis, cells))
     shape = tuple(array.column.shape[axis] for axis in order)
     return array._replace(column=array.column._replace(shape=shape), turn=turn)
@@ -216,11 +299,12 @@ def joined(
     (first, *_) = firsts = next(iter(by_column.values()))
     clocks = {_clock(array) for arrays in by_column.values() for array in arrays}
     has_clock = len(clocks) == 1 and None not in clocks
-    is_time = _is(_TIME, first.sample_dim, first.coordinates)
+    is_time = kind_of(first.sample_dim, first.coordinates) == "time"
     if len(clocks - {None}) > 1:
         listed = " and ".join(sorted(filter(None, clocks))[:2])
         warnings["clocks"] = f"{first.sample_dim} has {listed}, so the files' order counts"
     lead = axes["lead"]
+    members = [*dict.fromkeys(array.labels for array in firsts)]
     samples = {}
     times: Any = None
     for name, arrays in by_column.items():
@@ -231,7 +315,9 @@ def joined(
             samples[name] = own.argsort()
         times = own[samples[name]] if times is None else times
         in_same_files = [array.file for array in arrays] == [array.file for array in firsts]
-        if not (np.array_equal(own[samples[name]], times) and (has_clock or in_same_files)):
+        has_same_members = [*dict.fromkeys(array.labels for array in arrays)] == members
+        is_aligned = has_same_members and (has_clock or in_same_files)
+        if not (np.array_equal(own[samples[name]], times) and is_aligned):
             raise DataError(
                 f"expected {name} ({counted(len(own), 'sample')}) at the same values of "
                 f"{first.sample_dim} as {first.path} ({len(times):,}); merge the files, or leave "
@@ -262,7 +348,7 @@ def joined(
             f"--lead {lead}: expected {lead + 1} evenly spaced times in a row, got at most "
             f"{np.bincount(breaks).max()}; take a smaller lead, or another --sample-dim"
         )
-    if breaks[-1] or axes.get("predicts"):
+    if breaks[-1] >= len(members) or axes.get("predicts"):
         warnings["lead"] = (
             f"left out {counted(len(times) - len(starts), 'sample')} without a target "
             f"{counted(lead, 'step')} later; hpcai predict takes them with --no-labels"

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.text import format_bytes
+from hpcai.data.encoding.spec import LABELS, NEXT
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import FileColumn, as_nullable
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
@@ -70,7 +71,11 @@ class ReadOptions(NamedTuple):
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""
         ignored = self.axes["ignored"] if self.axes else self.ignore
-        return (self.columns is None or column in self.columns) and column not in ignored
+        chosen = self.columns
+        if self.axes and self.axes.get("inputs"):
+            chosen = (*self.axes["inputs"], *(self.axes["targets"] or LABELS))
+            column = column if column in chosen else column.removesuffix(NEXT)
+        return (chosen is None or column in chosen) and column not in ignored
 
 
 class FileShard(NamedTuple):

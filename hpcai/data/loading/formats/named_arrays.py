@@ -10,6 +10,7 @@ import base64
 import collections
 import contextlib
 import importlib
+import io
 import itertools
 import math
 import re
@@ -29,6 +30,7 @@ from hpcai.data.loading.order import run_bounds
 from hpcai.data.loading.partitions import folder_values
 from hpcai.data.loading.splits import NAMED, SPLITS
 from hpcai.data.loading.storage import ZARR, DataFile
+from hpcai.data.loading.xarray_storage import XarrayStorage
 from hpcai.errors import DataError, UsageError
 
 _SPLIT_MARK = re.compile(r"^(train|test|val|validation)[/_]|_(train|test|val|validation)$")
@@ -42,6 +44,8 @@ _NETCDF_FILLS = {
     "u4": 4294967295,
     "i8": -9223372036854775806,
     "u8": 18446744073709551614,
+    "f4": np.float32(9.969209968386869e36),
+    "f8": 9.969209968386869e36,
 }
 """NetCDF's default fill values. Most integers have one, so it does not make them floats."""
 
@@ -80,9 +84,9 @@ class FileVariable(NamedTuple):
         names = {item.dimensions[0] for item in (self, other) if item.dimensions} - {None}
         return len(names) < 2 and self.array.shape[0] == other.array.shape[0]
 
-    def column(self, name: str, axis: int | None) -> FileColumn:
-        """Return the column of its decoded values, with the samples along this axis."""
-        shape = [length for i, length in enumerate(self.array.shape) if i != axis]
+    def column(self, name: str, axes: Collection[int | None]) -> FileColumn:
+        """Return the column of its decoded values, with the samples along these axes."""
+        shape = [length for i, length in enumerate(self.array.shape) if i not in axes]
         if self.array.dtype.kind not in "buifc":
             return FileColumn(name, "text")
         return FileColumn(
@@ -109,18 +113,20 @@ class FileVariable(NamedTuple):
             return [cell.decode() if isinstance(cell, bytes) else cell for cell in stored.tolist()]
         attributes = self.attributes
         code = stored.dtype.str[1:]
+        unsigned = code.replace("i", "u")
         values = stored.astype(code, copy=False)  # in the machine's byte order
         if attributes.get("_Unsigned") in ("true", b"true"):
-            values = values.view(code.replace("i", "u"))
+            values = values.view(unsigned)
 
         fills = [attributes[key] for key in ("_FillValue", "missing_value") if key in attributes]
         packing = [attributes[key] for key in ("scale_factor", "add_offset") if key in attributes]
-        if self.fill and self.fill != _NETCDF_FILLS.get(code):
-            fills.append(self.fill)
+        has_names = any(self.dimensions or ())  # then, as in xarray, attributes say what is missing
+        if self.fill != _NETCDF_FILLS.get(code):
+            fills += [self.fill] if self.fill and not has_names else []
         elif self.fill and stored.itemsize > 1:  # as in NetCDF's tools, bytes have no default
-            if fills or packing:
+            if stored.dtype.kind == "f" or ((fills or packing) and not has_names):
                 fills.append(self.fill)
-            elif self.fill in stored:
+            elif not (fills or packing) and self.fill in stored:
                 raise MissingValues(
                     f"expected integers in {self.array.name}, got NetCDF's fill value {self.fill}; "
                     "state it as the attribute missing_value"
@@ -132,7 +138,9 @@ class FileVariable(NamedTuple):
         for fill in fills:
             for number in np.ravel(fill):
                 if isinstance(number, np.number) and number == number:  # not a text, or NaN
-                    values[stored == number.astype(code)] = np.nan
+                    # Integers are cast only between signed and unsigned: 1e20 marks no short.
+                    is_cast = stored.dtype.kind == "f" or number.dtype.str[1:] in (code, unsigned)
+                    values[stored == (number.astype(code) if is_cast else number)] = np.nan
         if packing:
             values *= attributes.get("scale_factor", 1)
             values += attributes.get("add_offset", 0)
@@ -147,11 +155,13 @@ class JoinedBlock(NamedTuple):
 
     Attributes:
         pieces: by column, the arrays and their rows.
-        sample_axis: the name of the samples' dim, its values here, and its attributes.
+        samples: by dim of the samples, its "values" here and its "attributes".
+        grid: the coordinates of all blocks' cells, by dim.
     """
 
     pieces: dict[str, Pieces]
-    sample_axis: tuple[str, Any, Any]
+    samples: dict[str, dict[str, Any]]
+    grid: dict[str, Any]
 
 
 class NamedArrays(FileFormat):
@@ -171,14 +181,16 @@ class NamedArrays(FileFormat):
         if key not in _latest:
             _latest.clear()
             _closing.close()  # first, or HDF5 would reuse what it knows of a rewritten file
-            if file.is_remote:
+            if isinstance(self.storage, XarrayStorage):
+                variables = _open_hdf5(io.BytesIO(self.storage.content))
+            elif file.is_remote:
                 raise UsageError(f"{file.path}: expected a local file, got a URL; download it")
-            if file.path.endswith(ZARR):
+            elif file.path.endswith(ZARR):
                 variables = _open_zarr(file)
             elif self.storage.read(file, 0, 3) == b"CDF":
                 variables = _open_netcdf3(file)
             else:
-                variables = _open_hdf5(file)
+                variables = _open_hdf5(file.path)
             try:
                 _latest[key] = dict(sorted(variables))
             except ImportError as error:
@@ -224,8 +236,8 @@ class NamedArrays(FileFormat):
             wanted = [*filter(wants, candidates)]
             known = (self.options.axes or {}).get("variables", ())
             names = [name for name in wanted if name in known] or wanted or candidates
-            main = _main_variable({name: candidates[name] for name in names})
-            arrays = self._arrays(file, paths, variables, coordinates, main)
+            used = {name: candidates[name] for name in names}
+            arrays = self._arrays(file, paths, variables, coordinates, used)
         columns = {name: array.column for name, array in arrays.items()}
         # Unwanted columns count too, so that predictions find the blocks of training.
         rows = _blocks(arrays.values(), len(next(iter(arrays.values())).times))
@@ -245,21 +257,26 @@ class NamedArrays(FileFormat):
         paths: dict[str, str],
         variables: dict[str, FileVariable],
         coordinate_paths: set[str],
-        main: FileVariable,
+        used: dict[str, FileVariable],
     ) -> dict[str, NamedArray]:
-        """Return by column the arrays that have the samples of `main`. Raises: UsageError."""
+        """Return by column the arrays that have the main array's samples. Raises: UsageError."""
         axes = self.options.axes
+        main = _main_variable(used)
         dim = ""
+        members = {}
         times: Any = range(main.array.shape[0])
         coordinates = {}
         if axes and (axes["lead"] or axes["sample_dim"] or any((main.dimensions or [])[1:])):
             coordinates = _read_coordinates(variables, coordinate_paths)
-            dim = axes["sample_dim"] or named.sample_dim(main.dims, coordinates, axes["lead"])
-            if dim not in (*main.dims, *variables, named.SNAPSHOTS):
+            *further, dim = _sample_dims(main, used, coordinates, axes)
+            if dim not in (*main.dims, *variables, named.SNAPSHOTS) or {*further} - {*main.dims}:
                 raise UsageError(
                     f"{file.path}: expected one of {name_list([*main.dims, named.SNAPSHOTS])} as "
-                    f"--sample-dim, got {dim}"
+                    f"--sample-dim, got {axes['sample_dim']}"
                 )
+            for member in further:
+                count = main.array.shape[main.dims.index(member)]
+                members[member] = coordinates.get(member, {}).get("values") or range(count)
             times = range(main.array.shape[main.dims.index(dim)] if dim in main.dims else 1)
             stated = np.array(coordinates.get(dim, {}).pop("values", ()))
             if stated.dtype.kind in "iuf" and len(stated) == len(times):
@@ -286,13 +303,24 @@ class NamedArrays(FileFormat):
                     f"{file.path}: {path} needs HDF5's filter {variable.attributes[_LACKS_FILTER]}"
                     ": pip install hdf5plugin, or set HDF5_PLUGIN_PATH"
                 )
-            chunk = 1
-            if axis is not None:
-                del dims[axis]
-                chunk = variable.chunks[axis] if variable.chunks else 1
-            column = variable.column(name, axis)
+            chunk = variable.chunks[axis] if variable.chunks and axis is not None else 1
+            own = {
+                member: (dims.index(member) if member in dims else None, values)
+                for member, values in members.items()
+            }
+            of_samples = axis, *(position for position, _ in own.values())
             arrays[name] = NamedArray(
-                file, path, column, dims, axis, chunk, variable.description, dim, times, coordinates
+                file,
+                path,
+                variable.column(name, of_samples),
+                [other for i, other in enumerate(dims) if i not in of_samples],
+                axis,
+                chunk,
+                variable.description,
+                dim,
+                times,
+                coordinates,
+                own,
             )
         return arrays
 
@@ -346,13 +374,15 @@ class NamedArrays(FileFormat):
                 columns[name] = common
         if axes["targets"] is None:
             axes["targets"] = [name for name in by_column if columns[name].shape] or [*by_column]
+        grid = named.grid_of([array for arrays in by_column.values() for array in arrays], axes)
+        by_column = {name: named.by_member(arrays) for name, arrays in by_column.items()}
         samples, times = named.joined(by_column, axes, warnings)
         for name in [name for name in samples if name not in by_column]:
             present = name.removesuffix(NEXT)
             by_column[name] = by_column[present]
             columns[name] = columns[present]._replace(name=name)
             width += columns[name].width
-        return list(_joined_shards(by_column, samples, times, (*columns.values(),), width))
+        return list(_joined_shards(by_column, samples, times, (*columns.values(),), width, grid))
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
         """See FileFormat."""
@@ -389,18 +419,39 @@ class NamedArrays(FileFormat):
 
     def _read(self, array: NamedArray, rows: range) -> Any:
         """Return some samples of an array, in the run's layout."""
+        parts: dict[Any, slice] = {array.axis: slice(rows.start, rows.stop)}
+        for dim, position in array.member.items():
+            parts[array.members[dim][0]] = slice(position, position + 1)
+        parts.pop(None, None)
         with _lock:
             variable = self._variables(array.file)[array.path]
-            if array.axis is None:
-                values = variable.read(...).reshape(1, *variable.array.shape)
-            else:
-                values = variable.read((*[slice(None)] * array.axis, slice(rows.start, rows.stop)))
+            values = variable.read(
+                tuple(parts.get(i, slice(None)) for i in range(variable.array.ndim))
+            )
+        if isinstance(values, list):
+            return values
+        shape = [length for i, length in enumerate(variable.array.shape) if i not in parts]
+        values = np.moveaxis(values, [*parts], range(len(parts))).reshape(len(rows), *shape)
         if not array.turn:
             return values
-        values = np.moveaxis(values, array.axis or 0, 0)
         for axis, cells in array.turn:
             values = values[:, *[slice(None)] * axis, cells]
         return np.ascontiguousarray(values.transpose(0, *(1 + axis for axis, _ in array.turn)))
+
+
+def _sample_dims(
+    main: FileVariable, used: dict[str, FileVariable], coordinates: Any, axes: dict[str, Any]
+) -> list[str]:
+    """Return the samples' dims: by the option, else as the run has them, else by their names."""
+    name = next(name for name, variable in used.items() if variable is main)
+    known = axes["variables"].get(name, {}).get("dims")
+    has_known_dims = bool(known) and {*known} <= {*main.dims} and "dim_" not in "".join(known)
+    if axes["sample_dim"] and not (has_known_dims and axes.get("predicts")):
+        return [*axes["sample_dim"].split(",")]
+    if has_known_dims:
+        return named.stored_sample_dims(main.dims, known, coordinates)
+    others = [variable.dims for variable in used.values() if variable.array.ndim > 1]
+    return named.sample_dims(main.dims, others, coordinates, axes["lead"])
 
 
 def _names(shards: list[FileShard]) -> set[str]:
@@ -419,6 +470,7 @@ def _joined_shards(
     times: Any,
     columns: tuple[FileColumn, ...],
     width: int,
+    grid: dict[str, Any],
 ) -> Iterator[FileShard]:
     """Yield a shard for each block. samples, times: as `axes.joined` returns them."""
     first, *_ = firsts = [arrays[0] for arrays in by_column.values()]
@@ -441,7 +493,13 @@ def _joined_shards(
                 array = arrays[number]._replace(times=(), coordinates={})
                 pieces[name].append((array, range(row, row + len(run))))
         files = dict.fromkeys(array.file for runs in pieces.values() for array, _ in runs)
-        layout = JoinedBlock(pieces, (first.sample_dim, times[start:stop], attributes))
+        labels = [array.labels for array, rows in next(iter(pieces.values())) for _ in rows]
+        along = {
+            dim: {"values": np.array(values), "attributes": None}
+            for dim, values in zip(first.members, zip(*labels, strict=True), strict=True)
+        }
+        along[first.sample_dim] = {"values": times[start:stop], "attributes": attributes}
+        layout = JoinedBlock(pieces, along, grid)
         yield FileShard((*files,), columns, [stop - start], [(stop - start) * width], layout)
 
 
@@ -534,13 +592,14 @@ def _main_variable(variables: dict[str, FileVariable]) -> FileVariable:
     return largest if is_grid else x
 
 
-def _open_hdf5(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
+def _open_hdf5(file: str | io.BytesIO) -> Iterator[tuple[str, FileVariable]]:
     import h5py
 
     # Many shared file systems have no locks. With the default driver, HDF5 would refuse to open
     # a file both with and without locks, so the user's program could not open it too.
+    driver = "stdio" if isinstance(file, str) else "fileobj"
     root = _closing.enter_context(
-        h5py.File(file.path, driver="stdio", locking=False, rdcc_nbytes=1 << 20)
+        h5py.File(file, driver=driver, locking=False, rdcc_nbytes=1 << 20)
     )
     paths: list[str] = []
     root.visit_links(paths.append)
@@ -560,7 +619,10 @@ def _open_hdf5(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
                     if not h5py.h5z.filter_avail(number):
                         attributes[_LACKS_FILTER] = number
             scales = [[array]] if array.is_scale else array.dims
-            dimensions = [axis[0].name.rpartition("/")[2] if axis else None for axis in scales]
+            try:
+                dimensions = [axis[0].name.rpartition("/")[2] if axis else None for axis in scales]
+            except (RuntimeError, KeyError, ValueError, AttributeError):
+                dimensions = None  # the array was copied without the dims that it links to
             yield path, FileVariable(array, attributes, dimensions, array.fillvalue, array.chunks)
 
 
@@ -606,7 +668,9 @@ def _open_zarr(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
             fill = attributes.get("_FillValue")
             if isinstance(fill, str) and array.dtype.kind == "f":  # as xarray writes it
                 attributes["_FillValue"] = np.frombuffer(base64.b64decode(fill), "<f8")
-            if "_ARRAY_DIMENSIONS" in attributes and array.fill_value:  # xarray's, in Zarr 2
+            if (
+                "_ARRAY_DIMENSIONS" in attributes and array.fill_value is not None
+            ):  # xarray's, in Zarr 2
                 attributes["_FillValue"] = array.fill_value
             names = getattr(array.metadata, "dimension_names", attributes.get("_ARRAY_DIMENSIONS"))
             yield path, FileVariable(array, attributes, names, array.fill_value, array.chunks)

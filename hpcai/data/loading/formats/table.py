@@ -46,6 +46,9 @@ _NOTE = re.compile(
 _SIDECARS = (".txt", ".json", ".csv", ".xml", ".db")
 
 
+_NETCDF_SIGNATURES = (b"CDF\1", b"CDF\2", b"CDF\5", b"\x89HDF")
+
+
 def is_note(file: DataFile, format_class: type[FileFormat]) -> bool:
     """Return whether a file's name is that of documentation or metadata for this format."""
     if format_class.splits_by_folder and file.name.lower().endswith(_SIDECARS):
@@ -82,6 +85,7 @@ def choose(
             for file in ending_in((".json",))
             if not is_note(file, JsonLines) or _has_lines(file, storage)
         ]
+        array_files = array_files or _by_content(NamedArrays, listed, storage)
         if array_files and not any(_has_lines(file, storage) for file in json_files):
             return NamedArrays, array_files
         if bin_files := ending_in((".bin",)):
@@ -112,10 +116,13 @@ def choose(
 def _by_content(
     format_class: type[FileFormat], listed: list[DataFile], storage: Storage
 ) -> list[DataFile]:
-    """Return the Parquet or JSON-lines files, including those recognized only by their content."""
+    """Return the files of a format, including those recognized only by their content."""
     peeked: dict[str, bool] = {}
 
     def has_content(file: DataFile) -> bool:
+        if format_class is NamedArrays:  # WRF's output has no suffix
+            is_candidate = "." not in file.basename and not file.is_remote
+            return is_candidate and storage.read(file, 0, min(file.size, 4)) in _NETCDF_SIGNATURES
         if format_class is not Parquet:
             return file.name.lower().endswith(".json") and _has_lines(file, storage)
         if not _MAYBE_PARQUET.search(file.name):

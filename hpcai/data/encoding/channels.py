@@ -1,0 +1,174 @@
+"""Named variables as the channels of one array, and what the names of dims say."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from math import prod
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.errors import DataError, UsageError
+
+DIM_KINDS = {
+    "time": r"(t|(\w+_)?time\w*) .*|.* since .*",
+    "member": r"(members?|number|ens\w*|reali[sz]ation|runs?|cases?|traj\w*|sim\w*)(_id)? .*",
+    "level": r"(\w*lev(els?)?|\w*(depth|height)\w*|isobaric\w*|bottom_\w+|s_rho|layers?) .*"
+    r"|.* (h?Pa|m(illi)?bars?)",
+    "channel": r"(channels?|bands?|comp\w*|var\w*|fields?|features?) .*",
+    "map": r"[nr]?(lat(itude)?|lon(gitude)?) .*|(eta|xi|south|west)_.*"
+    r"|.* degrees?_?(n|north|e|east)",
+    "space": r"[nrp]?[xyzj] .*",
+}
+"""The first pattern that matches a dim's name, a space and its units gives the dim's kind."""
+
+GRID_KINDS = ("map", "space")
+
+NORTHWARD = re.compile("n?[yj]|eta|south|[rn]?lat")
+"""Matches the beginning of a dim's name in lower case."""
+
+
+def kind_of(dim: str, coordinates: Mapping[str, Any]) -> str:
+    """Return one of DIM_KINDS; "" if neither the name nor the units say anything.
+
+    >>> kind_of("plev", {}), kind_of("south_north", {}), kind_of("dim_1", {})
+    ('level', 'map', '')
+    """
+    text = f"{dim} {coordinates.get(dim, {}).get('attributes', {}).get('units')}"
+    return next((kind for kind, words in DIM_KINDS.items() if re.fullmatch(words, text, re.I)), "")
+
+
+class Channels(NamedTuple):
+    """The layout of a sample that consists of named variables. An encoding stores it as a dict.
+
+    Several variables lie along a further, last axis. There each has one place, or one for each
+    value of its dims that the others lack.
+
+    Attributes:
+        dims, lengths: of the axes that the variables share.
+        variables: [name, dims, shape] of each, as the files store it.
+    """
+
+    dims: list[str]
+    lengths: list[int]
+    variables: list[list[Any]]
+
+    @classmethod
+    def of(
+        cls, variables: list[list[Any]], coordinates: Mapping[str, Any], order: Sequence[str] = ()
+    ) -> Channels:
+        """Return the layout of these variables, with the dims of `order` in that order.
+
+        Raises: UsageError unless they lie on one grid.
+        """
+        name, first, shape = max(variables, key=lambda variable: len(variable[1]))
+        variables = [  # dims of other names pair up by position
+            [other, first if own == shape and {*dims} != {*first} else dims, own]
+            for other, dims, own in variables
+        ]
+        fields = [
+            dims
+            for _, dims, _ in variables
+            if any(kind_of(dim, coordinates) not in ("level", "channel") for dim in dims)
+        ]
+        shared = [dim for dim in first if all(dim in dims for dims in fields)]
+        ordered = iter(dim for dim in order if dim in shared)
+        shared = [next(ordered) if dim in order else dim for dim in shared]
+        lengths = dict(zip(first, shape, strict=True))
+        for other, dims, own in variables:
+            for dim, length in zip(dims, own, strict=True):
+                is_grid = dim.startswith("dim_") or kind_of(dim, coordinates) in GRID_KINDS
+                if length != lengths[dim] if dim in shared else is_grid or not shared:
+                    raise UsageError(
+                        f"expected variables on one grid, got {name} along {tuple(first)} of "
+                        f"{tuple(shape)} and others such as {other} along {tuple(dims)}; choose "
+                        "some with --input-columns or --ignore-columns"
+                    )
+        return cls(shared, [lengths[dim] for dim in shared], variables)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the variables."""
+        return [name for name, _, _ in self.variables]
+
+    @property
+    def widths(self) -> list[int]:
+        """The places of each variable along the last axis."""
+        return [
+            prod(length for dim, length in zip(dims, shape, strict=True) if dim not in self.dims)
+            for _, dims, shape in self.variables
+        ]
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape of a sample."""
+        return (*self.lengths, sum(self.widths)) if self.variables[1:] else (*self.lengths,)
+
+    def _axes(self, dims: list[str]) -> list[int]:
+        """Return a variable's axes in the sample's order: the shared ones, then its own."""
+        shared = [dims.index(dim) for dim in self.dims if dim in dims]
+        return shared + [axis for axis in range(len(dims)) if axis not in shared]
+
+    def stack(self, columns: Sequence[Array]) -> Array:
+        """Return the variables' samples as (n, *shape). Each repeats along dims that it lacks.
+
+        Raises: DataError.
+        """
+        parts = []
+        for (name, dims, shape), width, cells in zip(
+            self.variables, self.widths, columns, strict=True
+        ):
+            if [*cells.shape[1:]] != shape or len(cells) != len(columns[0]):
+                raise DataError(
+                    f"{name}: expected {len(columns[0]):,} samples of the shape {tuple(shape)}, "
+                    f"got an array of {cells.shape}"
+                )
+            sides = np.where(np.isin(self.dims, dims), self.lengths, 1)
+            part = cells.transpose(0, *np.add(1, self._axes(dims)).tolist())
+            part = part.reshape(len(cells), *sides, width)
+            parts.append(np.broadcast_to(part, (len(cells), *self.lengths, width)))
+        if len(parts) == 1:
+            return parts[0][..., 0]
+        return np.concatenate(parts, -1, dtype=np.result_type(np.float32, *parts))
+
+    def split(self, samples: Array) -> dict[str, Array]:
+        """Return the variables of samples by name: the inverse of `stack`."""
+        stacked = samples.reshape(len(samples), *self.lengths, sum(self.widths))
+        parts = np.split(stacked, np.cumsum(self.widths)[:-1], -1)
+        columns = {}
+        for (name, dims, shape), part in zip(self.variables, parts, strict=True):
+            axes = self._axes(dims)
+            once = part[:, *(slice(None) if dim in dims else 0 for dim in self.dims)]
+            turned = once.reshape(len(part), *(shape[axis] for axis in axes))
+            columns[name] = turned.transpose(0, *(1 + np.argsort(axes)))
+        return columns
+
+
+def channels_in(fields: Mapping[str, Any], key: str = "channels") -> Channels | None:
+    """Return the layout of an encoding's inputs, or of a label; None if it states none."""
+    return Channels(**fields[key]) if key in fields else None
+
+
+def rearranged(targets: Array, label: Mapping[str, Any], for_model: bool) -> Array:
+    """Convert targets from the layout of the files to that of the model's outputs, or back.
+
+    They differ if the model needs the dims in its inputs' order, or the variables sorted.
+    """
+    if "outputs" not in label:
+        return targets
+    source, result = (Channels(**label[key]) for key in ("outputs", "channels"))
+    if for_model:
+        source, result = result, source
+    columns = source.split(targets)
+    return result.stack([columns[name] for name in result.names])
+
+
+def by_variable(targets: Array, label: Mapping[str, Any]) -> dict[str, Array]:
+    """Return targets in the layout of the files as an array for each variable."""
+    if channels := channels_in(label):
+        return channels.split(targets)
+    if "values" in label:
+        return {name: targets[..., i] for i, name in enumerate(label["values"])}
+    return {label.get("name", "y"): targets}

@@ -1,0 +1,134 @@
+"""Fields in files: their layout as channels, and their scales from all training samples."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.text import counted
+from hpcai.core.xp import Array
+from hpcai.data.encoding import array_scales
+from hpcai.data.encoding.cell_sums import CellSums
+from hpcai.data.encoding.channels import GRID_KINDS, Channels, kind_of
+from hpcai.data.encoding.preprocessing import array_scale, require_finite
+from hpcai.data.encoding.spec import NEXT
+from hpcai.data.loading.columns import Rows
+from hpcai.data.loading.encoders import Columns, stacked
+from hpcai.data.loading.file_source import FileSource
+from hpcai.data.loading.formats.axes import EPOCH
+from hpcai.data.loading.formats.named_arrays import JoinedBlock
+from hpcai.data.loading.index import SourceIndex
+from hpcai.data.loading.survey import survey
+
+
+def channels_of(
+    batch: Columns, names: Sequence[str], axes: Mapping[str, Any], like: str = ""
+) -> Channels | None:
+    """Return the layout of these columns; None unless they are several arrays, or a named one.
+
+    like: the column whose order of dims a model gets. Raises: UsageError.
+    """
+
+    def dims(name: str) -> list[str]:
+        known = axes["variables"].get(name) or axes["variables"].get(name.removesuffix(NEXT))
+        return known["dims"] if known else [f"dim_{i}" for i in range(1, batch[name].ndim)]
+
+    columns = [batch[name] for name in names]
+    is_field = any(cells.ndim > 1 for cells in columns) and (names[1:] or axes["variables"])
+    if not is_field or any(cells.dtype.kind not in "buif" for cells in columns):
+        return None
+    order = dims(like) if like else []
+    on_grid = [i for i, dim in enumerate(order) if kind_of(dim, axes["coordinates"]) == "map"]
+    if on_grid and on_grid[-1] - on_grid[0] >= len(on_grid):  # a convolution needs them adjacent
+        order = sorted(order, key=lambda dim: order.index(dim) in on_grid)
+    variables = [[name, dims(name), [*batch[name].shape[1:]]] for name in names]
+    return Channels.of(variables, axes["coordinates"], order)
+
+
+def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[int, ...]:
+    """Return the axes of samples along which a scale is shared.
+
+    Lengths and values decide only about dims whose names say nothing, for each variable alone.
+    """
+    kinds = [kind_of(dim, axes["coordinates"]) for dim in channels.dims]
+    if sum(kind in GRID_KINDS for kind in kinds) > 2:  # z counts levels then
+        kinds = ["level" if d[-1] in "zZ" else k for d, k in zip(channels.dims, kinds, strict=True)]
+    shared = {axis for axis, kind in enumerate(kinds, 1) if kind in ("", "time", *GRID_KINDS)}
+    on_grid = {axis for axis, kind in enumerate(kinds, 1) if kind in GRID_KINDS}
+    if shared != on_grid:
+        parts = [x[..., [i, i]] for i in range(x.shape[-1])] if channels.variables[1:] else [x]
+        shared.intersection_update(*map(array_scales.shared_axes, parts))
+    return tuple(sorted(shared | on_grid))
+
+
+def sample_coordinates(index: SourceIndex) -> dict[str, dict[str, Any]]:
+    """Return by dim the "values" of all samples, and "attributes" if the files state the values."""
+    blocks = [shard.layout for shard in index.shards]
+    if not isinstance(blocks[0], JoinedBlock):
+        return {}
+    rows = index.original_numbers(np.arange(index.samples))
+    return {
+        dim: first | {"values": np.concatenate([b.samples[dim]["values"] for b in blocks])[rows]}
+        for dim, first in blocks[0].samples.items()
+    }
+
+
+def shared_times(train: SourceIndex, test: SourceIndex) -> list[str]:
+    """Return a warning if both splits have samples of one time.
+
+    Trajectories that all count their own time from the start get none.
+    """
+    (dim, trained), (_, tested) = (sample_coordinates(index).popitem() for index in (train, test))
+    attributes = trained["attributes"]
+    if attributes is None or kind_of(dim, {dim: trained}) != "time":
+        return []
+    times = trained["values"]
+    is_absolute = attributes.get("units") == EPOCH or len(np.unique(times)) == len(times)
+    count = int(np.isin(tested["values"], times).sum())
+    if not (count and is_absolute):
+        return []
+    return [
+        f"{counted(count, 'test sample')} of {test.samples:,} lie at values of {dim} that training "
+        "has too, so the test score may be too good; put other times into a folder named test"
+    ]
+
+
+class Field(NamedTuple):
+    """The inputs or the targets of a model.
+
+    Attributes:
+        encoding: has the "name", the "shape", and rough scales.
+        columns: those that it consists of.
+    """
+
+    encoding: Mapping[str, Any]
+    columns: Sequence[str]
+    channels: Channels | None
+
+
+def measure(source: FileSource, fields: Mapping[str, Field]) -> dict[str, CellSums]:
+    """Return the sums of all samples for each field. Collective. Raises: DataError."""
+    sums = {}
+    for key, (encoding, _, _) in fields.items():
+        rough = array_scale({name: encoding[name] for name in ("scales", "scale_shape")})
+        sums[key] = CellSums(rough, encoding["shape"])
+
+    def add(batch: Columns) -> None:
+        for key, (encoding, columns, channels) in fields.items():
+            x = stacked(batch, columns, channels)
+            require_finite(encoding["name"], x, encoding.keys() & {"impute", "masked"})
+            if [*x.shape[1:]] == encoding["shape"]:  # training reports any other
+                sums[key].add(x)
+
+    def read(rows: Rows, ids: Array, broken: Any) -> None:
+        for batch in source.plain.in_parts(rows, ids):
+            source.encoded(add, batch.values, batch.ids)
+
+    ranks = source.feed.ranks
+    survey(source.feed.index, ranks, read, lambda first, second: None, None)
+    for cells in sums.values() if ranks.size > 1 else ():
+        ranks.comm.allreduce(cells.sums)
+        ranks.comm.allreduce(cells.squares)
+    return sums

@@ -1,0 +1,67 @@
+"""An object of xarray as a NetCDF file in memory, so that it is read as its file would be."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from hpcai.data.loading.storage import DataFile, FoundFile, Storage
+from hpcai.errors import DataError
+
+PLACE = "xarray://data.nc"
+
+_ATTRIBUTES = ("units", "calendar", "long_name", "standard_name", "bounds")
+"""Those that the reader uses. Others may be of types that NetCDF does not have."""
+
+
+def as_dataset(data: Any, encoding: Mapping[str, Any] | None = None) -> Any:
+    """Return an xarray Dataset, or None for other data.
+
+    encoding: that of a model. It must know its inputs' dims; a DataArray then is its only input.
+    """
+    xarray = sys.modules.get("xarray")
+    if not xarray or (encoding is not None and not {"axes", "input_arrays"} <= encoding.keys()):
+        return None
+    if encoding and isinstance(data, xarray.DataArray) and len(encoding["input_arrays"]) == 1:
+        return data.to_dataset(name=encoding["input_arrays"][0])
+    return data if isinstance(data, xarray.Dataset) else None
+
+
+class XarrayStorage(Storage):
+    """Has one file, at PLACE."""
+
+    def __init__(self, content: bytes):
+        super().__init__()
+        self.content = content
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return XarrayStorage, (self.content,)
+
+    @classmethod
+    def of(cls, dataset: Any) -> XarrayStorage:
+        """Return the storage of a Dataset's file. Raises: DataError."""
+        plain = dataset.drop_encoding().copy()
+        plain.attrs = {}
+        for variable in plain.variables.values():
+            variable.attrs = {k: str(v) for k, v in variable.attrs.items() if k in _ATTRIBUTES}
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder, "data.nc")
+            try:
+                plain.to_netcdf(path, engine="netcdf4")
+            except (TypeError, ValueError, NotImplementedError, RuntimeError, ImportError) as error:
+                raise DataError(f"expected a Dataset that to_netcdf can write: {error}") from None
+            return cls(path.read_bytes())
+
+    def find(self, place: str) -> list[FoundFile]:
+        """See Storage."""
+        return [FoundFile(PLACE, len(self.content))]
+
+    def read(self, file: DataFile, start: int = 0, stop: int | None = None) -> bytes:
+        """See Storage."""
+        return self.content[start:stop]
+
+    def if_modified(self, file: DataFile, force: bool) -> None:
+        """See Storage."""

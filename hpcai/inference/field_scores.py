@@ -1,0 +1,84 @@
+"""The errors of each variable of a field, in its unit, beside those of a trivial rule.
+
+That rule is persistence, which repeats the inputs, for a forecast; and else the training mean.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.data.encoding.channels import channels_in
+from hpcai.data.encoding.preprocessing import array_scale, label_shape, label_unit
+from hpcai.data.encoding.spec import NEXT, DataSpec
+from hpcai.nn.metrics import Field, RegressionMoments, pooled, pooled_metrics
+
+
+def field_of(spec: DataSpec) -> Field | None:
+    """Return how the errors of a model's targets are summed; None unless these are a field."""
+    label = spec.label
+    shape = label_shape(label)
+    if spec.classes or (len(shape) < 2 and not (shape and _persisting(spec))):
+        return None
+    sums = [1] * len(shape) if not label["scale_shape"] else [*label["scale_shape"]]
+    if "values" in label or len(shape) == 1:  # variables lie along the last axis
+        sums[-1] = shape[-1]
+    persistence = functools.partial(_persistence, spec) if _persisting(spec) else None
+    return Field(shape, tuple(sums), persistence)
+
+
+def _persisting(spec: DataSpec) -> list[str]:
+    """Return the targets of a forecast that the model gets as inputs too."""
+    inputs, targets = channels_in(spec.encoding), channels_in(spec.label)
+    if not (inputs and targets and spec.encoding.get("axes", {}).get("lead")):
+        return []
+    return [name for name in targets.names if name.removesuffix(NEXT) in inputs.names]
+
+
+def _persistence(spec: DataSpec, x: Array) -> Array:
+    """Return the model's inputs as its targets. Other variables get their mean."""
+    inputs = channels_in(spec.encoding)
+    targets = channels_in(spec.label, "outputs") or channels_in(spec.label)
+    assert inputs
+    assert targets
+    x = x.reshape(len(x), *spec.shape)
+    values = array_scale(spec.encoding).restore(x) if spec.scales else (x - spec.shift) / spec.scale
+    present = inputs.split(values)
+    repeated = [
+        present.get(name.removesuffix(NEXT), np.broadcast_to(np.nan, (len(x), *shape)))
+        for name, _, shape in targets.variables
+    ]
+    return array_scale(spec.label).apply(targets.stack(repeated))
+
+
+def by_variable(total: RegressionMoments | None, spec: DataSpec) -> list[dict[str, Any]]:
+    """Return the summary's "variables"; none unless the targets are a field."""
+    if total is None or not field_of(spec):
+        return []
+    label = spec.label
+    unit = label_unit(label)
+    outputs = channels_in(label, "outputs") or channels_in(label)
+    names = label.get("values") or [spec.target or "y"]
+    places = np.repeat(outputs.names, outputs.widths) if outputs else np.array(names)
+    # Scaled targets count from the training mean. Others are compared with their own.
+    from_mean = total.spread
+    if label["scale_shape"]:
+        from_mean = total.spread + pooled(total.n * total.mean**2, total.spread.shape)
+    variables = []
+    for name, (stored, variable) in zip(names, spec.target_variables.items(), strict=True):
+        part = np.s_[..., places == name] if names[1:] else ...
+        persists = name in _persisting(spec)
+        trivial = total._replace(squared=total.persisted if persists else from_mean)
+        variables.append(
+            {
+                "name": stored if spec.target else name,
+                "units": variable["attributes"].get("units", ""),
+                **pooled_metrics(total, unit, part),
+                "baseline": "persistence" if persists else "mean",
+                "baseline_rmse": pooled_metrics(trivial, unit, part)["test_rmse"],
+            }
+        )
+    return variables
