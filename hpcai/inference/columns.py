@@ -44,7 +44,7 @@ def input_dtype(encoding: Mapping[str, Any]) -> Any:
         scale = array_scale(encoding)
         with np.errstate(all="ignore"):
             steps = np.spacing((np.abs(scale.restore(0)) + 10 * scale.unit).astype(np.float32))
-        if not (steps < scale.unit / 100)[scale.unit > 0].all():
+        if not (steps < scale.unit / 100).all(where=scale.unit > 0):
             return np.float64
     return np.float32 if encoding.get("scale", 1) == 1 else np.uint8
 

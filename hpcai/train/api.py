@@ -379,6 +379,9 @@ def fit(
         is_collective = not isinstance(error, (StallError, RankFailed))
         error.everywhere = is_collective and (comm is None or job.has_all(comm))
         raise
+    for source in () if data_files.loaders_in(data) else finished.dataset.samples or ():
+        if getattr(source, "in_files", False):
+            source.release()
     checkpoint = finished.checkpoint
     return Trained(
         summary=finished.summary,

@@ -126,13 +126,13 @@ class Scale(NamedTuple):
                 z = np.ldexp(z, -self.exponent)
             z -= self.mean
             z /= np.where(self.deviation > 0, self.deviation, np.inf)
-        z[np.isnan(x) | (self.deviation == 0)] = 0
+        np.copyto(z, 0, where=np.isnan(x) | (self.deviation == 0))
         return z
 
     def restore(self, z: Any) -> Array:
         """Return x for z, in f64."""
-        x: Array = np.ldexp(np.asarray(z, np.float64) * self.deviation + self.mean, self.exponent)
-        return x
+        x: Array = np.multiply(z, self.deviation, dtype=np.float64) + self.mean
+        return np.ldexp(x, self.exponent) if self.exponent.any() else x
 
     @property
     def unit(self) -> Array:
@@ -166,7 +166,7 @@ def array_scale(fields: Mapping[str, Any]) -> Scale:
     scale = Scale(*(field.reshape(shape) for field in scale_of(fields["scales"])))
     if "cell_means" in fields:
         offsets = unpacked(fields["cell_means"], "<f4", fields["shape"])
-        scale = Scale(*np.broadcast_arrays(scale.mean + offsets * scale.deviation, *scale[1:]))
+        scale = scale._replace(mean=scale.mean + offsets * scale.deviation)
     return scale
 
 

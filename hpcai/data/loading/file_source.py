@@ -173,6 +173,11 @@ class FileSource(SampleSource):
             return 0
         return self.feed.index.size // self.feed.ranks.size
 
+    def release(self) -> None:
+        """Free the samples now, which cycles of references would keep. All ranks must call it."""
+        self._close()
+        self.feed.release()
+
     def _close(self) -> None:
         if self._batches is not None:
             self._batches.close()

@@ -167,13 +167,13 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
         and inputs.first_dtype.kind in "iu"
         and spec.scale == 1
     )
+    encode: Callable[[Columns], Array]
+    if inputs.first_dtype is not None:  # one for all splits, since a field's scales are large
+        dtype = np.int64 if gives_integers else options.dtype
+        encode = ArrayInputs(spec, inputs.names, inputs.first_dtype, dtype)
     for source in sources:
-        encode: Callable[[Columns], Array]
         if inputs.first_dtype is None:
             encode = TableInputs(spec, warns=ranks.rank == 0 and source is sources[0])
-        else:
-            dtype = np.int64 if gives_integers else options.dtype
-            encode = ArrayInputs(spec, inputs.names, inputs.first_dtype, dtype)
         source.gives_integers = gives_integers
         index = source.feed.index
         declared = () if label.is_transformed else fitting.declared_classes(index, label.name)

@@ -33,6 +33,10 @@ if TYPE_CHECKING:
     from hpcai.data.loading.loader import Loader
 
 
+LARGE_SAMPLE = 1 << 26
+LARGE_SAMPLES_HELD = 12
+"""By default a rank holds only so many samples of that size, since computing takes the time."""
+
 FOR_NAMED_ARRAYS = (
     "--lead, --sample-dim and --input-columns are for HDF5, NetCDF, Zarr and a Dataset of xarray; "
     "leave them out"
@@ -300,6 +304,9 @@ def _open(
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.validation is not None or not held_out.has_test_files(indexes)
     divided = ranks.share(divide) if holds_out else divide()
+    sample_bytes = divided[0].size // divided[0].samples
+    if sample_bytes >= LARGE_SAMPLE and not settings.data_memory:
+        memory_bytes = min(memory_bytes, LARGE_SAMPLES_HELD * sample_bytes)
     train, *others = feed.make_feeds(divided, ranks, memory_bytes)
     return [
         file_source.FileSource(train, window=train.default_window()),
