@@ -33,6 +33,7 @@ LIBRARIES = {
     "threadpoolctl": {"ops/blas.py"},
     "yaml": {"train/options/config_file.py"},
     "xxhash": {
+        "core/cells.py",
         "data/fingerprint.py",
         "checkpoint/shards.py",
         "data/loading/changes.py",

@@ -123,7 +123,8 @@ def check_shards(manifest: Manifest) -> None:
     for name, fields, key in cells.places(manifest.meta.get("encoding")):
         count = prod(fields.get("shape") or manifest.meta.get("inputs", {}).get("shape", ()))
         elements = sum(span.elements for span in spans.get((0, name), ()))
-        if (elements, dtypes.get(name)) != (count, "int8" if key == "mask" else "float32"):
+        expected = count, "int8" if key == "mask" else "float32"
+        if fields[key].startswith(cells.PREFIX) and (elements, dtypes.get(name)) != expected:
             raise SchemaError(f"do not have a value for each cell in {name}", "shards")
     if manifest.kind == "state":
         index_offset = manifest.meta["state"]["index"]

@@ -11,7 +11,9 @@ checksums of all runs.
 
 from __future__ import annotations
 
+import base64
 import functools
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -79,8 +81,13 @@ class CheckpointReader:
                 self._spans.setdefault((span.layout, span.array), []).append((shard, span))
         self._runs: dict[str, dict[tuple[int, str], list[StoredRun]]] = {}
         for array, fields, key in cells.places(self.meta.get("encoding")):
-            fields[key] = cells.CellArray(fields[key])
-            fields[key].source = functools.partial(self.read_full, array, 0)
+            if fields[key].startswith(cells.PREFIX):
+                fields[key] = cells.CellArray(fields[key])
+                fields[key].source = functools.partial(self.read_full, array, 0)
+            else:
+                content = zlib.decompress(base64.b64decode(fields[key]))
+                dtype = np.int8 if key == "mask" else "<f4"
+                fields[key] = cells.CellArray.of(np.frombuffer(content, dtype))
         self.base: CheckpointReader | None = None
         """The base model of a LoRA run, once `adapters.base_of` has checked it.
 

@@ -45,7 +45,7 @@ def places(encoding: Mapping[str, Any] | None) -> Iterator[tuple[str, Any, str]]
         ("cells.target_means", label, "cell_means"),
         ("cells.mask", label, "mask"),
     ):
-        if fields.get(key, "").startswith(PREFIX):
+        if key in fields:
             yield name, fields, key
 
 

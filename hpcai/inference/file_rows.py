@@ -27,12 +27,12 @@ from hpcai.data.loading.index import SourceIndex, build, build_splits
 from hpcai.data.loading.loader import memory_limit
 from hpcai.data.loading.splits import ALL
 from hpcai.data.loading.storage import Storage
-from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
 from hpcai.data.table import apply, cells
 from hpcai.data.table.names import has_class_names
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError, UsageError
 from hpcai.inference.model import Restored
+from hpcai.train.named_inputs import axes_to_predict
 
 Unseen = dict[str, list[str]]
 
@@ -49,11 +49,6 @@ class FileRows(NamedTuple):
     samples: SourceIndex
     is_subset: bool
     memory: int
-
-    @property
-    def grid(self) -> dict[str, Any] | None:
-        """See PartedData."""
-        return getattr(self.samples.shards[0].layout, "grid", None)
 
 
 def find_rows(
@@ -79,11 +74,12 @@ def find_rows(
     options = ReadOptions(
         memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
     )
-    if axes := copy.deepcopy(encoding.get("axes")):
-        if subset == "all":
-            if not labeled and not axes["lead"]:
-                axes["ignored"] += DataSpec.parse(encoding).target_variables
-            axes |= {"predicts": True, "targets": axes["targets"] if labeled else []}
+    if "axes" in encoding:
+        axes = (
+            axes_to_predict(encoding, labeled)
+            if subset == "all"
+            else copy.deepcopy(encoding["axes"])
+        )
         axes["ignored"] = [name for name in axes["ignored"] if not _is_kept(name, keep)]
         if axes.get("inputs"):
             axes["inputs"] += keep
@@ -109,16 +105,6 @@ def find_rows(
     if unread and keep:
         index = _with_kept_files(index, keep, ranks)
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
-
-
-def inputs_of(dataset: Any, encoding: Mapping[str, Any]) -> Array:
-    """Return all samples of an xarray Dataset in the model's layout. Not collective."""
-    storage = XarrayStorage.of(dataset)
-    rows = find_rows(PLACE, encoding, "all", (), WorkGroup(), labeled=False, storage=storage)
-    source = FileSource(Feed(rows.samples, WorkGroup(), rows.memory, cache=False))
-    batch = source.values(np.arange(len(source)))
-    names = fitting.unnamed_inputs(DataSpec.parse(encoding), batch, None, "x")
-    return encoders.stacked(batch, names, channels_in(encoding))
 
 
 def _is_kept(name: str, keep: Sequence[str]) -> bool:

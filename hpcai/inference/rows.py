@@ -17,7 +17,6 @@ from hpcai.core.xp import Array
 from hpcai.data import sources
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, map_splits, windows
 from hpcai.data.encoding.array_scales import Scaler
-from hpcai.data.encoding.number_columns import with_all_inputs
 from hpcai.data.encoding.preprocessing import encoded, label_columns
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.in_memory import arrays
@@ -25,10 +24,10 @@ from hpcai.data.in_memory.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.in_memory.sparse import CsrMatrix, SparseRows
 from hpcai.data.language import text
 from hpcai.data.language.stored_tokenizer import load_tokenizer
-from hpcai.data.loading import xarray_storage
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.parallel.predictor import MAX_ELEMENTS
+from hpcai.train.named_inputs import as_dataset, with_all_inputs
 
 MIN_PART_SIZE = 32
 PART_SIZE = 1 << 13
@@ -109,7 +108,9 @@ def open_on_all(
         spec = comm.on_root(lambda: _full_name(data, restored, selection))
         if sources.uses_loader(spec):
             return _open_files(spec, restored, selection, comm)
-    elif (dataset := xarray_storage.as_dataset(data, restored.encoding)) is not None:
+    elif (dataset := as_dataset(data, restored.encoding)) is not None:
+        from hpcai.data.loading import xarray_storage
+
         storage = comm.on_root(lambda: xarray_storage.XarrayStorage.of(dataset))
         return _open_files(f"data-files:{xarray_storage.PLACE}", restored, selection, comm, storage)
     return comm.on_all(lambda: open_data(data, restored, selection))
@@ -191,7 +192,7 @@ def _open_files(
         kept=files.kept,
         would_read=partial(_is_listed, place, rows.samples.format.suffixes),
         sample_coordinates=partial(fields.sample_coordinates, rows.samples),
-        grid=rows.grid,
+        grid=getattr(rows.samples.shards[0].layout, "grid", None),
     )
 
 
@@ -289,7 +290,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     """Open x or a pair (x, y), where x is an array or a DataFrame."""
     is_pair = isinstance(data, tuple) and len(data) == 2
     x, y = data if is_pair else (data, None)
-    x = with_named_inputs(x, restored.encoding)
+    x = with_all_inputs(x, restored.encoding)
     if restored.encoding.get("columns"):
         frame = as_frame(x)
         if is_frame(frame):
@@ -300,16 +301,6 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
         named["y"] = as_array("data", "y", y, impute=True)
     count, take = _open_arrays("data", named, restored, selection)
     return PartedData(_split_into_parts(count, take, restored))
-
-
-def with_named_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
-    """As `with_all_inputs`; an object of xarray is read as its file would be."""
-    dataset = xarray_storage.as_dataset(x, encoding)
-    if dataset is None:
-        return with_all_inputs(x, encoding)
-    from hpcai.inference import file_rows
-
-    return file_rows.inputs_of(dataset, encoding)
 
 
 def _one_or_all(files: Mapping[str, Sequence[Path]]) -> Any:

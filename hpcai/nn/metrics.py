@@ -377,11 +377,16 @@ def format_variables(variables: Sequence[Mapping[str, Any]]) -> list[tuple[str, 
     rows = []
     for variable in variables:
         units = f" {shorten_name(variable['units'])}".rstrip()
-        rmse, rival = variable["test_rmse"], variable["baseline_rmse"]
-        rule = {"mean": "the mean"}.get(variable["baseline"], variable["baseline"])
-        text = f"RMSE {format_amount(rmse)}{units}, {rule} {format_amount(rival)}{units}"
-        if all(isinstance(error, float) for error in (rmse, rival)) and rmse > rival:
-            text += f": the model is worse than {rule}"
+        rivals = {"the training mean": variable["mean_rmse"]}
+        if variable["baseline"] == "persistence":
+            rivals = {"persistence": variable["baseline_rmse"]} | rivals
+        rmse = variable["test_rmse"]
+        beside = ", ".join(f"of {rule} {format_amount(error)}" for rule, error in rivals.items())
+        text = f"RMSE {format_amount(rmse)}{units}   ({beside})"
+        for rule, error in rivals.items():
+            if isinstance(rmse, float) and isinstance(error, float) and rmse > error:
+                text += f": the model is worse than {rule}"
+                break
         rows.append((shorten_name(variable["name"]), text))
     return rows
 

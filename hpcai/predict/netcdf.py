@@ -16,6 +16,7 @@ from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import UsageError
 from hpcai.inference.rows import PartedData
 from hpcai.predict.formats import OutputColumn, OutputFormat, Stream, array_streams
+from hpcai.train.reporting.field_scores import target_variables
 
 
 def output_format(spec: DataSpec, data: PartedData) -> OutputFormat:
@@ -41,7 +42,7 @@ def _join(
     dataset = xarray.Dataset(
         coords={dim: (sample_dim, own["values"], own["attributes"]) for dim, own in along.items()}
     )
-    targets = iter({}.items() if spec.classes else spec.target_variables.items())
+    targets = iter({}.items() if spec.classes else target_variables(spec).items())
     with tempfile.TemporaryDirectory(dir=Path(file.name).parent) as folder:
         for number, (column, stream) in enumerate(zip(columns, streams, strict=True)):
             with Path(folder, str(number)).open("w+b") as raw:

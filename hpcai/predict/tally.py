@@ -17,12 +17,12 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.data.encoding.preprocessing import label_unit
 from hpcai.data.encoding.spec import DataSpec
-from hpcai.inference import field_scores
 from hpcai.inference.model import Restored
 from hpcai.inference.scores import class_names
 from hpcai.nn.metrics import MAX_LISTED, RegressionMoments, class_metrics, regression_metrics
 from hpcai.parallel.predictor import Tally
 from hpcai.predict.formats import OutputColumn
+from hpcai.train.reporting import field_scores
 
 
 def tally_to_json(tally: Tally) -> dict[str, Any]:
@@ -93,7 +93,7 @@ def summarize(
         moments = [tally.moments for tally in tallies if tally.moments]
         total = functools.reduce(RegressionMoments.merge, moments) if moments else None
         errors, outputs = regression_metrics([total], label_unit(spec.output_label))
-        if variables := field_scores.by_variable(total, spec):
+        if variables := field_scores.variable_scores(total, spec):
             summary["variables"] = variables
         summary |= errors
         if len(outputs) > 1:

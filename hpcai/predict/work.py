@@ -9,13 +9,11 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk
-from hpcai.data.encoding.channels import by_variable
 from hpcai.data.encoding.preprocessing import class_values, decode_labels, num_outputs, shaped_scale
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.in_memory.arrays import flat_labels
 from hpcai.data.table.names import unique_names
 from hpcai.errors import HpcaiError, NonFiniteError
-from hpcai.inference import field_scores
 from hpcai.inference.model import Restored
 from hpcai.inference.rows import PartedData
 from hpcai.nn.metrics import MetricAccumulator
@@ -23,6 +21,7 @@ from hpcai.parallel.mesh import replica_mesh
 from hpcai.parallel.predictor import BATCH_SIZE, MAX_ELEMENTS, Tally
 from hpcai.predict.formats import OutputColumn
 from hpcai.predict.tally import PartStore, PredictedPart
+from hpcai.train.reporting import field_scores
 
 _NARROW = 1000
 """A target whose mean is this many deviations from 0 is written with all its digits."""
@@ -158,7 +157,8 @@ class PredictionJob:
         named = {"prediction": values}
         if "values" in self.label:
             named = {
-                f"prediction_{name}": part for name, part in by_variable(values, self.label).items()
+                f"prediction_{name}": part
+                for name, part in field_scores.by_variable(values, self.label).items()
             }
         return [OutputColumn(name, part, is_narrow=self._is_narrow) for name, part in named.items()]
 

@@ -36,6 +36,7 @@ from hpcai.train import loop
 from hpcai.train.builders import device, parts, user_objects
 from hpcai.train.builders.teacher import flat_parameters
 from hpcai.train.history import Progress
+from hpcai.train.named_inputs import with_all_inputs
 from hpcai.train.options import own_name, parser
 from hpcai.train.options.options import Options
 from hpcai.train.setup import data_files
@@ -252,9 +253,7 @@ class Trained:
             )
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
         encoding = self.data.encoding or {}
-        from hpcai.inference.rows import with_named_inputs  # here, since fit does not need it
-
-        samples = as_frame(with_named_inputs(samples, self.data.inputs | encoding))
+        samples = as_frame(with_all_inputs(samples, self.data.inputs | encoding))
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 

@@ -20,7 +20,6 @@ from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import RankMismatch
-from hpcai.inference import field_scores
 from hpcai.nn.metrics import (
     MAX_LISTED,
     MetricAccumulator,
@@ -36,7 +35,7 @@ from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
 from hpcai.train.history import Evaluation
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import field_plot, trace
+from hpcai.train.reporting import field_plot, field_scores, trace
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import activations, memory_account
 from hpcai.train.setup.activations import evaluation_batch
@@ -301,7 +300,7 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
         regression=errors,
         outputs=outputs,
         counts=tally.counts,
-        variables=field_scores.by_variable(moments, spec),
+        variables=field_scores.variable_scores(moments, spec),
     )
 
 

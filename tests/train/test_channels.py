@@ -106,7 +106,7 @@ def test_each_variable_is_scored_in_its_unit_beside_persistence(options, capsys)
         expected = [float((x**2).mean()) ** 0.5 for x in (test[name] - data[name], still)]
         assert [scores["test_rmse"], scores["baseline_rmse"]] == pytest.approx(expected, 1e-4)
     (row,) = (line for line in table.splitlines() if "test p0" in line)
-    assert " Pa, persistence " in row
+    assert " Pa   (of persistence " in row
     assert ("worse than persistence" in row) == (again[0]["test_rmse"] > again[0]["baseline_rmse"])
     assert "constant predictor" not in table
 

@@ -122,8 +122,7 @@ class Channels(NamedTuple):
         ):
             if [*cells.shape[1:]] != shape or len(cells) != len(columns[0]):
                 raise DataError(
-                    f"{name}: expected {len(columns[0]):,} samples of the shape {tuple(shape)}, "
-                    f"got an array of {cells.shape}"
+                    f"{name}: expected the shape {(len(columns[0]), *shape)}, got {cells.shape}"
                 )
             sides = np.where(np.isin(self.dims, dims), self.lengths, 1)
             part = cells.transpose(0, *np.add(1, self._axes(dims)).tolist())
@@ -146,9 +145,14 @@ class Channels(NamedTuple):
         return columns
 
 
-def channels_in(fields: Mapping[str, Any], key: str = "channels") -> Channels | None:
-    """Return the layout of an encoding's inputs, or of a label; None if it states none."""
-    return Channels(**fields[key]) if key in fields else None
+def channels_in(fields: Mapping[str, Any]) -> Channels | None:
+    """Return the layout of an encoding's inputs, or of a label in the files; None without one."""
+    return Channels(**fields["channels"]) if "channels" in fields else None
+
+
+def outputs_in(label: Mapping[str, Any]) -> Channels | None:
+    """Return the layout of a model's outputs; None if the label has none."""
+    return Channels(**label["outputs"]) if "outputs" in label else channels_in(label)
 
 
 def rearranged(targets: Array, label: Mapping[str, Any], for_model: bool) -> Array:
@@ -163,12 +167,3 @@ def rearranged(targets: Array, label: Mapping[str, Any], for_model: bool) -> Arr
         source, result = result, source
     columns = source.split(targets)
     return result.stack([columns[name] for name in result.names])
-
-
-def by_variable(targets: Array, label: Mapping[str, Any]) -> dict[str, Array]:
-    """Return targets in the layout of the files as an array for each variable."""
-    if channels := channels_in(label):
-        return channels.split(targets)
-    if "values" in label:
-        return {name: targets[..., i] for i, name in enumerate(label["values"])}
-    return {label.get("name", "y"): targets}

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import base64
 import re
-import zlib
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from math import prod
@@ -12,7 +10,6 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.cells import CellArray
 from hpcai.core.text import counted, name_list, printable
 from hpcai.core.xp import Array
 from hpcai.data.encoding.channels import rearranged
@@ -165,17 +162,9 @@ def array_scale(fields: Mapping[str, Any]) -> Scale:
     shape = fields.get("scale_shape", -1)
     scale = Scale(*(field.reshape(shape) for field in scale_of(fields["scales"])))
     if "cell_means" in fields:
-        offsets = unpacked(fields["cell_means"], "<f4", fields["shape"])
+        offsets = fields["cell_means"].values.reshape(fields["shape"])
         scale = scale._replace(mean=scale.mean + offsets * scale.deviation)
     return scale
-
-
-def unpacked(text: str, dtype: Any, shape: Sequence[int]) -> Array:
-    """Return the value of each cell that an encoding has as this text."""
-    if isinstance(text, CellArray):
-        return text.values.view(dtype).reshape(shape)
-    content = zlib.decompressobj().decompress(base64.b64decode(text), 4 * prod(shape))
-    return np.frombuffer(content, dtype).reshape(shape)
 
 
 def label_shape(label: Mapping[str, Any]) -> tuple[int, ...]:
@@ -406,7 +395,7 @@ def decode_labels(scores: Array, classes: int, label: dict[str, Any] | None) -> 
         outputs = scores.reshape(len(scores), prod(scores.shape[1:]))[:, : prod(shape)]
         values = shaped_scale(label).restore(outputs.reshape(len(scores), *shape))
         if "mask" in label:
-            values[:, unpacked(label["mask"], bool, shape)] = np.nan
+            values[:, label["mask"].values.reshape(shape) != 0] = np.nan
         return rearranged(values, label, for_model=False)
     best = scores.argmax(1)
     if "values" not in label:
@@ -436,7 +425,7 @@ def encoded(values: Array, label: Mapping[str, Any], scale: Scale | None = None)
         shaped = flat.reshape(len(flat), *(label_shape(label) or (1,)))
         z = (scale or shaped_scale(label)).apply(shaped).reshape(flat.shape)
         if "mask" in label:  # runs of version 0.3 have none, and learn 0 there
-            z[np.isnan(flat) | unpacked(label["mask"], bool, flat.shape[1:])] = np.nan
+            z[np.isnan(flat) | (label["mask"].values != 0)] = np.nan
         return z
     if values.size != len(values):
         raise DataError(f"expected one class for each row, got the shape {values.shape[1:]}")

@@ -154,18 +154,6 @@ class DataSpec(NamedTuple):
         return str(self.label.get("name", ""))
 
     @property
-    def target_variables(self) -> dict[str, dict[str, Any]]:
-        """The "dims" and "attributes" of each regression target, by its name in the files."""
-        axes = self.encoding.get("axes", {})
-        names = self.label.get("values") or [self.target or "prediction"]
-        dims = len(label_shape(self.label)) - ("values" in self.label)
-        unnamed = {"dims": [f"dim_{i + 1}" for i in range(dims)], "attributes": {}}
-        return {
-            name: axes.get("variables", {}).get(name, unnamed)
-            for name in (axes["targets"] if axes.get("lead") else names)
-        }
-
-    @property
     def class_names(self) -> list[Any]:
         """The classes as the data write them, in the order of the outputs; empty if unnamed."""
         return list(self.label["values"]) if self.label.get("kind") == "classes" else []

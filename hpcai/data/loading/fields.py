@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.cell_sums import CellSums
@@ -17,7 +16,6 @@ from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.encoders import Columns, stacked
 from hpcai.data.loading.file_source import FileSource
-from hpcai.data.loading.formats.axes import EPOCH
 from hpcai.data.loading.formats.named_arrays import JoinedBlock
 from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.survey import survey
@@ -65,9 +63,9 @@ def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[
 
 def sample_coordinates(index: SourceIndex) -> dict[str, dict[str, Any]]:
     """Return by dim the "values" of all samples, and "attributes" if the files state the values."""
-    blocks = [shard.layout for shard in index.shards]
-    if not isinstance(blocks[0], JoinedBlock):
+    if not isinstance(index.shards[0].layout, JoinedBlock):
         return {}
+    blocks = [shard.layout for shard in index.shards]
     rows = index.original_numbers(np.arange(index.samples))
     return {
         dim: first | {"values": np.concatenate([b.samples[dim]["values"] for b in blocks])[rows]}
@@ -75,27 +73,7 @@ def sample_coordinates(index: SourceIndex) -> dict[str, dict[str, Any]]:
     }
 
 
-def shared_times(train: SourceIndex, test: SourceIndex) -> list[str]:
-    """Return a warning if both splits have samples of one time.
-
-    Trajectories that all count their own time from the start get none.
-    """
-    (dim, trained), (_, tested) = (sample_coordinates(index).popitem() for index in (train, test))
-    attributes = trained["attributes"]
-    if attributes is None or kind_of(dim, {dim: trained}) != "time":
-        return []
-    times = trained["values"]
-    is_absolute = attributes.get("units") == EPOCH or len(np.unique(times)) == len(times)
-    count = int(np.isin(tested["values"], times).sum())
-    if not (count and is_absolute):
-        return []
-    return [
-        f"{counted(count, 'test sample')} of {test.samples:,} lie at values of {dim} that training "
-        "has too, so the test score may be too good; put other times into a folder named test"
-    ]
-
-
-class Field(NamedTuple):
+class Measured(NamedTuple):
     """The inputs or the targets of a model.
 
     Attributes:
@@ -108,7 +86,7 @@ class Field(NamedTuple):
     channels: Channels | None
 
 
-def measure(source: FileSource, fields: Mapping[str, Field]) -> dict[str, CellSums]:
+def measure(source: FileSource, fields: Mapping[str, Measured]) -> dict[str, CellSums]:
     """Return the sums of all samples for each field. Collective. Raises: DataError."""
     sums = {}
     for key, (encoding, _, _) in fields.items():

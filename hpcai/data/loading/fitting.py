@@ -14,7 +14,7 @@ from hpcai.core import log
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data.encoding import array_scales
-from hpcai.data.encoding.channels import Channels, channels_in, rearranged
+from hpcai.data.encoding.channels import Channels, outputs_in, rearranged
 from hpcai.data.encoding.preprocessing import (
     MAX_REQUESTED_CLASSES,
     UNSCALED,
@@ -336,7 +336,7 @@ def _regression_label(rows: TrainingRows, names: list[str], options: FileOptions
     is_array = any(np.size(rows.first[column][0]) > 1 for column in names)
     impute = reading.impute if is_array else None
     layouts = _target_layouts(rows, names, options) if is_array else {}
-    channels = channels_in(layouts, "outputs") or channels_in(layouts)
+    channels = outputs_in(layouts)
     values = rows.stacked(channels.names if channels else names, impute, is_array, channels)
     is_prepared = options.for_own_model and (options.numbers_only or not is_array)
     is_scaled = not is_prepared or bool(options.model.label or impute)
@@ -394,7 +394,7 @@ def _target_layouts(rows: TrainingRows, names: list[str], options: FileOptions) 
     if not stored:
         return {}
     order = names if options.for_own_model else sorted(names)
-    earlier = channels_in(model.label, "outputs") or channels_in(model.label)
+    earlier = outputs_in(model.label)
     if earlier and {*earlier.names} == {*names}:
         order = earlier.names
     outputs = rows.channels(order, names, model) or stored

@@ -13,7 +13,7 @@ from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, empty_dataset
 from hpcai.data.encoding import array_scales
-from hpcai.data.encoding.channels import channels_in
+from hpcai.data.encoding.channels import channels_in, outputs_in
 from hpcai.data.encoding.preprocessing import label_unit
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.fingerprint import FILE_CHECKSUMS
@@ -81,9 +81,6 @@ def dataset_of(
             encoding["axes"] = index.format.options.axes
             along = ",".join(index.shards[0].layout.samples)
             storage = f"along {along} (--sample-dim), {storage}"
-            dataset = dataset._replace(
-                warnings=(*dataset.warnings, *fields.shared_times(index, test))
-            )
         dataset = dataset._replace(
             encoding=encoding | {held_out.FILES: record, "listing": index.format.options.listing}
         )
@@ -150,7 +147,7 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
         inputs = fitting.fit_inputs(rows, label.name, options, sources[1:])
         numbers = fitting.number_columns(rows, label.name)
         if DataSpec.parse(inputs.encoding).inputs and {*numbers} != {*inputs.names}:
-            inputs.encoding["number_columns"] = numbers  # see data/encoding/number_columns.py
+            inputs.encoding["number_columns"] = numbers  # see train/named_inputs.py
         return inputs, label
 
     inputs, label = ranks.on_root(fit)
@@ -197,11 +194,11 @@ def _fit_cells(
     measured = {}
     if fitting.ARRAYS in inputs.encoding and is_new(inputs.encoding, model.encoding):
         described = inputs.encoding | {"shape": [*inputs.shape], "name": name_list(inputs.names)}
-        measured["x"] = fields.Field(described, inputs.names, channels_in(inputs.encoding))
+        measured["x"] = fields.Measured(described, inputs.names, channels_in(inputs.encoding))
     if has_new_scales or has_new_mask:
-        channels = channels_in(targets, "outputs") or channels_in(targets)
+        channels = outputs_in(targets)
         names = channels.names if channels else targets.get("values", [label.name])
-        measured["y"] = fields.Field(targets, names, channels)
+        measured["y"] = fields.Measured(targets, names, channels)
     sums = fields.measure(source, measured) if measured else {}
     if "x" in sums:
         inputs.encoding.pop("cell_means", None)

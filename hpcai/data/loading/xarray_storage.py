@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 import tempfile
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,19 +13,6 @@ PLACE = "xarray://data.nc"
 
 _ATTRIBUTES = ("units", "calendar", "long_name", "standard_name", "bounds")
 """Those that the reader uses. Others may be of types that NetCDF does not have."""
-
-
-def as_dataset(data: Any, encoding: Mapping[str, Any] | None = None) -> Any:
-    """Return an xarray Dataset, or None for other data.
-
-    encoding: that of a model. It must know its inputs' dims; a DataArray then is its only input.
-    """
-    xarray = sys.modules.get("xarray")
-    if not xarray or (encoding is not None and not {"axes", "input_arrays"} <= encoding.keys()):
-        return None
-    if encoding and isinstance(data, xarray.DataArray) and len(encoding["input_arrays"]) == 1:
-        return data.to_dataset(name=encoding["input_arrays"][0])
-    return data if isinstance(data, xarray.Dataset) else None
 
 
 class XarrayStorage(Storage):

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.encoding.preprocessing import array_scale, encoded, unpacked
+from hpcai.data.encoding.preprocessing import array_scale, encoded
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import CheckpointError
 from hpcai.export.onnx import graph
@@ -69,7 +69,7 @@ def require(
             actual = answer(encoding, run(feeds))
             expected = scores(restored, samples(encoding, feeds))
             if mask := DataSpec.parse(encoding).label.get("mask"):
-                actual = np.where(unpacked(mask, bool, actual.shape[1:]), expected, actual)
+                actual = np.where(mask.values, expected, actual)
         error = np.abs(actual - expected).max() / np.abs(expected).max()
         if not error <= tolerance:
             raise CheckpointError(

@@ -16,7 +16,6 @@ from hpcai.data.encoding.preprocessing import (
     label_scale,
     label_shape,
     scale_of,
-    unpacked,
 )
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.export.onnx.graph import Graph
@@ -133,7 +132,7 @@ def write(graph: Graph, encoding: Encoding, scores: str) -> None:
     label = DataSpec.parse(encoding).output_label
     mean, std, exponent = label_scale(label)
     if "mask" in label:
-        mean = np.where(unpacked(label["mask"], bool, mean.shape), np.nan, mean)
+        mean = np.where(label["mask"].values, np.nan, mean)
     shape = label_shape(label) if len(mean) > 1 else ()
     x = graph.add("Cast", scores, to=_F64)
     x = graph.add("Mul", x, graph.constant(std))

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpcai.core.integers import round_up
+from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
-from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kind_of
+from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kind_of, outputs_in
 from hpcai.data.encoding.spec import NEXT, DataSpec
 from hpcai.strategies.named import workers
 from hpcai.train.options.defaults import suits_fcn
@@ -101,7 +102,7 @@ def with_grid(dataset: Dataset) -> Dataset:
 
     spec = DataSpec.of(dataset)
     inputs = channels_in(spec.encoding)
-    targets = channels_in(spec.label, "outputs") or channels_in(spec.label)
+    targets = outputs_in(spec.label)
     if spec.classes or not (inputs or targets):
         return dataset
     axes = spec.encoding.get("axes", {})
@@ -157,6 +158,7 @@ def poor_fit(settings: TrainingSettings, summary: Mapping[str, Any]) -> str:
         return ""
     reach = FIRST_KERNEL // 2 + len(settings.channels) - 1
     return (
-        f"the default model fcn reached a test R2 of only {r2:.2f}. It sees only {reach} cells "
-        "far; if the targets depend on more distant cells, try --model mlp"
+        f"the default model fcn reached a test R2 of {r2:.2f}, and sees only "
+        f"{counted(reach, 'cell')} far. If more --epochs do not help and the targets depend on "
+        "distant cells, try --channels 32,32,32 or --model mlp"
     )

@@ -80,6 +80,6 @@ def note(settings: TrainingSettings, dataset: Dataset) -> str:
     if not chosen:
         return ""
     if settings.model == "fcn":
-        return f"from field to field the defaults are {chosen}"
+        return f"for fields the defaults are {chosen}"
     rows = counted(dataset.train_samples, "training row")
     return f"for a table of only {rows} the defaults are {chosen}"

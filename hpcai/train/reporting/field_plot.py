@@ -10,11 +10,12 @@ import numpy as np
 
 from hpcai.core import files
 from hpcai.core.xp import Array
-from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, by_variable, kind_of
+from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, kind_of
 from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.nn.metrics import escape_mathtext
 from hpcai.parallel.predictor import Predictor
+from hpcai.train.reporting.field_scores import by_variable, target_variables
 
 FILE = "field.png"
 
@@ -37,7 +38,7 @@ def plot(
     for scores in predictor.scores(x):
         if path and predictor.tp.rank == 0 and scores.size == target.size:
             both = decode_labels(np.stack([target.ravel(), scores.ravel()]), 0, spec.label)
-            name, variable = next(iter(spec.target_variables.items()))
+            name, variable = next(iter(target_variables(spec).items()))
             fields = next(iter(by_variable(both, spec.label).values()))
             _draw(fields, name, variable, coordinates, path)
 

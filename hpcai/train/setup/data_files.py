@@ -13,13 +13,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.core.options import flag
-from hpcai.core.text import name_list
+from hpcai.core.text import counted, name_list
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import old_checkpoints
+from hpcai.data.encoding.channels import kind_of
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents
 from hpcai.data.language.text import BYTES, FILE, Tokens, require_one_vocabulary
@@ -30,6 +33,7 @@ from hpcai.train.settings import TrainingSettings
 
 if TYPE_CHECKING:
     from hpcai.data.loading.file_source import FileSource
+    from hpcai.data.loading.index import SourceIndex
     from hpcai.data.loading.loader import Loader
 
 
@@ -95,11 +99,8 @@ def is_read_together(settings: TrainingSettings) -> bool:
 
 def _xarray(settings: TrainingSettings) -> Any:
     """Return the Dataset of xarray that `fit` got as its data, or None."""
-    if "xarray" not in sys.modules:
-        return None
-    from hpcai.data.loading.xarray_storage import as_dataset
-
-    return as_dataset(own_name.value_of(settings.data))
+    data = own_name.value_of(settings.data)
+    return data if isinstance(data, getattr(sys.modules.get("xarray"), "Dataset", ())) else None
 
 
 def dataset(
@@ -166,8 +167,37 @@ def dataset(
         for_own_model=settings.own_model,
         numbers_only=bool(loaders),
     )
+    warnings += _shared_times(train_source.feed.index, parts[1].feed.index)
     result = training.dataset_of(parts, options, tokenizer)
     return result._replace(warnings=(*warnings, *result.warnings))
+
+
+def _shared_times(train: SourceIndex, test: SourceIndex) -> list[str]:
+    """Return a warning if both splits have samples of one time.
+
+    Trajectories that all count their own time from the start get none.
+    """
+    from hpcai.data.loading.fields import sample_coordinates
+    from hpcai.data.loading.formats.axes import EPOCH
+
+    along = sample_coordinates(train)
+    if not along:
+        return []
+    dim, trained = along.popitem()
+    _, tested = sample_coordinates(test).popitem()
+    attributes = trained["attributes"]
+    if attributes is None or kind_of(dim, {dim: trained}) != "time":
+        return []
+    times = trained["values"]
+    is_absolute = attributes.get("units") == EPOCH or len(np.unique(times)) == len(times)
+    count = int(np.isin(tested["values"], times).sum())
+    if not (count and is_absolute):
+        return []
+    return [
+        f"{counted(count, 'test sample')} of {test.samples:,} lie at values of {dim} that training "
+        "has too, so the test score may be too good; to test on other times, give --data a folder "
+        "with train/ and test/"
+    ]
 
 
 def _axes(

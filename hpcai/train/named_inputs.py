@@ -2,26 +2,76 @@
 
 from __future__ import annotations
 
+import copy
+import sys
 import warnings
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
+from hpcai.comm import WorkGroup
 from hpcai.core.text import name_list
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.preprocessing import scale_of
 from hpcai.data.encoding.spec import DataSpec, column_positions, match_columns
 from hpcai.data.in_memory.arrays import as_array, as_frame, is_frame
 from hpcai.errors import DataError
+from hpcai.train.reporting.field_scores import target_variables
+
+
+def as_dataset(data: Any, encoding: Mapping[str, Any]) -> Any:
+    """Return an object of xarray as a Dataset, if the model knows its inputs' dims; else None.
+
+    A DataArray is the model's only input.
+    """
+    xarray = sys.modules.get("xarray")
+    inputs = encoding.get("input_arrays")
+    if not (xarray and inputs and "axes" in encoding):
+        return None
+    if isinstance(data, xarray.DataArray) and len(inputs) == 1:
+        return data.to_dataset(name=inputs[0])
+    return data if isinstance(data, xarray.Dataset) else None
+
+
+def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any]:
+    """Return the layout in which all samples of any files are read for a model (see axes.py)."""
+    axes: dict[str, Any] = copy.deepcopy(encoding["axes"])
+    if not labeled and not axes["lead"]:
+        axes["ignored"] += target_variables(DataSpec.parse(encoding))
+    return axes | {"predicts": True, "targets": axes["targets"] if labeled else []}
+
+
+def _inputs_of(dataset: Any, encoding: Mapping[str, Any]) -> Any:
+    """Return all samples of a Dataset in the model's layout. Not collective. Raises: DataError."""
+    # Imported here, since other data need none of these modules.
+    from hpcai.data.loading import encoders, feed, file_source, fitting, index, loader
+    from hpcai.data.loading.formats.format import ReadOptions
+    from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
+
+    alone = WorkGroup()
+    memory = loader.memory_limit(None, alone)
+    options = ReadOptions(memory // 2, axes=axes_to_predict(encoding, labeled=False))
+    samples = index.build([PLACE], options, XarrayStorage.of(dataset), alone)
+    for warning in samples.warnings:
+        warnings.warn(warning, stacklevel=5)
+    source = file_source.FileSource(feed.Feed(samples, alone, memory, cache=False))
+    batch = source.values(np.arange(len(source)))
+    names = fitting.unnamed_inputs(DataSpec.parse(encoding), batch, None, "x")
+    return encoders.stacked(batch, names, channels_in(encoding))
 
 
 def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
-    """Return named arrays as one, in the model's order. Warn if that order may be a surprise."""
+    """Return named arrays as one, in the model's order. Warn if that order may be a surprise.
+
+    An object of xarray is read as its file would be.
+    """
+    if (dataset := as_dataset(x, encoding)) is not None:
+        return _inputs_of(dataset, encoding)
     if encoding.get("number_columns"):
         return _from_numbers(x, encoding["number_columns"], encoding)
     fields = encoding.get("input_arrays", ())
-    if fields and isinstance(x, Mapping):  # as a Dataset of xarray is
+    if fields and isinstance(x, Mapping):
         names = match_columns(fields, [*x], "x")
         parts = [as_array("x", name, x[name], impute=encoding.get("impute")) for name in names]
         if channels := channels_in(encoding):

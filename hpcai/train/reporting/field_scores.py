@@ -6,15 +6,28 @@ That rule is persistence, which repeats the inputs, for a forecast; and else the
 from __future__ import annotations
 
 import functools
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.encoding.channels import channels_in
+from hpcai.data.encoding.channels import channels_in, outputs_in
 from hpcai.data.encoding.preprocessing import array_scale, label_shape, label_unit
 from hpcai.data.encoding.spec import NEXT, DataSpec
 from hpcai.nn.metrics import Field, RegressionMoments, pooled, pooled_metrics
+
+
+def target_variables(spec: DataSpec) -> dict[str, dict[str, Any]]:
+    """The "dims" and "attributes" of each regression target, by its name in the files."""
+    axes = spec.encoding.get("axes", {})
+    names = spec.label.get("values") or [spec.target or "prediction"]
+    dims = len(label_shape(spec.label)) - ("values" in spec.label)
+    unnamed = {"dims": [f"dim_{i + 1}" for i in range(dims)], "attributes": {}}
+    return {
+        name: axes.get("variables", {}).get(name, unnamed)
+        for name in (axes["targets"] if axes.get("lead") else names)
+    }
 
 
 def field_of(spec: DataSpec) -> Field | None:
@@ -41,7 +54,7 @@ def _persisting(spec: DataSpec) -> list[str]:
 def _persistence(spec: DataSpec, x: Array) -> Array:
     """Return the model's inputs as its targets. Other variables get their mean."""
     inputs = channels_in(spec.encoding)
-    targets = channels_in(spec.label, "outputs") or channels_in(spec.label)
+    targets = outputs_in(spec.label)
     assert inputs
     assert targets
     x = x.reshape(len(x), *spec.shape)
@@ -54,13 +67,13 @@ def _persistence(spec: DataSpec, x: Array) -> Array:
     return array_scale(spec.label).apply(targets.stack(repeated))
 
 
-def by_variable(total: RegressionMoments | None, spec: DataSpec) -> list[dict[str, Any]]:
+def variable_scores(total: RegressionMoments | None, spec: DataSpec) -> list[dict[str, Any]]:
     """Return the summary's "variables"; none unless the targets are a field."""
     if total is None or not field_of(spec):
         return []
     label = spec.label
     unit = label_unit(label)
-    outputs = channels_in(label, "outputs") or channels_in(label)
+    outputs = outputs_in(label)
     names = label.get("values") or [spec.target or "y"]
     places = np.repeat(outputs.names, outputs.widths) if outputs else np.array(names)
     # Scaled targets count from the training mean. Others are compared with their own.
@@ -68,17 +81,30 @@ def by_variable(total: RegressionMoments | None, spec: DataSpec) -> list[dict[st
     if label["scale_shape"]:
         from_mean = total.spread + pooled(total.n * total.mean**2, total.spread.shape)
     variables = []
-    for name, (stored, variable) in zip(names, spec.target_variables.items(), strict=True):
+    for name, (stored, variable) in zip(names, target_variables(spec).items(), strict=True):
         part = np.s_[..., places == name] if names[1:] else ...
         persists = name in _persisting(spec)
-        trivial = total._replace(squared=total.persisted if persists else from_mean)
+        of_mean, of_persistence = (
+            pooled_metrics(total._replace(squared=squared), unit, part)["test_rmse"]
+            for squared in (from_mean, total.persisted if persists else from_mean)
+        )
         variables.append(
             {
                 "name": stored if spec.target else name,
                 "units": variable["attributes"].get("units", ""),
                 **pooled_metrics(total, unit, part),
                 "baseline": "persistence" if persists else "mean",
-                "baseline_rmse": pooled_metrics(trivial, unit, part)["test_rmse"],
+                "baseline_rmse": of_persistence,
+                "mean_rmse": of_mean,
             }
         )
     return variables
+
+
+def by_variable(targets: Array, label: Mapping[str, Any]) -> dict[str, Array]:
+    """Return targets in the layout of the files as an array for each variable."""
+    if channels := channels_in(label):
+        return channels.split(targets)
+    if "values" in label:
+        return {name: targets[..., i] for i, name in enumerate(label["values"])}
+    return {label.get("name", "y"): targets}
