@@ -27,7 +27,7 @@ from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.parallel.predictor import MAX_ELEMENTS
-from hpcai.train.named_inputs import as_dataset, with_all_inputs
+from hpcai.train.named_inputs import as_dataset, with_all_inputs, with_all_targets
 
 MIN_PART_SIZE = 32
 PART_SIZE = 1 << 13
@@ -144,8 +144,9 @@ def _open_files(
 ) -> PartedData:
     """Open a source of the loader. Collective."""
     # Imported here, since other data needs none of the loader's modules.
-    from hpcai.data.loading import fields, held_out
+    from hpcai.data.loading import held_out
     from hpcai.inference import file_rows
+    from hpcai.train.setup.sample_times import sample_coordinates
 
     form = sources.require(spec).form
     is_text = form == "text"
@@ -191,7 +192,7 @@ def _open_files(
         bytes_per_token=bytes_per_token,
         kept=files.kept,
         would_read=partial(_is_listed, place, rows.samples.format.suffixes),
-        sample_coordinates=partial(fields.sample_coordinates, rows.samples),
+        sample_coordinates=partial(sample_coordinates, rows.samples),
         grid=getattr(rows.samples.shards[0].layout, "grid", None),
     )
 
@@ -298,7 +299,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     _require_no_table_options(selection)
     named = {"x": as_samples("data", x, restored.encoding)}
     if y is not None:
-        named["y"] = as_array("data", "y", y, impute=True)
+        named["y"] = as_array("data", "y", with_all_targets(y, restored.encoding), impute=True)
     count, take = _open_arrays("data", named, restored, selection)
     return PartedData(_split_into_parts(count, take, restored))
 

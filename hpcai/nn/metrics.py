@@ -377,7 +377,7 @@ def format_variables(variables: Sequence[Mapping[str, Any]]) -> list[tuple[str, 
     rows = []
     for variable in variables:
         units = f" {shorten_name(variable['units'])}".rstrip()
-        rivals = {"the training mean": variable["mean_rmse"]}
+        rivals = {f"the {variable['mean_of']} mean": variable["mean_rmse"]}
         if variable["baseline"] == "persistence":
             rivals = {"persistence": variable["baseline_rmse"]} | rivals
         rmse = variable["test_rmse"]

@@ -43,6 +43,7 @@ def _join(
         coords={dim: (sample_dim, own["values"], own["attributes"]) for dim, own in along.items()}
     )
     targets = iter({}.items() if spec.classes else target_variables(spec).items())
+    every_dim = {dim for variable in target_variables(spec).values() for dim in variable["dims"]}
     with tempfile.TemporaryDirectory(dir=Path(file.name).parent) as folder:
         for number, (column, stream) in enumerate(zip(columns, streams, strict=True)):
             with Path(folder, str(number)).open("w+b") as raw:
@@ -55,6 +56,8 @@ def _join(
             name, variable = column.name, dict[str, Any]()
             if name.startswith("prediction"):
                 name, variable = next(targets, (name, variable))
+            if name in {sample_dim, *along, *every_dim}:  # as `row` may be
+                name += "_number"
             dims = variable.get("dims", [])
             if len({sample_dim, *dims}) != len(shape):  # as with a user's own number of outputs
                 dims = [f"dim_{axis}" for axis in range(1, len(shape))]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -20,17 +20,24 @@ from hpcai.errors import DataError
 from hpcai.train.reporting.field_scores import target_variables
 
 
-def as_dataset(data: Any, encoding: Mapping[str, Any]) -> Any:
-    """Return an object of xarray as a Dataset, if the model knows its inputs' dims; else None.
+def as_dataset(data: Any, encoding: Mapping[str, Any], names: Sequence[str] = ()) -> Any:
+    """Return objects of xarray as a Dataset, if the model knows its inputs' dims; else None.
 
-    A DataArray is the model's only input.
+    names: of the variables, by default the model's inputs. A DataArray stands for a single one.
     """
     xarray = sys.modules.get("xarray")
-    inputs = encoding.get("input_arrays")
-    if not (xarray and inputs and "axes" in encoding):
+    if not (xarray and {"axes", "input_arrays"} <= encoding.keys()):
         return None
-    if isinstance(data, xarray.DataArray) and len(inputs) == 1:
-        return data.to_dataset(name=inputs[0])
+    names = names or encoding["input_arrays"]
+    if isinstance(data, xarray.DataArray) and len(names) == 1:
+        return data.to_dataset(name=names[0])
+    if isinstance(data, dict) and all(isinstance(x, xarray.DataArray) for x in data.values()):
+        try:
+            return xarray.merge(
+                [x.rename(name) for name, x in data.items()], compat="override", join="exact"
+            )
+        except ValueError as error:
+            raise DataError(f"expected DataArrays with equal coordinates: {error}") from None
     return data if isinstance(data, xarray.Dataset) else None
 
 
@@ -42,23 +49,47 @@ def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any
     return axes | {"predicts": True, "targets": axes["targets"] if labeled else []}
 
 
-def _inputs_of(dataset: Any, encoding: Mapping[str, Any]) -> Any:
-    """Return all samples of a Dataset in the model's layout. Not collective. Raises: DataError."""
+def _read(dataset: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    """Return a Dataset's variables as the model's files had them, with the samples in their order.
+
+    Not collective. Raises: DataError.
+    """
     # Imported here, since other data need none of these modules.
-    from hpcai.data.loading import encoders, feed, file_source, fitting, index, loader
+    from hpcai.data.loading import feed, file_source, index, loader
     from hpcai.data.loading.formats.format import ReadOptions
     from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
 
+    if len(dataset) > 1 or len(names) > 1:
+        dataset = dataset[match_columns(names, [*dataset], "the Dataset")]
+    dataset = dataset.rename(dict(zip(dataset, names, strict=True)))
     alone = WorkGroup()
     memory = loader.memory_limit(None, alone)
-    options = ReadOptions(memory // 2, axes=axes_to_predict(encoding, labeled=False))
+    axes = axes_to_predict(encoding, labeled=False)
+    axes |= {"ignored": [], "inputs": [], "keeps_order": True}
+    options = ReadOptions(memory // 2, axes=axes)
     samples = index.build([PLACE], options, XarrayStorage.of(dataset), alone)
     for warning in samples.warnings:
         warnings.warn(warning, stacklevel=5)
     source = file_source.FileSource(feed.Feed(samples, alone, memory, cache=False))
-    batch = source.values(np.arange(len(source)))
-    names = fitting.unnamed_inputs(DataSpec.parse(encoding), batch, None, "x")
-    return encoders.stacked(batch, names, channels_in(encoding))
+    # The reader puts the members of an ensemble first.
+    widest = max(dataset.values(), key=lambda variable: variable.ndim)
+    along = [dim for dim in getattr(samples.shards[0].layout, "samples", ()) if dim in widest.dims]
+    rows = np.arange(len(source))
+    if along[1:]:
+        rows = rows.reshape([widest.sizes[dim] for dim in along])
+        rows = rows.transpose([along.index(dim) for dim in widest.dims if dim in along]).ravel()
+    return source.values(rows)
+
+
+def with_all_targets(y: Any, encoding: Mapping[str, Any]) -> Any:
+    """Return targets that are objects of xarray as one array, and any other as they are."""
+    spec = DataSpec.parse(encoding)
+    channels = channels_in(spec.label)
+    names = [*target_variables(spec)] if channels else []
+    if not channels or (dataset := as_dataset(y, encoding, names)) is None:
+        return y
+    columns = _read(dataset, encoding, names)
+    return channels.stack([columns[name] for name in names])
 
 
 def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
@@ -67,7 +98,10 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
     An object of xarray is read as its file would be.
     """
     if (dataset := as_dataset(x, encoding)) is not None:
-        return _inputs_of(dataset, encoding)
+        from hpcai.data.loading.encoders import stacked
+
+        names = encoding["input_arrays"]
+        return stacked(_read(dataset, encoding, names), names, channels_in(encoding))
     if encoding.get("number_columns"):
         return _from_numbers(x, encoding["number_columns"], encoding)
     fields = encoding.get("input_arrays", ())

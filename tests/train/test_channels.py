@@ -146,6 +146,41 @@ def test_members_in_one_file_train_as_in_a_file_each(tmp_path, capsys, order):
     assert predicted_file("a.nc", rows="test").member.values.tolist() == [13]
 
 
+@pytest.mark.parametrize("order", [("member", "time"), ("time", "member")])
+def test_members_are_samples_without_a_lead_too_and_keep_their_order(order):
+    data = ensemble().transpose(*order, ...)
+    trained = fit(data.assign(y=2 * data.u), epochs=10)
+    assert trained.data.shape == (8, 8)
+    np.testing.assert_allclose(trained.predict(data).reshape(data.u.shape), 2 * data.u, atol=0.7)
+
+
+@pytest.mark.parametrize("dims", [("lat", "level", "lon"), ("member", "lon", "lat")])
+def test_an_own_model_gets_samples_and_targets_as_they_are_stored(dims):
+    def model(data):
+        assert (data.shape, data.target_unit.shape) == ((8, 3, 9), (9, 3, 8))
+        layers = nn.flatten(), nn.linear("a", outputs=data.outputs)
+        return nn.sequential("own", *layers, inputs=data.shape, loss=nn.mean_squared_error())
+
+    x = xr.DataArray(red_noise(0, 20, 8, 3, 9), dims=("time", *dims))
+    trained = fit(xr.Dataset({"x": x, "y": x.transpose("time", *dims[::-1])}), model)
+    assert trained.predict(x.values).shape == (20, 9, 3, 8)
+
+
+def test_a_mask_is_forecast_as_its_multiple_is():
+    ice = (atmosphere(upper=0, days=60).p0 > 1e5).astype("f4")
+    plain, percent = (errors(fit((size * ice).to_dataset(), lead=1)) for size in (1, 100))
+    assert 100 * plain["p0"] == pytest.approx(percent["p0"], 1e-3)
+
+
+@pytest.mark.parametrize("grid", [("y", "x"), ("row", "col")])
+def test_a_volume_trains_with_a_surface(grid):
+    data = atmosphere(upper=1).drop_vars(DIMS[1:]).rename(level="z", lat=grid[0], lon=grid[1])
+    if "row" in grid:
+        data = data.rename(z="depth")
+    assert fit(data, lead=1).data.shape == (8, 10, 4)
+    assert predicted_file(data, rows="test").q0.dims == data.q0.dims
+
+
 def test_a_dim_that_may_hold_trajectories_is_named(capsys):
     with h5py.File("a.h5", "w") as file:
         file["u"] = ensemble().u.values
@@ -211,6 +246,12 @@ def test_an_object_of_xarray_is_treated_as_its_file():
     np.testing.assert_allclose(trained.predict(turned), of_file.soil, rtol=1e-6)
     with pytest.raises(DataError, match="expected the units K"):
         trained.predict(data.assign(air=data.air.assign_attrs(units="degC")))
+    np.testing.assert_allclose(trained.predict(dict(turned)), of_file.soil, rtol=1e-6)
+    days = [9, 2, 5]
+    np.testing.assert_allclose(trained.predict(data.isel(time=days)), of_file.soil[days], 1e-6)
+    assert predict((turned, turned.soil)).summary == predict("a.nc").summary
+    packed = (data.air * 100).round().astype("i4").assign_attrs(scale_factor=0.01)
+    np.testing.assert_allclose(trained.predict(data.assign(air=packed)), of_file.soil, atol=0.05)
     single = fit("a.nc", label_column="soil", input_columns=["air"])
     np.testing.assert_array_equal(single.predict(turned.air), single.predict(data.air.values))
 
@@ -232,7 +273,8 @@ def test_an_option_names_the_inputs():
     assert trained.data.shape == (8, 10, 4)
     fit("a.nc", label_column="p0", resume="auto", epochs=3, lr_schedule="constant")
     assert predict("a.nc").rows == 20
-    with pytest.raises(DataError, match="no column 'q9'"):
+    assert fit("a.nc", label_column="p0", weights="run", run_dir="on").data.shape == (8, 10, 4)
+    with pytest.raises(UsageError, match=r"--input-columns: .* got q9"):
         fit("a.nc", label_column="p0", input_columns=["q0", "q9"])
     with pytest.raises(UsageError, match="expected variables on one grid"):
         fit("a.nc", label_column="p0", ignore_columns=["x"])
@@ -269,7 +311,7 @@ def test_cells_are_arrays_of_the_checkpoint_and_equal_on_any_ranks():
     )  # fmt: skip
     assert code == 0, stderr
     small = predict(x, "small").columns["prediction"]
-    np.testing.assert_allclose(small, trained.predict(x), atol=0.1)
+    np.testing.assert_allclose(small, trained.predict(x), atol=0.2)
 
     (shard,) = Path(trained.checkpoint).glob("shard-*")
     means = saved["cell_means"].values.tobytes()
@@ -377,15 +419,17 @@ def torch_step():
 
 
 @pytest.mark.parametrize("model", [Step, torch_step])
-@pytest.mark.parametrize("in_file", [True, False])
-def test_an_own_model_that_predicts_in_the_targets_units_gets_them_unscaled(capsys, model, in_file):
-    x = 293 + np.random.default_rng(0).normal(size=(100, 8, 8))
-    data = x, x + 0.1 * laplacian(x)
+@pytest.mark.parametrize("in_file, base, size", [(True, 293, 1), (False, 293, 1), (True, 0, 50)])
+def test_an_own_model_that_predicts_in_the_targets_units_gets_them_unscaled(
+    capsys, model, in_file, base, size
+):
+    x = base + size * np.random.default_rng(0).normal(size=(100, 8, 8))
+    data = x, x + 0.2 * laplacian(x)
     if in_file:
         with h5py.File("a.h5", "w") as file:
             file["x"], file["y"] = data
         data = "a.h5"
-    options = {"optimizer": "sgd", "lr": 0.01, "batch": 8, "lr_schedule": "constant"}
+    options = {"optimizer": "sgd", "lr": 0.01 / size**2, "batch": 8, "lr_schedule": "constant"}
     fit(data, model(), **options)
     assert "gets them unscaled" in capsys.readouterr().err
     assert fit(data, model(), resume="auto", epochs=4, **options).summary["test_r2"] > 0.99

@@ -53,7 +53,7 @@ def test_any_layout_of_the_same_data_gives_the_same_losses_and_predictions(tmp_p
     weather().to_netcdf("a.nc")
     plain = fit("a.nc", **options)
     assert plain.options.model == "fcn"
-    assert capsys.readouterr().err.count("warning") == bool(lead)  # nothing forecasts white noise
+    assert "warning" not in capsys.readouterr().err.replace("warning: the default model fcn", "")
     expected = predicted_file("a.nc")
     for name, layout in LAYOUTS.items():
         folder = write(tmp_path / name, layout(weather()))

@@ -190,13 +190,13 @@ def array_label(
 ) -> dict[str, Any]:
     """Return the encoding of regression targets, (n, ...), that are predicted in their shape.
 
-    target_scale: "standard" or "none"; by default targets near 1 stay as they are.
+    target_scale: "standard" or "none"; by default masks and targets near 1 stay as they are.
     by_cell, axes: as for `fit_scales`.
     """
     label = unscaled_label(y.shape[1:])
     if impute:
         label |= CellSums(array_scale(label), y.shape[1:]).add(y).mask()
-    if target_scale == "none" or (not impute and ((y == 0) | (y == 1)).all()):
+    if target_scale == "none" or not (impute or target_scale or ((y != 0) & (y != 1)).any()):
         return label
     fields = fit_scales(y, by_cell, axes)
     if not (impute or target_scale):

@@ -40,6 +40,14 @@ def kind_of(dim: str, coordinates: Mapping[str, Any]) -> str:
     return next((kind for kind, words in DIM_KINDS.items() if re.fullmatch(words, text, re.I)), "")
 
 
+def kinds_of(dims: Sequence[str], coordinates: Mapping[str, Any]) -> dict[str, str]:
+    """Return the kind of each of an array's dims. With j, i is space; with x and y, z a level."""
+    kinds = {dim: kind_of("j" if dim == "i" and "j" in dims else dim, coordinates) for dim in dims}
+    if sum(kind in GRID_KINDS for kind in kinds.values()) > 2:
+        kinds |= {dim: "level" for dim in dims if dim[-1] in "zZ"}
+    return kinds
+
+
 class Channels(NamedTuple):
     """The layout of a sample that consists of named variables. An encoding stores it as a dict.
 
@@ -63,7 +71,7 @@ class Channels(NamedTuple):
 
         Raises: UsageError unless they lie on one grid.
         """
-        name, first, shape = max(variables, key=lambda variable: len(variable[1]))
+        _, first, shape = max(variables, key=lambda variable: len(variable[1]))
         variables = [  # dims of other names pair up by position
             [other, first if own == shape and {*dims} != {*first} else dims, own]
             for other, dims, own in variables
@@ -78,13 +86,12 @@ class Channels(NamedTuple):
         shared = [next(ordered) if dim in order else dim for dim in shared]
         lengths = dict(zip(first, shape, strict=True))
         for other, dims, own in variables:
-            for dim, length in zip(dims, own, strict=True):
-                is_grid = dim.startswith("dim_") or kind_of(dim, coordinates) in GRID_KINDS
+            for (dim, kind), length in zip(kinds_of(dims, coordinates).items(), own, strict=False):
+                is_grid = dim.startswith("dim_") or kind in GRID_KINDS
                 if length != lengths[dim] if dim in shared else is_grid or not shared:
                     raise UsageError(
-                        f"expected variables on one grid, got {name} along {tuple(first)} of "
-                        f"{tuple(shape)} and others such as {other} along {tuple(dims)}; choose "
-                        "some with --input-columns or --ignore-columns"
+                        f"expected variables on one grid, got {other} with {dim} of length "
+                        f"{length}, which others lack; choose some with --input-columns"
                     )
         return cls(shared, [lengths[dim] for dim in shared], variables)
 

@@ -12,7 +12,7 @@ from typing import IO
 import numpy as np
 
 from hpcai.core.memory import available
-from hpcai.core.text import counted, printable
+from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data import safe_files
 from hpcai.data.dataset import Dataset
@@ -36,8 +36,6 @@ _HEADERS = {
 }
 
 _PART_BYTES = 1 << 20
-
-_LISTED_NAMES = 10
 
 
 def load(path: Path, task: Task | None = None, validation: Validation | None = None) -> Dataset:
@@ -64,7 +62,7 @@ def load_raw(path: Path, options: DataOptions) -> Dataset:
             )
         dataset = arrays.raw_dataset(f"npz:{path}", named, options)
         if unread:
-            note = f"arrays that are not read: {_list_names(unread)}"
+            note = f"arrays that are not read: {name_list(unread)}"
             dataset = dataset._replace(notes=(*dataset.notes, note))
         return dataset
     except MemoryError:
@@ -122,12 +120,6 @@ def _read(
     return named, unread
 
 
-def _list_names(names: Sequence[str]) -> str:
-    """Return the first names for a message."""
-    more = ", ..." if len(names) > _LISTED_NAMES else ""
-    return ", ".join(printable(name[:40]) for name in names[:_LISTED_NAMES]) + more
-
-
 def _select_members(
     path: Path,
     members: list[zipfile.ZipInfo],
@@ -147,7 +139,7 @@ def _select_members(
         if not any(set(candidate) < set(other) for other in present)
     ]
     if len(maximal) != 1:
-        actual = _list_names(sorted(set(names))) or "(none)"
+        actual = name_list(sorted(set(names))) or "(none)"
         not_both = ", not both" if maximal else ""
         raise DataError(
             f"{path} has arrays {actual}; expected x and y, or x_train, y_train, x_test and "

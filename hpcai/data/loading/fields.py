@@ -7,17 +7,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.cell_sums import CellSums
-from hpcai.data.encoding.channels import GRID_KINDS, Channels, kind_of
+from hpcai.data.encoding.channels import GRID_KINDS, Channels, kind_of, kinds_of
 from hpcai.data.encoding.preprocessing import array_scale, require_finite
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.encoders import Columns, stacked
 from hpcai.data.loading.file_source import FileSource
-from hpcai.data.loading.formats.named_arrays import JoinedBlock
-from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.survey import survey
 
 
@@ -39,7 +38,7 @@ def channels_of(
         return None
     order = dims(like) if like else []
     on_grid = [i for i, dim in enumerate(order) if kind_of(dim, axes["coordinates"]) == "map"]
-    if on_grid and on_grid[-1] - on_grid[0] >= len(on_grid):  # a convolution needs them adjacent
+    if not axes["own_model"] and (np.diff(on_grid) > 1).any():  # an fcn needs them adjacent
         order = sorted(order, key=lambda dim: order.index(dim) in on_grid)
     variables = [[name, dims(name), [*batch[name].shape[1:]]] for name in names]
     return Channels.of(variables, axes["coordinates"], order)
@@ -50,9 +49,7 @@ def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[
 
     Lengths and values decide only about dims whose names say nothing, for each variable alone.
     """
-    kinds = [kind_of(dim, axes["coordinates"]) for dim in channels.dims]
-    if sum(kind in GRID_KINDS for kind in kinds) > 2:  # z counts levels then
-        kinds = ["level" if d[-1] in "zZ" else k for d, k in zip(channels.dims, kinds, strict=True)]
+    kinds = kinds_of(channels.dims, axes["coordinates"]).values()
     shared = {axis for axis, kind in enumerate(kinds, 1) if kind in ("", "time", *GRID_KINDS)}
     on_grid = {axis for axis, kind in enumerate(kinds, 1) if kind in GRID_KINDS}
     if shared != on_grid:
@@ -61,23 +58,11 @@ def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[
     return tuple(sorted(shared | on_grid))
 
 
-def sample_coordinates(index: SourceIndex) -> dict[str, dict[str, Any]]:
-    """Return by dim the "values" of all samples, and "attributes" if the files state the values."""
-    if not isinstance(index.shards[0].layout, JoinedBlock):
-        return {}
-    blocks = [shard.layout for shard in index.shards]
-    rows = index.original_numbers(np.arange(index.samples))
-    return {
-        dim: first | {"values": np.concatenate([b.samples[dim]["values"] for b in blocks])[rows]}
-        for dim, first in blocks[0].samples.items()
-    }
-
-
 class Measured(NamedTuple):
     """The inputs or the targets of a model.
 
     Attributes:
-        encoding: has the "name", the "shape", and rough scales.
+        encoding: has the "shape", and rough scales.
         columns: those that it consists of.
     """
 
@@ -96,7 +81,7 @@ def measure(source: FileSource, fields: Mapping[str, Measured]) -> dict[str, Cel
     def add(batch: Columns) -> None:
         for key, (encoding, columns, channels) in fields.items():
             x = stacked(batch, columns, channels)
-            require_finite(encoding["name"], x, encoding.keys() & {"impute", "masked"})
+            require_finite(name_list(columns), x, encoding.keys() & {"impute", "masked"})
             if [*x.shape[1:]] == encoding["shape"]:  # training reports any other
                 sums[key].add(x)
 

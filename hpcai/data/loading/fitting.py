@@ -175,6 +175,7 @@ class TrainingRows:
     def __init__(self, source: FileSource):
         self.source = source
         self.axes = source.feed.index.format.options.axes or {}
+        self.has_dims = bool(self.axes.get("variables"))
         affordable = FITTED_BYTES * len(source) // source.feed.index.size
         self.first_ids = np.arange(min(PROBED, len(source), 1 + affordable))
         self.first = source.values(self.first_ids)
@@ -272,7 +273,7 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
         requested = ",".join(requested)
     usual = [name for name in LABELS if name in columns]
     if not requested and len(usual) > 1 and "label" not in map(str.lower, columns):
-        inputs = input_columns(rows.first, usual[0], options.name, bool(rows.axes.get("variables")))
+        inputs = input_columns(rows.first, usual[0], options.name, rows.has_dims)
         if not {*usual} & {*inputs}:  # else the true label might become an input
             requested = usual[0]
             log.warn(f"the label is {requested!r}, not {usual[1]!r}; --label-column names another")
@@ -391,13 +392,14 @@ def _target_layouts(rows: TrainingRows, names: list[str], options: FileOptions) 
     """
     model = options.model
     stored = rows.channels(names, names, model, for_model=False)
-    if not stored:
-        return {}
-    order = names if options.for_own_model else sorted(names)
+    if not stored or any({*stored.dims} - {*dims} for _, dims, _ in stored.variables):
+        return {}  # a single number beside fields is predicted for each cell
     earlier = outputs_in(model.label)
     if earlier and {*earlier.names} == {*names}:
-        order = earlier.names
-    outputs = rows.channels(order, names, model) or stored
+        names = earlier.names
+    elif not options.for_own_model:
+        names = sorted(names)
+    outputs = rows.channels(names, names, model, for_model=not options.for_own_model) or stored
     layouts = {"channels": stored._asdict()}
     return layouts if outputs == stored else layouts | {"outputs": outputs._asdict()}
 
@@ -588,7 +590,7 @@ def fit_inputs(
         model.inputs
         if has_models_columns
         else match_columns(sorted(options.reading.inputs), others, options.name)
-        or unnamed_inputs(model, rows.first, label, options.name, bool(rows.axes.get("variables")))
+        or unnamed_inputs(model, rows.first, label, options.name, rows.has_dims)
     )
     has_arrays = not has_models_columns and any(
         isinstance(rows.first[name][0], np.ndarray) for name in names

@@ -193,7 +193,7 @@ def _fit_cells(
     has_new_mask = targets.get("mask") not in (None, model.label.get("mask"))
     measured = {}
     if fitting.ARRAYS in inputs.encoding and is_new(inputs.encoding, model.encoding):
-        described = inputs.encoding | {"shape": [*inputs.shape], "name": name_list(inputs.names)}
+        described = inputs.encoding | {"shape": [*inputs.shape]}
         measured["x"] = fields.Measured(described, inputs.names, channels_in(inputs.encoding))
     if has_new_scales or has_new_mask:
         channels = outputs_in(targets)

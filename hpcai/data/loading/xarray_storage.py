@@ -11,7 +11,10 @@ from hpcai.errors import DataError
 
 PLACE = "xarray://data.nc"
 
-_ATTRIBUTES = ("units", "calendar", "long_name", "standard_name", "bounds")
+_ATTRIBUTES = (
+    "units calendar long_name standard_name bounds coordinates "
+    "_FillValue missing_value scale_factor add_offset _Unsigned"
+)
 """Those that the reader uses. Others may be of types that NetCDF does not have."""
 
 
@@ -31,7 +34,7 @@ class XarrayStorage(Storage):
         plain = dataset.drop_encoding().copy()
         plain.attrs = {}
         for variable in plain.variables.values():
-            variable.attrs = {k: str(v) for k, v in variable.attrs.items() if k in _ATTRIBUTES}
+            variable.attrs = {k: v for k, v in variable.attrs.items() if k in _ATTRIBUTES.split()}
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, "data.nc")
             try:

@@ -11,7 +11,7 @@ import numpy as np
 from hpcai.core.integers import round_up
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
-from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kind_of, outputs_in
+from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kinds_of, outputs_in
 from hpcai.data.encoding.spec import NEXT, DataSpec
 from hpcai.strategies.named import workers
 from hpcai.train.options.defaults import suits_fcn
@@ -114,9 +114,9 @@ def with_grid(dataset: Dataset) -> Dataset:
         points = {"level": 1, "channel": -9, "member": -9} | dict.fromkeys(GRID_KINDS, 3)
         score = 0
         for channels, first in ((inputs, grid.in_inputs), (targets, grid.in_targets)):
-            for dim in channels.dims[first : first + len(grid.sides)] if channels else ():
-                kind = kind_of(dim, axes.get("coordinates", {}))
-                score += points.get(kind, 2) - (kind == "space" and dim[-1] in "zZ")
+            kinds = kinds_of(channels.dims if channels else (), axes.get("coordinates", {}))
+            on_grid = [*kinds.values()][first : first + len(grid.sides)]
+            score += sum(points.get(kind, 2) for kind in on_grid)
         return score if axes else 0, prod(grid.sides)
 
     grid = max(grids((*input_sides,), (*target_sides,)), key=rank, default=Grid((), 0, 0))
@@ -149,12 +149,20 @@ def _channels(layout: Channels, first: int, grid: Grid) -> list[tuple[str, int]]
 
 
 def poor_fit(settings: TrainingSettings, summary: Mapping[str, Any]) -> str:
-    """Return a warning if the fcn was chosen by default, and explains little; else ""."""
+    """Return a warning if a default may be why a model of fields explains little; else ""."""
     from hpcai.nn.fields import FIRST_KERNEL
 
     r2 = summary.get("test_r2")
     is_default = settings.model == "fcn" and "model" in (settings.auto_options or ())
-    if not is_default or not isinstance(r2, float) or r2 >= POOR_R2:
+    if not isinstance(r2, float) or r2 >= POOR_R2:
+        return ""
+    is_scaled = any(variable["mean_of"] == "training" for variable in summary.get("variables", ()))
+    if settings.own_model and is_scaled and not settings.target_scale and r2 < 0:
+        return (
+            f"your model reached a test R2 of {r2:.2f} on standardized targets; if it predicts in "
+            "their own units, give --target-scale none"
+        )
+    if not is_default:
         return ""
     reach = FIRST_KERNEL // 2 + len(settings.channels) - 1
     return (

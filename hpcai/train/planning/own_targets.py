@@ -7,12 +7,14 @@ is an exception to the rule that no guess decides a result: the untrained model 
 from __future__ import annotations
 
 import contextlib
+import functools
 
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import to_library
+from hpcai.core.xp import Array, to_library
 from hpcai.data.dataset import Dataset
+from hpcai.data.encoding.channels import channels_in, outputs_in
 from hpcai.data.encoding.preprocessing import UNSCALED, array_scale, label_columns
 from hpcai.data.encoding.spec import DataSpec, scale_fields
 from hpcai.nn import models
@@ -27,13 +29,21 @@ SAMPLES = 8
 MAX_PARAMETERS = 1 << 24
 """A larger model of hpcai's layers is not asked, since no rank may have to hold all of it."""
 
-LOSS_RATIO = 0.5
-"""The loss on raw targets must be below this fraction of those on scaled targets and on zeros."""
+LOSS_RATIO = 0.8
+"""A model predicts targets if its loss is below this fraction of that on their negatives."""
 
 
 def _is_scaled(spec: DataSpec) -> bool:
     scales = spec.label.get("scales") or map(scale_fields, label_columns(spec.label))
     return any(scale != UNSCALED for scale in scales)
+
+
+def _loss(predictor: Predictor, x: Array, like: Array, target: Array) -> float:
+    """Return the loss of samples with these targets, in the shape and dtype of `like`."""
+    xp = predictor.pipeline.xp
+    y = target.reshape(like.shape).astype(like.dtype)
+    loss, _ = predictor.forward([(to_library(x.copy(), xp), to_library(y, xp))])
+    return float(loss)
 
 
 def are_predicted_raw(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> bool:
@@ -58,13 +68,9 @@ def are_predicted_raw(settings: TrainingSettings, dataset: Dataset, comm: Commun
             count = min(SAMPLES, dataset.train_samples, evaluation_batch(dataset))
             x, scaled = dataset.source().gather(np.arange(count), dtype)
             raw = array_scale(spec.label).restore(scaled.reshape(count, *spec.label["shape"]))
-            on_raw, *on_others = (
-                Predictor.local(model, flat).forward(
-                    [(to_library(x.copy(), xp), to_library(y, xp))]
-                )[0]
-                for y in (raw.reshape(scaled.shape).astype(scaled.dtype), scaled, 0 * scaled)
-            )
-            is_raw = not any(on_raw >= LOSS_RATIO * loss for loss in on_others) and on_raw >= 0
+            loss = functools.partial(_loss, Predictor.local(model, flat), x, scaled)
+            ratio = loss(raw) / loss(-raw)
+            is_raw = ratio < LOSS_RATIO and ratio < loss(scaled) / loss(-scaled)
     return bool(comm.broadcast_object(is_raw))
 
 
@@ -76,7 +82,18 @@ def note(settings: TrainingSettings, dataset: Dataset) -> str:
     if settings.target_scale and is_scaled != (settings.target_scale == "standard"):
         return (
             f"y is {state} although --target-scale is {settings.target_scale}: the option is for a "
-            "new model's arrays of targets, other than masks of 0 and 1"
+            "new model's arrays of targets"
         )
     is_array = spec.label.get("kind") == "array" and dataset.outputs > 1
     return f"y: {state} (--target-scale)" if is_array else ""
+
+
+def order_warning(settings: TrainingSettings, dataset: Dataset) -> list[str]:
+    """Return a warning if a user's model gets inputs and targets with dims in different orders."""
+    spec = DataSpec.of(dataset)
+    inputs, targets = channels_in(spec.encoding), outputs_in(spec.label)
+    if not (settings.own_model and inputs and targets):
+        return []
+    if inputs.dims == targets.dims or {*inputs.dims} != {*targets.dims}:
+        return []
+    return [f"your model gets the dims as stored: x along {inputs.dims}, y along {targets.dims}"]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,7 @@ from hpcai.core.xp import Array
 from hpcai.data.encoding.channels import channels_in, outputs_in
 from hpcai.data.encoding.preprocessing import array_scale, label_shape, label_unit
 from hpcai.data.encoding.spec import NEXT, DataSpec
-from hpcai.nn.metrics import Field, RegressionMoments, pooled, pooled_metrics
+from hpcai.nn.metrics import MAX_SHOWN, Field, RegressionMoments, pooled, pooled_metrics
 
 
 def target_variables(spec: DataSpec) -> dict[str, dict[str, Any]]:
@@ -34,7 +35,8 @@ def field_of(spec: DataSpec) -> Field | None:
     """Return how the errors of a model's targets are summed; None unless these are a field."""
     label = spec.label
     shape = label_shape(label)
-    if spec.classes or (len(shape) < 2 and not (shape and _persisting(spec))):
+    is_curve = "channels" in label and (prod(shape) > MAX_SHOWN or _persisting(spec))
+    if spec.classes or (len(shape) < 2 and not is_curve):
         return None
     sums = [1] * len(shape) if not label["scale_shape"] else [*label["scale_shape"]]
     if "values" in label or len(shape) == 1:  # variables lie along the last axis
@@ -96,6 +98,7 @@ def variable_scores(total: RegressionMoments | None, spec: DataSpec) -> list[dic
                 "baseline": "persistence" if persists else "mean",
                 "baseline_rmse": of_persistence,
                 "mean_rmse": of_mean,
+                "mean_of": "training" if label["scale_shape"] else "test",
             }
         )
     return variables

@@ -13,27 +13,22 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.core.options import flag
-from hpcai.core.text import counted, name_list
+from hpcai.core.text import name_list
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import old_checkpoints
-from hpcai.data.encoding.channels import kind_of
-from hpcai.data.encoding.spec import NEXT
+from hpcai.data.encoding.spec import NEXT, column_positions
 from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents
 from hpcai.data.language.text import BYTES, FILE, Tokens, require_one_vocabulary
-from hpcai.data.options import DataOptions
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.options import own_name
 from hpcai.train.settings import TrainingSettings
 
 if TYPE_CHECKING:
     from hpcai.data.loading.file_source import FileSource
-    from hpcai.data.loading.index import SourceIndex
     from hpcai.data.loading.loader import Loader
 
 
@@ -116,6 +111,7 @@ def dataset(
     from hpcai.data.loading import fitting, listing, training
     from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
     from hpcai.data.loading.formats.named_arrays import NamedArrays
+    from hpcai.train.setup import sample_times
 
     loaders = loaders_in(own_name.value_of(settings.data))
     tokenizer = functools.cache(tokens) if sources.form_of(settings.data) == "text" else None
@@ -132,7 +128,7 @@ def dataset(
         if loaders:
             return _sources_of_loaders(loaders, settings, comm, rule, warnings)
         return _open(
-            settings, comm, vocabulary, rule, warnings, _axes(settings.reading, like, bool(resumed))
+            settings, comm, vocabulary, rule, warnings, _axes(settings, like, bool(resumed))
         )
 
     like = old_checkpoints.encoding_of(resumed or parent)
@@ -152,6 +148,12 @@ def dataset(
     if reading.inputs and not (axes and isinstance(train_source.feed.index.format, NamedArrays)):
         raise UsageError(FOR_NAMED_ARRAYS)
     reading = reading._replace(inputs=axes.get("inputs", ()))
+    read = [column.name for column in train_source.feed.index.columns]
+    for name, position in zip(reading.inputs, column_positions(reading.inputs, read), strict=True):
+        if position < 0:
+            raise UsageError(
+                f"--input-columns: expected variables with a value for each sample, got {name}"
+            )
     if axes.get("lead"):
         for name in {*axes["targets"]} - {*axes["variables"]}:
             raise UsageError(
@@ -167,54 +169,29 @@ def dataset(
         for_own_model=settings.own_model,
         numbers_only=bool(loaders),
     )
-    warnings += _shared_times(train_source.feed.index, parts[1].feed.index)
+    warnings += sample_times.shared(train_source.feed.index, parts[1].feed.index)
     result = training.dataset_of(parts, options, tokenizer)
     return result._replace(warnings=(*warnings, *result.warnings))
 
 
-def _shared_times(train: SourceIndex, test: SourceIndex) -> list[str]:
-    """Return a warning if both splits have samples of one time.
-
-    Trajectories that all count their own time from the start get none.
-    """
-    from hpcai.data.loading.fields import sample_coordinates
-    from hpcai.data.loading.formats.axes import EPOCH
-
-    along = sample_coordinates(train)
-    if not along:
-        return []
-    dim, trained = along.popitem()
-    _, tested = sample_coordinates(test).popitem()
-    attributes = trained["attributes"]
-    if attributes is None or kind_of(dim, {dim: trained}) != "time":
-        return []
-    times = trained["values"]
-    is_absolute = attributes.get("units") == EPOCH or len(np.unique(times)) == len(times)
-    count = int(np.isin(tested["values"], times).sum())
-    if not (count and is_absolute):
-        return []
-    return [
-        f"{counted(count, 'test sample')} of {test.samples:,} lie at values of {dim} that training "
-        "has too, so the test score may be too good; to test on other times, give --data a folder "
-        "with train/ and test/"
-    ]
-
-
 def _axes(
-    reading: DataOptions, like: dict[str, Any] | None, resumes: bool
+    settings: TrainingSettings, like: dict[str, Any] | None, resumes: bool
 ) -> dict[str, Any] | None:
     """Return how named arrays are read: in the layout of the earlier model, if there is one.
 
     Raises: UsageError if a resumed run gets other samples.
     """
     earlier = copy.deepcopy((like or {}).get("axes", {}))
+    reading = settings.reading
+    targets = reading.label.split(",") if isinstance(reading.label, str) else reading.label
+    has_same_task = not targets or [*targets] == earlier.get("targets")
     chosen: dict[str, Any] = {
         "sample_dim": reading.sample_dim,
         "lead": reading.lead,
         "inputs": sorted(reading.inputs),
     }
     for name, value in chosen.items():
-        if not value and (resumes or (name != "sample_dim" and not reading.label)):
+        if not value and (resumes or (name != "sample_dim" and has_same_task)):
             chosen[name] = earlier.get(name, value)
         elif resumes and value != earlier.get(name):
             option = flag({"inputs": "input_columns"}.get(name, name))
@@ -224,9 +201,9 @@ def _axes(
             )
     if like and not earlier and not any(chosen.values()):
         return None  # the model knows its cells by their positions
-    label = reading.label
     return chosen | {
-        "targets": label.split(",") if isinstance(label, str) else label and [*label],
+        "targets": targets and [*targets],
+        "own_model": earlier.get("own_model", settings.own_model),
         "ignored": [*reading.ignore],
         "variables": earlier.get("variables", {}),
         "coordinates": earlier.get("coordinates", {}),

@@ -4,6 +4,7 @@ A run records the layout of its first file as the "axes" of its encoding:
 
     sample_dim, lead, targets    from the options; `targets` come from `lead` steps later
     inputs, ignored              the variables that the options choose, and leave out
+    own_model                    whether a user's model gets the samples
     step, clock                  the time between two samples, and its units
     variables                    by name: the "dims" of a sample, and its "attributes"
     coordinates                  by dim: "values" and "attributes"
@@ -12,7 +13,6 @@ A run records the layout of its first file as the "axes" of its encoding:
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import re
 from collections.abc import Mapping, Sequence
@@ -22,7 +22,7 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, kind_of
+from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, kind_of, kinds_of
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.storage import DataFile
@@ -86,35 +86,39 @@ class NamedArray(NamedTuple):
 
 
 def sample_dims(
-    dims: list[str], others: Sequence[Sequence[str]], coordinates: Coordinates, lead: int
+    dims: list[str], others: Sequence[list[str]], coordinates: Coordinates, axes: Mapping[str, Any]
 ) -> list[str]:
     """Return the dims along which an array has its samples, unless an option or a checkpoint tells.
 
-    That is the first dim, unless it is a grid's; and before a time, an ensemble's members.
+    That is the first dim, unless it is a grid's; and before a time, an ensemble's members. A user's
+    own model keeps the members in each sample.
 
-    others: the dims of the other fields in use.
+    others: the dims of all arrays in use.
     """
-    kinds = {dim: kind_of(dim, coordinates) for dim in dims}
-    if "j" in kinds and "i" in kinds:
-        kinds["i"] = "space"
+    kinds = kinds_of(dims, coordinates)
     times = _times(dims, coordinates)
     rest = [dim for dim in dims if kinds[dim] not in ("level", *GRID_KINDS)]
-    has_grid = len(dims) - len(rest) > 1 or {*times} & {*dims}
     dim = dims[0]
-    if dims[1:] and ((has_grid and dim not in rest) or (lead and times)):
+    has_grid = len(dims) - len(rest) > 1 or {*times} & {*dims}
+    is_labeled = [dim] in others and kinds[dim] != "map"
+    if dims[1:] and ((has_grid and dim not in rest and not is_labeled) or (axes["lead"] and times)):
         dim = [*times, *rest, SNAPSHOTS][0]
-    shared = [other for other in dims if other != dim and all(other in own for own in others)]
+    if axes.get("own_model"):
+        return [dim]
+    shared = [other for other in dims if all(other in own or own == [dim] for own in others)]
+    if re.match("mem|num|ens|rea", dim) and times and all(times[0] in own for own in others):
+        dim = times[0]
     return [*(other for other in shared if kinds[other] == "member" and dim in times), dim]
 
 
 def stored_sample_dims(dims: list[str], known: list[str], coordinates: Coordinates) -> list[str]:
     """Return the dims that a sample of the run does not have, with the time last."""
     rest = [dim for dim in dims if dim not in known]
-    times = _times(rest, coordinates)
-    last = next((dim for dim in times if dim in rest or dim not in dims), None)
-    if rest and last not in rest and kind_of(rest[-1], coordinates) != "member":
-        return rest
-    return [*(dim for dim in rest if dim != last), last] if last else rest or [SNAPSHOTS]
+    times = [dim for dim in _times(rest, coordinates) if dim not in known]
+    is_snapshot = all(kind_of(dim, coordinates) == "member" for dim in rest)
+    if times and (times[0] in rest or is_snapshot):
+        return [*(dim for dim in rest if dim != times[0]), times[0]]
+    return rest or [SNAPSHOTS]
 
 
 def _times(dims: list[str], coordinates: Coordinates) -> list[str]:
@@ -128,24 +132,23 @@ def _doubts(array: NamedArray, is_chosen: bool) -> dict[str, str]:
 
     is_chosen: whether the user named the samples' dims.
     """
-    where = f"{array.file.path}: {array.path}"
-    along = [*array.members, array.sample_dim]
-    stored_before = (array.axis or 0) - sum(
-        axis is not None and axis < (array.axis or 0) for axis, _ in array.members.values()
-    )
-    for position, (dim, length) in enumerate(zip(array.dims, array.column.shape, strict=True)):
-        kind = kind_of(dim, array.coordinates)
-        is_outer = position < stored_before or (array.sample_dim == SNAPSHOTS and not position)
-        if is_outer and not is_chosen and not position and kind in ("space", "level"):
-            advice = f"if they lie along {dim}, give --sample-dim {dim}"
-        elif kind == "member" or (not kind and position < stored_before < len(array.dims)):
-            advice = f"if {dim} holds further samples, give --sample-dim {','.join([dim, *along])}"
+    along = ",".join([*array.members, array.sample_dim])
+    kinds = kinds_of(array.dims, array.coordinates)
+    for position, (dim, kind) in enumerate(kinds.items()):
+        is_first = not position and bool(array.axis or array.sample_dim == SNAPSHOTS)
+        if is_first and not is_chosen and kind in ("space", "level"):
+            instead = dim
+        elif kind == "member" or (is_first and not kind and 0 < (array.axis or 0) < len(kinds)):
+            instead = f"{dim},{along}"
         elif kind == "time" and not is_chosen:
-            advice = f"if {dim} holds further samples, give --sample-dim {','.join([*along, dim])}"
+            instead = f"{along},{dim}"
         else:
             continue
-        if length > 1:
-            return {"samples": f"{where}: took the samples along {','.join(along)}; {advice}"}
+        if array.column.shape[position] > 1:
+            return {
+                "samples": f"{array.file.path}: took the samples of {array.path} along {along}; if "
+                f"{dim} counts samples, give --sample-dim {instead}"
+            }
     return {}
 
 
@@ -153,36 +156,21 @@ def by_member(arrays: Sequence[NamedArray]) -> list[NamedArray]:
     """Return an array for each member of each file, those of one member together."""
     groups: dict[tuple[Any, ...], list[NamedArray]] = {}
     for array in arrays:
+        if array.members.keys() != arrays[0].members.keys():
+            raise DataError(
+                f"{array.file.path}: expected the dims of {arrays[0].file.path}, but only one of "
+                "them has members; write the files alike"
+            )
         for positions in itertools.product(*(range(len(v)) for _, v in array.members.values())):
             one = array._replace(member=dict(zip(array.members, positions, strict=True)))
             groups.setdefault(one.labels, []).append(one)
     return [array for group in groups.values() for array in group]
 
 
-def grid_of(arrays: Sequence[NamedArray], axes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the coordinates of turned arrays by dim, without those in which their files differ."""
-    found: dict[str, list[Any]] = {}
-    for array in arrays:
-        dims = axes["variables"][array.column.name]["dims"]
-        for dim, (axis, cells) in zip(dims, array.turn, strict=False):
-            own = array.coordinates.get(array.dims[axis])
-            if own:
-                values = np.array(own["values"])[cells].tolist()
-                found.setdefault(dim, []).append(own | {"values": values})
-    grid = dict(axes["coordinates"])
-    for dim, (first, *others) in found.items():
-        matches = functools.partial(_matching_cells, is_periodic="lon" in dim.lower())
-        if any(matches(other["values"], first["values"]) is None for other in others):
-            grid.pop(dim, None)
-        elif dim in grid and matches(first["values"], grid[dim]["values"]) is None:
-            grid[dim] = first
-    return grid
-
-
 def map_axis(name: str, dims: list[str]) -> int | None:
     """Return the axis along which a curvilinear grid's latitude or longitude tells a flip."""
     kind = re.search("lat|lon", name.lower())
-    if not kind or not all(dim == "i" or kind_of(dim, {}) in GRID_KINDS for dim in dims):
+    if not kind or {*kinds_of(dims, {}).values()} - {*GRID_KINDS}:
         return None
     northward = bool(NORTHWARD.match(dims[1].lower()))
     return int(northward == (kind[0] == "lat"))
@@ -211,8 +199,14 @@ def _unit(attributes: Mapping[str, str]) -> frozenset[tuple[str, int]]:
     )
 
 
-def turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -> NamedArray:
-    """Return the array in the run's layout, to which it adds what is new. Raises: DataError."""
+def turned(
+    array: NamedArray, axes: dict[str, Any], grid: dict[str, Any], warnings: dict[str, str]
+) -> NamedArray:
+    """Return the array in the run's layout, to which it adds what is new.
+
+    grid: gets the array's coordinates by dim; None for one in which arrays differ, as tiles do.
+    Raises: DataError.
+    """
     where = f"{array.file.path}: {array.path}"
     dims = array.dims
     if array.column.name not in axes["variables"] and not axes.get("predicts"):
@@ -241,13 +235,17 @@ def turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) ->
     ):
         cells: Any = slice(None)
         if own := array.coordinates.get(array.dims[axis]):
-            expected = axes["coordinates"].setdefault(dim, own)["values"]
+            located = axes["coordinates"].setdefault(dim, own)
+            expected = located["values"]
             if own["values"] != expected:
                 cells = _matching_cells(own["values"], expected, is_periodic="lon" in dim.lower())
             if cells is None:
                 warnings[dim] = f"{where}: {dim} has other values than in training's first file"
                 rises = {values[0] < values[-1] for values in (own["values"], expected)}
                 cells = slice(None, None, -1 if len(rises) > 1 else 1)
+                located = own | {"values": own["values"][cells]}
+            if grid.setdefault(dim, located) != located:
+                grid[dim] = None
         turn.append((axis, cells))
     shape = tuple(array.column.shape[axis] for axis in order)
     return array._replace(column=array.column._replace(shape=shape), turn=turn)
@@ -310,7 +308,7 @@ def joined(
     for name, arrays in by_column.items():
         own = np.concatenate([array.times for array in arrays])
         samples[name] = np.arange(len(own))
-        if has_clock and is_time and _needs_sorting(own, lead):
+        if has_clock and is_time and "keeps_order" not in axes and _needs_sorting(own, lead):
             warnings["order"] = "took the samples in the order of their times, not of the files"
             samples[name] = own.argsort()
         times = own[samples[name]] if times is None else times

@@ -71,11 +71,10 @@ class ReadOptions(NamedTuple):
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""
         ignored = self.axes["ignored"] if self.axes else self.ignore
-        chosen = self.columns
-        if self.axes and self.axes.get("inputs"):
+        if self.axes and self.axes.get("inputs") and column not in ignored:
             chosen = (*self.axes["inputs"], *(self.axes["targets"] or LABELS))
-            column = column if column in chosen else column.removesuffix(NEXT)
-        return (chosen is None or column in chosen) and column not in ignored
+            return any(column.lower() in (name.lower(), name.lower() + NEXT) for name in chosen)
+        return (self.columns is None or column in self.columns) and column not in ignored
 
 
 class FileShard(NamedTuple):

@@ -360,8 +360,9 @@ class NamedArrays(FileFormat):
 
         columns = {column.name: column for shard in shards for column in shard.columns}
         columns = dict(sorted(columns.items()))
+        grid: dict[str, Any] = {}
         for name, arrays in by_column.items():
-            arrays[:] = [named.turned(array, axes, warnings) for array in arrays]
+            arrays[:] = [named.turned(array, axes, grid, warnings) for array in arrays]
             columns[name] = arrays[0].column
             for array in arrays:
                 common = common_column(columns[name], array.column)
@@ -374,7 +375,7 @@ class NamedArrays(FileFormat):
                 columns[name] = common
         if axes["targets"] is None:
             axes["targets"] = [name for name in by_column if columns[name].shape] or [*by_column]
-        grid = named.grid_of([array for arrays in by_column.values() for array in arrays], axes)
+        grid = {dim: own for dim, own in (axes["coordinates"] | grid).items() if own}
         by_column = {name: named.by_member(arrays) for name, arrays in by_column.items()}
         samples, times = named.joined(by_column, axes, warnings)
         for name in [name for name in samples if name not in by_column]:
@@ -450,8 +451,7 @@ def _sample_dims(
         return [*axes["sample_dim"].split(",")]
     if has_known_dims:
         return named.stored_sample_dims(main.dims, known, coordinates)
-    others = [variable.dims for variable in used.values() if variable.array.ndim > 1]
-    return named.sample_dims(main.dims, others, coordinates, axes["lead"])
+    return named.sample_dims(main.dims, [each.dims for each in used.values()], coordinates, axes)
 
 
 def _names(shards: list[FileShard]) -> set[str]:

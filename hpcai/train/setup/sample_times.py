@@ -1,0 +1,50 @@
+"""The times of the samples of named arrays, and whether two splits share some."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.text import counted
+from hpcai.data.encoding.channels import kind_of
+from hpcai.data.loading.formats.axes import EPOCH
+from hpcai.data.loading.formats.named_arrays import JoinedBlock
+from hpcai.data.loading.index import SourceIndex
+
+
+def sample_coordinates(index: SourceIndex) -> dict[str, dict[str, Any]]:
+    """Return by dim the "values" of all samples, and "attributes" if the files state the values."""
+    if not isinstance(index.shards[0].layout, JoinedBlock):
+        return {}
+    blocks = [shard.layout for shard in index.shards]
+    rows = index.original_numbers(np.arange(index.samples))
+    return {
+        dim: first | {"values": np.concatenate([b.samples[dim]["values"] for b in blocks])[rows]}
+        for dim, first in blocks[0].samples.items()
+    }
+
+
+def shared(train: SourceIndex, test: SourceIndex) -> list[str]:
+    """Return a warning if both splits have samples of one time.
+
+    Trajectories that all count their own time from the start get none.
+    """
+    along = sample_coordinates(train)
+    if not along:
+        return []
+    dim, trained = along.popitem()
+    _, tested = sample_coordinates(test).popitem()
+    attributes = trained["attributes"]
+    if attributes is None or kind_of(dim, {dim: trained}) != "time":
+        return []
+    times = trained["values"]
+    is_absolute = attributes.get("units") == EPOCH or len(np.unique(times)) == len(times)
+    count = int(np.isin(tested["values"], times).sum())
+    if not (count and is_absolute):
+        return []
+    return [
+        f"{counted(count, 'test sample')} of {test.samples:,} lie at values of {dim} that training "
+        "has too, so the test score may be too good; to test on other times, give --data a folder "
+        "with train/ and test/"
+    ]
