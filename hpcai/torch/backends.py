@@ -134,7 +134,8 @@ def after_first_group(listener: Callable[[], object]) -> None:
 
 def is_rank() -> bool:
     """Return whether this process is a rank of MPI, and not a child or a worker of torchrun."""
-    return os.getpid() == _replacement.pid and start.is_mpi_rank()
+    # `hpcai torch` announces, and sets torchrun's variables for the program.
+    return os.getpid() == _replacement.pid and (_replacement.announces or start.is_mpi_rank())
 
 
 def has_made_group() -> bool:

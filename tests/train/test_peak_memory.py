@@ -4,6 +4,7 @@ The law: a rank's peak is at most 1.3 times its share plus three of its largest 
 model's memory, its activations and its checkpoint's image.
 """
 
+import gc
 import json
 import re
 import subprocess
@@ -140,6 +141,8 @@ def test_a_simulated_gpu_holds_its_share_and_a_few_layers(tmp_path, monkeypatch,
         chosen = parser.parse(
             f"{MLP} --data t.csv --label-column c --device cuda {flags} {more}".split()
         )
+        gc.collect()
+        device.library("cupy").get_default_memory_pool().free_all_blocks()  # of earlier runs
         with device.calls() as calls:
             account = train(RANKS, chosen)["memory"]
         sizes = [
@@ -147,7 +150,6 @@ def test_a_simulated_gpu_holds_its_share_and_a_few_layers(tmp_path, monkeypatch,
         ]
         return sum(sizes) / RANKS, account
 
-    device.library("cupy").get_default_memory_pool().free_all_blocks()  # of earlier tests
     tiny, _ = allocated("--run-dir tiny --steps 1 --hidden 8,8,8")
     share = 4 * MLP_BYTES / RANKS
     for steps in (1, 2):  # from the seed, and resumed

@@ -33,8 +33,7 @@ class CellSums:
     """
 
     def __init__(self, rough: Scale, shape: Sequence[int]):
-        if not rough.mean.ndim:
-            rough = Scale(*(field.reshape([1] * len(shape)) for field in rough))
+        rough = Scale(*(np.array(field, ndmin=len(shape)) for field in rough))
         self.rough = rough._replace(deviation=np.where(rough.deviation > 0, rough.deviation, 1.0))
         self.axes = tuple(axis for axis, length in enumerate(rough.mean.shape) if length == 1)
         self.sums = np.zeros((2, *shape))

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.cell_sums import CellSums
-from hpcai.data.encoding.channels import GRID_KINDS, Channels, kind_of, kinds_of
+from hpcai.data.encoding.channels import GRID_KINDS, Channels, kinds_of
 from hpcai.data.encoding.preprocessing import array_scale, require_finite
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import Rows
@@ -33,13 +31,14 @@ def channels_of(
         return known["dims"] if known else [f"dim_{i}" for i in range(1, batch[name].ndim)]
 
     columns = [batch[name] for name in names]
-    is_field = any(cells.ndim > 1 for cells in columns) and (names[1:] or axes["variables"])
-    if not is_field or any(cells.dtype.kind not in "buif" for cells in columns):
+    if not (names[1:] or axes["variables"]) or any(
+        cells.dtype.kind not in "buif" for cells in columns
+    ):
         return None
     order = dims(like) if like else []
-    on_grid = [i for i, dim in enumerate(order) if kind_of(dim, axes["coordinates"]) == "map"]
-    if not axes["own_model"] and (np.diff(on_grid) > 1).any():  # an fcn needs them adjacent
-        order = sorted(order, key=lambda dim: order.index(dim) in on_grid)
+    kinds = kinds_of(order, axes["coordinates"])
+    if [*kinds.values()] == ["map", "level", "map"] and not axes["own_model"]:
+        order = [order[1], order[0], order[2]]  # an fcn needs the map's dims adjacent
     variables = [[name, dims(name), [*batch[name].shape[1:]]] for name in names]
     return Channels.of(variables, axes["coordinates"], order)
 

@@ -208,11 +208,10 @@ def turned(
     Raises: DataError.
     """
     where = f"{array.file.path}: {array.path}"
-    dims = array.dims
     if array.column.name not in axes["variables"] and not axes.get("predicts"):
         warnings.update(_doubts(array, is_chosen=bool(axes["sample_dim"])) | warnings)
     known = axes["variables"].setdefault(
-        array.column.name, {"dims": dims, "attributes": array.attributes}
+        array.column.name, {"dims": array.dims, "attributes": array.attributes}
     )
     if len({_unit(known["attributes"]), _unit(array.attributes)} - {frozenset()}) > 1:
         raise DataError(
@@ -224,14 +223,14 @@ def turned(
         [(dim.lower()[:3], dim) for dim in names] for names in (array.dims, known["dims"])
     )
     pairs = [*zip(sorted(keys), sorted(own_keys), strict=False)]
-    order = [*range(len(dims))]
-    if len(keys) == len(dims) and all(a[0] == b[0] for a, b in pairs):
+    order = [*range(len(array.dims))]
+    if len(keys) == len(order) and all(a[0] == b[0] for a, b in pairs):
         order = [own_keys.index(dict(pairs)[key]) for key in keys]
     else:
         warnings["dims"] = f"{where}: took the dims {array.dims} for {known['dims']}, in this order"
     turn = []
     for axis, dim in zip(
-        order, known["dims"] if len(keys) == len(dims) else array.dims, strict=True
+        order, known["dims"] if len(keys) == len(order) else array.dims, strict=True
     ):
         cells: Any = slice(None)
         if own := array.coordinates.get(array.dims[axis]):
