@@ -126,7 +126,7 @@ REFUSED = {
     ),
     "many other names": (
         [(f"{i:02}.npy", b"") for i in range(50)],
-        "has arrays 00, .*, 09, ...; expected",
+        "has arrays 00, .*, 04 and 45 more; expected",
     ),
     "a name of control characters": (
         [("\n\x1b[31m.npy", b"")],
