@@ -428,3 +428,4 @@ def _watch_loop() -> None:
             work.forgive(suspended_s)
             if work.is_late():
                 raise gpu_stalled(work.transport, work.activity, advice=work.advice)
+            del work  # else this thread would keep a finished run's communicator alive
