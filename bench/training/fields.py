@@ -122,7 +122,7 @@ def write_weather(path: str, days: int, shape: tuple[int, int]) -> None:
 
 def channels(comm: Communicator, path: str) -> None:
     """Train a forecast of 20 channels, resume it, and write its predictions."""
-    comm.on_root(lambda: write_weather(path, 21, (721, 1440)))
+    comm.on_root(lambda: write_weather(path, 16, (721, 1440)))
     for epochs in (1, 2):
         hpcai.fit(None, path, lead=1, epochs=epochs, resume="auto", run_dir=f"{path}.run")
         print_peak(comm)

@@ -18,6 +18,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+import numpy as np
+
 from hpcai.checkpoint.shards import checksum
 from hpcai.core.integers import ceil_div
 from hpcai.errors import HpcaiError, UsageError
@@ -166,16 +168,20 @@ class FolderStore:
     def write(self, part: PredictedPart) -> None:
         """Write a part. Raises: OSError."""
         streams = self.format.streams(part.columns)
+        tally, arrays = tally_to_json(part.tally)
         header = {
             "rows": part.rows,
-            "tally": tally_to_json(part.tally),
+            "tally": tally,
             "unseen": part.unseen,
             "lengths": [*map(len, streams)],
             "notes": part.notes,
         }
         unfinished = self.folder / f"{part.number}.{os.uname().nodename}.{os.getpid()}"
         with _open_synced(unfinished) as file:
-            file.writelines([json.dumps(header).encode() + b"\n", *streams])
+            file.write(json.dumps(header).encode() + b"\n")
+            for array in arrays:
+                np.save(file, array)
+            file.writelines(streams)
         unfinished.rename(self.folder / str(part.number))
 
     def read(self, number: int) -> StoredPart:
@@ -183,6 +189,10 @@ class FolderStore:
         path = self.folder / str(number)
         with path.open("rb") as file:
             header = json.loads(file.readline())
+            try:
+                tally = tally_from_json(header["tally"], file)
+            except (ValueError, EOFError):  # the length below reports a truncated file
+                tally = Tally()
             offset = file.tell()
         pieces = []
         for length in header["lengths"]:
@@ -196,7 +206,7 @@ class FolderStore:
         return StoredPart(
             path=path,
             rows=header["rows"],
-            tally=tally_from_json(header["tally"]),
+            tally=tally,
             unseen=header["unseen"],
             pieces=pieces,
             notes=header.get("notes", ()),

@@ -5,12 +5,10 @@ Each part has its own tally, so that parts of an earlier run count too.
 
 from __future__ import annotations
 
-import base64
 import functools
-import io
 from collections.abc import Sequence
 from math import log
-from typing import Any, NamedTuple, Protocol
+from typing import Any, BinaryIO, NamedTuple, Protocol
 
 import numpy as np
 
@@ -25,43 +23,37 @@ from hpcai.predict.formats import OutputColumn
 from hpcai.train.reporting import field_scores
 
 
-def tally_to_json(tally: Tally) -> dict[str, Any]:
-    """Return a tally as JSON fields, from which `tally_from_json` restores it exactly."""
+def tally_to_json(tally: Tally) -> tuple[dict[str, Any], list[Array]]:
+    """Return a tally as JSON fields, and the arrays of a field's cells, which are None there.
+
+    From both `tally_from_json` restores it exactly.
+    """
     fields = tally._asdict()
     moments = fields.pop("moments")
     if tally.counts is not None:
         fields["counts"] = tally.counts.tolist()
     fields["quantities"] = None
-    if moments is not None:
-        fields["quantities"] = [_to_json(np.asarray(part)) for part in moments]
-    return fields
+    if moments is None:
+        return fields, []
+    fields["quantities"] = [
+        np.asarray(part).tolist() if np.size(part) <= MAX_LISTED else None for part in moments
+    ]
+    return fields, [part for part in moments if np.size(part) > MAX_LISTED]
 
 
-def tally_from_json(fields: dict[str, Any]) -> Tally:
-    """Return the tally that `tally_to_json` wrote."""
+def tally_from_json(fields: dict[str, Any], arrays: BinaryIO) -> Tally:
+    """Return the tally of `tally_to_json`, whose arrays `np.save` has written into a file."""
     counts = None
     if fields["counts"] is not None:
         counts = np.array(fields["counts"], np.int64)
     moments = None
     if fields["quantities"] is not None:
-        moments = RegressionMoments(*map(_from_json, fields["quantities"]))
+        moments = RegressionMoments(
+            *(np.load(arrays) if part is None else np.array(part) for part in fields["quantities"])
+        )
     return Tally(
         fields["targets"], fields["loss"], fields["correct"], fields["weight"], counts, moments
     )
-
-
-def _to_json(array: Array) -> Any:
-    """Return an array as lists, or the many cells of a field as a .npy file in base64."""
-    if array.size <= MAX_LISTED:
-        return array.tolist()
-    np.save(file := io.BytesIO(), array)
-    return base64.b64encode(file.getbuffer()).decode()
-
-
-def _from_json(stored: Any) -> Array:
-    if isinstance(stored, str):
-        return np.asarray(np.load(io.BytesIO(base64.b64decode(stored))))
-    return np.array(stored)
 
 
 def pool_counts(tally: Tally, first: Tally) -> Tally:

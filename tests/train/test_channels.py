@@ -111,6 +111,18 @@ def test_each_variable_is_scored_in_its_unit_beside_persistence(options, capsys)
     assert "constant predictor" not in table
 
 
+def test_the_scores_of_a_large_field_add_up_over_the_parts_of_a_file(monkeypatch):
+    monkeypatch.setattr("hpcai.data.loading.formats.format.BLOCK_BYTES", 1 << 16)
+    monkeypatch.setattr("hpcai.inference.rows.MAX_PART_VALUES", 1 << 12)
+    data = atmosphere(levels=13)
+    data.to_netcdf("a.nc")
+    fit("a.nc", lead=1)
+    summary = predict("a.nc", output="out.nc").summary
+    assert summary == predict("a.nc").summary
+    error = xr.load_dataset("out.nc").p0 - data.p0
+    assert summary["variables"][0]["test_mae"] == pytest.approx(float(abs(error).mean()), 1e-4)
+
+
 def test_without_a_lead_the_trivial_rule_is_the_training_mean():
     data = weather(100)
     data.to_netcdf("a.nc")

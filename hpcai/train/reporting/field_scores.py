@@ -5,8 +5,7 @@ That rule is persistence, which repeats the inputs, for a forecast; and else the
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from math import prod
 from typing import Any
 
@@ -14,7 +13,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.encoding.channels import channels_in, outputs_in
-from hpcai.data.encoding.preprocessing import array_scale, label_shape, label_unit
+from hpcai.data.encoding.preprocessing import array_scale, label_shape, label_unit, scale_of
 from hpcai.data.encoding.spec import NEXT, DataSpec
 from hpcai.nn.metrics import MAX_SHOWN, Field, RegressionMoments, pooled, pooled_metrics
 
@@ -31,17 +30,22 @@ def target_variables(spec: DataSpec) -> dict[str, dict[str, Any]]:
     }
 
 
+def _is_field(spec: DataSpec) -> bool:
+    shape = label_shape(spec.label)
+    is_curve = "channels" in spec.label and (prod(shape) > MAX_SHOWN or bool(_persisting(spec)))
+    return not spec.classes and (len(shape) > 1 or is_curve)
+
+
 def field_of(spec: DataSpec) -> Field | None:
     """Return how the errors of a model's targets are summed; None unless these are a field."""
     label = spec.label
     shape = label_shape(label)
-    is_curve = "channels" in label and (prod(shape) > MAX_SHOWN or _persisting(spec))
-    if spec.classes or (len(shape) < 2 and not is_curve):
+    if not _is_field(spec):
         return None
     sums = [1] * len(shape) if not label["scale_shape"] else [*label["scale_shape"]]
     if "values" in label or len(shape) == 1:  # variables lie along the last axis
         sums[-1] = shape[-1]
-    persistence = functools.partial(_persistence, spec) if _persisting(spec) else None
+    persistence = _persistence(spec) if _persisting(spec) else None
     return Field(shape, tuple(sums), persistence)
 
 
@@ -53,25 +57,29 @@ def _persisting(spec: DataSpec) -> list[str]:
     return [name for name in targets.names if name.removesuffix(NEXT) in inputs.names]
 
 
-def _persistence(spec: DataSpec, x: Array) -> Array:
-    """Return the model's inputs as its targets. Other variables get their mean."""
+def _persistence(spec: DataSpec) -> Callable[[Array], Array]:
+    """Return the function that makes targets of a model's inputs. Other targets get their mean."""
     inputs = channels_in(spec.encoding)
     targets = outputs_in(spec.label)
     assert inputs
     assert targets
-    x = x.reshape(len(x), *spec.shape)
-    values = array_scale(spec.encoding).restore(x) if spec.scales else (x - spec.shift) / spec.scale
-    present = inputs.split(values)
-    repeated = [
-        present.get(name.removesuffix(NEXT), np.broadcast_to(np.nan, (len(x), *shape)))
-        for name, _, shape in targets.variables
-    ]
-    return array_scale(spec.label).apply(targets.stack(repeated))
+    input_scale = array_scale(spec.encoding) if spec.scales else scale_of([spec.common_scale])
+    target_scale = array_scale(spec.label)
+
+    def repeat(x: Array) -> Array:
+        present = inputs.split(input_scale.restore(x.reshape(len(x), *spec.shape)))
+        repeated = [
+            present.get(name.removesuffix(NEXT), np.broadcast_to(np.nan, (len(x), *shape)))
+            for name, _, shape in targets.variables
+        ]
+        return target_scale.apply(targets.stack(repeated))
+
+    return repeat
 
 
 def variable_scores(total: RegressionMoments | None, spec: DataSpec) -> list[dict[str, Any]]:
     """Return the summary's "variables"; none unless the targets are a field."""
-    if total is None or not field_of(spec):
+    if total is None or not _is_field(spec):
         return []
     label = spec.label
     unit = label_unit(label)
