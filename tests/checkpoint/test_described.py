@@ -47,7 +47,7 @@ def test_fields_that_earlier_versions_lack_get_their_defaults():
 def test_a_model_without_a_run_or_inputs():
     assert RunMetadata.parse({}) == (1, (1, 1, 1), (), (), (), {}, None, ())
     stored = StoredModel.parse(FIRST_GPT | {"model": "mlp"}, None)
-    assert stored.inputs == ((), 0, 1, 0, 0, 0, None, 1, False, (), None, ())
+    assert stored.inputs == ((), 0, 1, 0, 0, 0, None, 1, False, (), None, (), None)
     assert (stored.label, stored.is_language) == ("mlp", False)
 
 

@@ -57,7 +57,7 @@ def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[
     return tuple(sorted(shared | on_grid))
 
 
-class Measured(NamedTuple):
+class MeasuredField(NamedTuple):
     """The inputs or the targets of a model.
 
     Attributes:
@@ -70,7 +70,7 @@ class Measured(NamedTuple):
     channels: Channels | None
 
 
-def measure(source: FileSource, fields: Mapping[str, Measured]) -> dict[str, CellSums]:
+def measure(source: FileSource, fields: Mapping[str, MeasuredField]) -> dict[str, CellSums]:
     """Return the sums of all samples for each field. Collective. Raises: DataError."""
     sums = {}
     for key, (encoding, _, _) in fields.items():

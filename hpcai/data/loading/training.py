@@ -194,11 +194,11 @@ def _fit_cells(
     measured = {}
     if fitting.ARRAYS in inputs.encoding and is_new(inputs.encoding, model.encoding):
         described = inputs.encoding | {"shape": [*inputs.shape]}
-        measured["x"] = fields.Measured(described, inputs.names, channels_in(inputs.encoding))
+        measured["x"] = fields.MeasuredField(described, inputs.names, channels_in(inputs.encoding))
     if has_new_scales or has_new_mask:
         channels = outputs_in(targets)
         names = channels.names if channels else targets.get("values", [label.name])
-        measured["y"] = fields.Measured(targets, names, channels)
+        measured["y"] = fields.MeasuredField(targets, names, channels)
     sums = fields.measure(source, measured) if measured else {}
     if "x" in sums:
         inputs.encoding.pop("cell_means", None)

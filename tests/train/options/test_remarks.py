@@ -38,7 +38,8 @@ LAST_BITS = (
 DATA = (
     "data tokenizer hash_bits label_column ignore_columns categorical_columns impute task "
     "image_channels teacher data_memory skip_broken columns missing_values decimal encoding "
-    "no_header group_column time_column weight_column auto_options sample_dim lead"
+    "no_header group_column time_column weight_column auto_options sample_dim lead "
+    "input_columns target_scale"
 )
 
 
@@ -141,6 +142,7 @@ REFUSED = {
     "skip_broken": "--skip-broken",
     "sample_dim": "--sample-dim time",
     "lead": "--lead 1",
+    "input_columns": "--input-columns a",
     "lora_rank": "--lora-rank 8",
     "lora_alpha": "--lora-alpha 8",
     "lora_targets": "--lora-targets qkv",
@@ -165,7 +167,7 @@ ALWAYS = (
     "compress run_dir metrics_file metrics_textfile metrics_port tensorboard carbon_intensity "
     "plot resume checkpoint_steps checkpoint_dir keep_checkpoints elastic stall_timeout signals "
     "augment validation patience keep_best dry_run find_lr strategy device prune quantize private "
-    "guard robust"
+    "guard robust target_scale"
 )
 """Options that act in any company; those of REFUSED are refused where they would not."""
 
