@@ -158,6 +158,7 @@ OTHERS = {
         "patience",
     ),
     *("lead", "sample_dim"),  # tests/train/test_fields.py
+    *("input_columns", "target_scale"),  # tests/train/test_channels.py
     "private",  # random, so any two runs differ: tests/train/private
     *("resume", "signals", "elastic", "spare_ranks", "stall_timeout"),
     *("guard", "guard_every", "guard_action"),  # tests/train/test_guard.py
