@@ -103,20 +103,24 @@ def is_printed(line, output):
     )
 
 
+def run_block(block, folder, variables):
+    """Run a program of a page in `folder`, or write its file. Return the finished process."""
+    if block.mark == "file":
+        (folder / block.value).write_text(block.text)
+        return subprocess.CompletedProcess((), 0, "", "")
+    (folder / "page.py").write_text(block.text)
+    command = ["bash", "-euo", "pipefail", "-c", block.text]
+    if block.language == "python":
+        command = [sys.executable, "page.py"]
+    return subprocess.run(
+        command, capture_output=True, text=True, timeout=250, env=variables, cwd=folder
+    )
+
+
 def run_page(path, folder):
     """Run a page in `folder`. Return the program that failed with its output, or ""."""
     for block, shown in programs(path):
-        if block.mark == "file":
-            (folder / block.value).write_text(block.text)
-            assert not shown, f"the file {block.value} prints nothing"
-            continue
-        (folder / "page.py").write_text(block.text)
-        command = ["bash", "-euo", "pipefail", "-c", block.text]
-        if block.language == "python":
-            command = [sys.executable, "page.py"]
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=250, env=with_this_python(), cwd=folder
-        )
+        done = run_block(block, folder, with_this_python())
         missing = [line for line in shown if not is_printed(line, done.stdout + done.stderr)]
         if bool(done.returncode) != (block.mark == "fails") or missing:
             return (
@@ -128,12 +132,12 @@ def run_page(path, folder):
     return ""
 
 
-def with_this_python():
+def with_this_python(package_folder=ROOT):
     """Return an environment in which `python`, `hpcai` and `mpirun` are this Python's, and hpcai is
-    this tree's, warnings being errors.
+    the one in this folder, warnings being errors.
     """
     paths = {
         "PATH": f"{Path(sys.executable).parent}:{console_script().parent}:{os.environ['PATH']}",
-        "PYTHONPATH": f"{ROOT}:{environment()['PYTHONPATH']}",
+        "PYTHONPATH": f"{package_folder}:{environment()['PYTHONPATH']}",
     }
     return environment(**paths, EXAMPLES=str(ROOT / "examples"))

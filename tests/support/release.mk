@@ -8,7 +8,9 @@ FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and col
 KILLS ?= 1000
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
-PARTS := long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test \
+LAST_RELEASE ?= 6dc55cda
+
+PARTS := last-release long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test \
     torch-versions torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist
 OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
 
@@ -22,6 +24,15 @@ SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-
 
 release-check: $(PARTS)  ## all that .ci/run leaves out; hours (parts: CONTRIBUTING.md)
 	+$(OPEN_MPI) $(OPEN_MPI_PARTS)
+
+# The last release's pages and examples, on that release and on this tree (ONLY="fields tables").
+RELEASED := build/release-$(LAST_RELEASE)
+last-release: $(VENV)/frameworks $(RELEASED)/site
+	python -m tests.support.last_release $(RELEASED)/tree $(RELEASED)/site $(ONLY)
+
+$(RELEASED)/site: | $(VENV)/frameworks
+	mkdir -p $(RELEASED)/tree && git archive $(LAST_RELEASE) | tar -x -C $(RELEASED)/tree
+	pip install -q --no-deps --target $@ $(RELEASED)/tree
 
 # The long tests, and the MPI tests on other numbers of ranks.
 long-test: $(VENV)/frameworks

@@ -1,0 +1,21 @@
+"""The comparison of fresh runs that `make last-release` makes."""
+
+import hpcai
+from hpcai.comm import threads
+from tests.support import last_release
+
+
+def test_a_change_of_samples_or_a_worse_score_is_a_difference(tmp_path):
+    def facts(name, **options):
+        hpcai.fit(
+            "softmax", "digits", threads.alone(), run_dir=tmp_path / name, epochs=1, **options
+        )
+        found = last_release.facts_of(tmp_path / name / "summary.json")
+        return {f"run: {key}": value for key, value in found.items()}
+
+    good, poor = facts("good", lr=0.05), facts("poor", lr=1e-6, validation=0.1)
+    assert not [*last_release.differences(good, good)]
+    worse = " ".join(last_release.differences(good, poor))
+    assert "test_accuracy was" in worse
+    assert "training samples was 1438" in worse
+    assert "test_accuracy" not in " ".join(last_release.differences(poor, good))
