@@ -291,7 +291,8 @@ class Resumption:
             raise CheckpointError(
                 f"{name}: expected {counted(self.saved.ranks, 'rank')}, as in checkpoint "
                 f"{self.saved.path}, got {ranks.size:,}; give hpcai.per_rank a rule, such as "
-                "merge='mean'"
+                "merge='mean' for statistics; a raw PRNGKey or a shard of an optimizer needs the "
+                "same number of ranks"
             )
         if declaration.is_own:
             occasion = f"step {self.saved.step} on {ranks.size}"

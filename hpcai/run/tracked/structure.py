@@ -164,9 +164,9 @@ def require_restorable(tree: StateNode, name: str, tracked: Structure) -> None:
     for path, node in nodes(tree, name):
         if _needs_source(node) and tracked.get(path) != _describe_object(node):
             raise UsageError(
-                f"{path}: expected only arrays, plain values and pytrees of them to be added to "
-                f"tracked state, got {_describe_object(node)}, which a resume could not make; let "
-                "it be there when you call track"
+                f"{path}: expected only arrays, plain values, and dicts, lists and tuples of them "
+                f"to be added to tracked state, got {_describe_object(node)}, which a resume could "
+                "not make; let it be there when you call track"
             )
 
 

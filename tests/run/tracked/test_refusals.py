@@ -109,7 +109,7 @@ class Record:
         (lambda comm: print, "x[1]: expected state that can be saved"),
         (
             lambda comm: Record(1.0),
-            "x[1]: expected only arrays, plain values and pytrees of them to be added",
+            "x[1]: expected only arrays, plain values, and dicts, lists and tuples of them",
         ),
     ],
 )
