@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from tests.support import pages
-from tests.test_pages import RUN
+from tests.support.examples import RUN
 
 SCORES = {"test_accuracy": 1, "test_r2": 1, "bits_per_byte": -1, "test_loss": -1}
 """A run's score is the first of these that it has. 1 stands for "higher is better"."""
