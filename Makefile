@@ -148,14 +148,19 @@ slurm-scripts: $(VENV)/run-$(MPI)  ## write slurm/* again from hpcai/submit/scri
 
 cupy-wheel: $(CUPY)  ## only install cupy for the simulated GPU, into build/cupy
 
-bench: $(VENV)/dev-$(MPI)  ## speed against MPIs, Gloo, DeepSpeed and DDP (installs them, and JAX)
-	$(INSTALL) torch==2.13.0 jax deepspeed ninja
+figures: $(VENV)/frameworks bench-mpis  ## measure README's figures, and write its tables; 20 minutes, as root
+	$(INSTALL) deepspeed ninja
+	DS_ACCELERATOR=cpu python -c 'from deepspeed.comm.torch import build_shm_op; build_shm_op()'
+	python -m bench.headline
+
+bench: $(VENV)/dev-$(MPI)  ## more models and collectives against MPIs, Gloo and DDP (installs them, and JAX)
+	$(INSTALL) torch==2.13.0 jax
 	mpirun -n 2 python -m bench.training.step
 	for model in gpt cnn resnet; do mpirun -n 2 python -m bench.training.step --model $$model || exit 1; done
 	mpirun -n 4 python -m bench.training.pipeline
 	mpirun -n 2 python -m bench.core.allreduce --against mpi,gloo
 	mpirun -n 2 python -m bench.bridges.torch_backend
-	for table in deepspeed short; do mpirun -n 2 python -m bench.bridges.torch_calls $$table || exit 1; done
+	mpirun -n 2 python -m bench.bridges.torch_calls short
 	$(MAKE) bench-mpis
 	python -m bench.core.allreduce --against best
 	python -m bench.core.fabric build/mpis/*

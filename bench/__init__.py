@@ -4,6 +4,7 @@
     training/       steps, accuracy, data and checkpoints
     bridges/        PyTorch over hpcai, and solvers
     tools/          decoding, smaller models and forecasts
+    headline/       README's figures, by one command
     results/        a page for each measurement, with its command
     harness/        what the benchmarks share
     versions.py     compares two checkouts

@@ -1,6 +1,5 @@
 """Collectives on tensors: against DeepSpeed's kernel, against numpy arrays, and beside computation.
 
-    mpirun -n 2 python -m bench.bridges.torch_calls deepspeed    # needs DeepSpeed and ninja
     mpirun -n 2 python -m bench.bridges.torch_calls short
     MPI=mpich bench/two_hosts.sh 1gbit 1 python -m bench.bridges.torch_calls overlap
 
@@ -12,9 +11,9 @@ from __future__ import annotations
 
 import itertools
 import os
-import statistics
 import time
 from argparse import Namespace
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -88,32 +87,27 @@ def deepspeed_all_reduce(comm: Communicator) -> Callable[[torch.Tensor], Any]:
     return torch.ops.deepspeed.inference_all_reduce_.default
 
 
-def against_deepspeed(comm: Communicator, options: Namespace) -> None:
-    """Print DeepSpeed's time over hpcai's."""
+def against_deepspeed(comm: Communicator, options: Namespace) -> dict[str, dict[str, float]]:
+    """Return DeepSpeed's time over hpcai's, by call and size. bench.headline runs it."""
     rival = deepspeed_all_reduce(comm)
-    sides: dict[str, Callable[[torch.Tensor], Call]] = {
-        "DeepSpeed": lambda x: partial(rival, x),
-        "numpy": lambda x: partial(comm.allreduce, as_numpy(x)),
-        "`comm.allreduce(tensor)`": lambda x: partial(comm.allreduce, x),
+    ours: dict[str, Callable[[torch.Tensor], Call]] = {
+        "`comm.allreduce`": lambda x: partial(comm.allreduce, x),
         "`dist.all_reduce`": lambda x: partial(dist.all_reduce, x),
     }
-    print_on_root(comm, table_header("", *map(format_size, SIZES), "mean"))
-    for dtype_name, dtype in DTYPES.items():
-        by_size = []
-        for nbytes in SIZES:
-            values = (torch.arange(nbytes // dtype.itemsize) % 13 + comm.rank).to(dtype)
-            sums = [values.clone() for _ in sides]
-            for side, x in zip(sides.values(), sums, strict=True):
-                side(x)()
-            if not all(x.equal(sums[0]) for x in sums):
-                raise SystemExit(f"the sums of {nbytes} bytes differ from DeepSpeed's")
-            by_size.append(timed(comm, sides, values, options))
-        rival_us = [f"{medians(times, 1e6)['DeepSpeed']:,.1f}" for times in by_size]
-        print_on_root(comm, table_row(f"{dtype_name}, DeepSpeed's microseconds", *rival_us, ""))
-        for name in list(sides)[1:]:
-            ratios = [median_ratio(times["DeepSpeed"], times[name]) for times in by_size]
-            cells = [f"{ratio:.2f}" for ratio in (*ratios, statistics.geometric_mean(ratios))]
-            print_on_root(comm, table_row(f"{dtype_name}, {name}", *cells))
+    sides = ours | {"DeepSpeed": lambda x: partial(rival, x)}
+    ratios = defaultdict[str, dict[str, float]](dict)
+    for (dtype_name, dtype), nbytes in itertools.product(DTYPES.items(), SIZES):
+        values = (torch.arange(nbytes // dtype.itemsize) % 13 + comm.rank).to(dtype)
+        sums = [values.clone() for _ in sides]
+        for side, x in zip(sides.values(), sums, strict=True):
+            side(x)()
+        if not all(x.equal(sums[0]) for x in sums):
+            raise SystemExit(f"the sums of {nbytes} bytes differ from DeepSpeed's")
+        times = timed(comm, sides, values, options)
+        for name in ours:
+            ratio = median_ratio(times["DeepSpeed"], times[name])
+            ratios[f"{name}, {dtype_name}"][format_size(nbytes)] = ratio
+    return ratios
 
 
 class IdleGroup(ProcessGroupIdentity):
@@ -252,7 +246,7 @@ def beside_computation(comm: Communicator, options: Namespace) -> None:
             print_on_root(comm, table_row(f"{dtype_name}, {name}", *cells, f"{ratio:.2f}"))
 
 
-TABLES = {"deepspeed": against_deepspeed, "short": against_numpy, "overlap": beside_computation}
+TABLES = {"short": against_numpy, "overlap": beside_computation}
 
 
 def main() -> None:

@@ -1,0 +1,9 @@
+"""README's figures: one run measures all of them, and the pages are written from its record.
+
+__main__.py     the command
+measure.py      starts the jobs, and gathers their results
+on_ranks.py     what a job's ranks time
+record.py       the results, as bench/results/headline.json stores them
+pages.py        the tables of README, speed.md and results/headline.md
+picture.py      docs/speed.png
+"""

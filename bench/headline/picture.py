@@ -1,0 +1,56 @@
+"""Draws docs/speed.png from a record."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from bench.harness.output import headless_pyplot
+from bench.harness.processes import ROOT
+from bench.headline.record import BUCKET_MIB, Record
+
+PATH = ROOT / "docs/speed.png"
+COLORS = ("#2a6fb0", "#e0902f", "gray")
+CODECS = ("fp8", "int8", "none")
+BAR_WIDTH = 0.29
+
+
+def draw_allreduce(axes: Any, record: Record) -> None:
+    """Draw the speed-up at each size, against the fastest MPI at that size."""
+    for link, color in zip(record.allreduce, COLORS, strict=True):
+        curve = record.against_fastest(link)
+        axes.plot(
+            list(curve), list(curve.values()), "o-", color=color, label=record.link_name(link)
+        )
+    axes.set_xticks(axes.get_xticks()[::2])
+    axes.set_ylabel("speed-up over the fastest of three MPIs")
+    axes.set_title("All-reduce")
+
+
+def draw_gradients(axes: Any, record: Record) -> None:
+    """Draw the speed-up of `GradientReducer` on each link, with and without compression."""
+    positions = np.arange(len(record.gradients))
+    for series, (codec, color) in enumerate(zip(CODECS, COLORS, strict=True)):
+        speedups = [by_mib[BUCKET_MIB]["speedup"][codec] for by_mib in record.gradients.values()]
+        shifted = positions + BAR_WIDTH * (series - 1)
+        bars = axes.bar(shifted, speedups, BAR_WIDTH, color=color, label=codec)
+        axes.bar_label(bars, fmt="%.1f", padding=2)
+    names = [record.link_name(link).replace(" at ", "\nat ") for link in record.gradients]
+    axes.set_xticks(positions, names)
+    axes.set_title(f"A compressed gradient of {BUCKET_MIB} MiB")
+
+
+def draw(record: Record) -> None:
+    """Write the picture."""
+    figure, panels = headless_pyplot().subplots(1, 2, figsize=(10, 3.9), layout="constrained")
+    draw_allreduce(panels[0], record)
+    draw_gradients(panels[1], record)
+    for axes in panels:
+        axes.axhline(1, color="gray", linewidth=0.8, linestyle="--", zorder=0)
+        axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
+        axes.legend(frameon=False)
+        axes.spines[["top", "right"]].set_visible(False)
+    caption = f"{record.origin()}. Nodes are emulated; a link's rate is the one that MPI reached."
+    figure.supxlabel(caption, size="small")
+    figure.savefig(PATH, dpi=110)
