@@ -8,6 +8,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.parallel import schedules
+from tests.support.parallel.timelines import simulate
 
 RANKS = (1, 2, 3, 4, 5, 8)
 EQUAL = {"F": 1.0, "I": 1.0, "W": 1.0}
@@ -37,7 +38,7 @@ def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_
         assert counts.keys() == {
             schedules.Action(k, m, c) for k in kinds for m in range(micros) for c in range(chunks)
         }
-    timelines = schedules.simulate(plan, EQUAL, message_s=0.1)  # raises if it cannot be
+    timelines = simulate(plan, EQUAL, message_s=0.1)  # raises if it cannot be
     done = {}
     for rank, works in enumerate(timelines):
         for work in works:
@@ -57,7 +58,7 @@ def test_every_stage_sees_every_micro_batch_once_each_way_and_nothing_waits_for_
 @pytest.mark.slow
 def test_bubbles_are_those_of_the_papers(name, ranks, micros, chunks):
     plan = schedules.plan(name, ranks, micros, chunks)
-    bubble = schedules.bubble(schedules.simulate(plan, EQUAL))
+    bubble = schedules.bubble(simulate(plan, EQUAL))
     assert bubble == pytest.approx(
         schedules.bubble_in_theory(name, ranks, micros, EQUAL, chunks), abs=1e-9
     )
@@ -84,7 +85,7 @@ def test_kept_activations_are_bounded(ranks):
 def test_a_deadlock_is_detected():
     plan = schedules.plan("gpipe", 2, 1)
     with pytest.raises(RuntimeError, match="the plan has a deadlock"):
-        schedules.simulate((plan[0][::-1], plan[1]), EQUAL)
+        simulate((plan[0][::-1], plan[1]), EQUAL)
 
 
 @pytest.mark.parametrize(
