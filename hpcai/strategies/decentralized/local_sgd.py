@@ -37,7 +37,7 @@ from hpcai.strategies.strategy import (
     get_state,
     wrap_strategy,
 )
-from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
+from hpcai.strategies.wrappers.compressed import CompressionState, with_reducers
 
 
 class ExchangePlan(NamedTuple):
@@ -149,9 +149,8 @@ def _start_exchange(state: Outer, plan: ExchangePlan, i: int) -> None:
     if compression is None:
         replica.executor.start(_mean_into, replica, change)
     else:
-        replica.executor.start(
-            reduce_into, compression, i, change, replica.across, replica.algorithm
-        )
+        reducer = compression.reducers[i]
+        replica.executor.start(reducer.reduce_and_record, change, replica.across, replica.algorithm)
 
 
 def _mean_into(replica: DivergedReplicas, change: Array) -> None:

@@ -283,10 +283,10 @@ def _new_side(
         index = RowIndex(setup.model.layout, cluster.pieces)
         if is_server:
             return RowServer(served, bound, ledger, index)
-        return RowWorker(served, ledger, index)
+        return RowWorker(served, index)
     if is_server:
         return Server(served, bound, ledger, mirror)
-    return ParameterWorker(served, ledger)
+    return ParameterWorker(served)
 
 
 def _run(state: AsyncServerState, trainer: Trainer) -> bool:

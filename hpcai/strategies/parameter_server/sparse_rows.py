@@ -102,8 +102,8 @@ class RowWorker(ParameterWorker):
 
     features_of_step: Callable[[int], Array]
 
-    def __init__(self, served: ParameterServerState, ledger: Ledger, index: RowIndex):
-        super().__init__(served, ledger)
+    def __init__(self, served: ParameterServerState, index: RowIndex):
+        super().__init__(served)
         self._index = index
         self._indices = list[Array]()
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcai.comm import Communicator, Pending, message
 from hpcai.core.xp import Array
-from hpcai.strategies.parameter_server.ledger import NO_PART, BatchPart, Ledger, PartMetrics
+from hpcai.strategies.parameter_server.ledger import NO_PART, BatchPart, PartMetrics
 from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_receive, wait_all
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 
@@ -66,10 +66,9 @@ class ParameterWorker:
     metrics: the loss and gradient norm of that part.
     """
 
-    def __init__(self, served: ParameterServerState, ledger: Ledger):
+    def __init__(self, served: ParameterServerState):
         self.served = served
         self.cluster = served.cluster
-        self.ledger = ledger
         self.task = NO_PART
         self.metrics = PartMetrics(0.0, 0.0)
         self.params = served.buffers.params

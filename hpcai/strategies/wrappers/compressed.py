@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from hpcai import ops
-from hpcai.comm import Collectives, NodeLayout, votes
+from hpcai.comm import NodeLayout, votes
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import GatheredParameters, ShardedGradients
@@ -71,7 +71,7 @@ def with_reducers(
 ) -> Strategy:
     """Return `inner` with a reducer for each bucket, whose state outlives a step.
 
-    The caller reduces arrays by `reduce_into`.
+    The caller reduces arrays with the state's `reducers`.
 
     buckets: slices of the flat layout; by default the buckets of the gradient.
     """
@@ -91,13 +91,6 @@ def with_reducers(
     return wrap_strategy(inner, init)._replace(
         persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state)]
     )
-
-
-def reduce_into(
-    state: CompressionState, i: int, x: Array, comm: Collectives, algorithm: str
-) -> None:
-    """Replace x, an array like bucket i, by its mean over `comm`, using that bucket's reducer."""
-    state.reducers[i].reduce_and_record(x, comm, algorithm)
 
 
 def compressed(inner: Strategy, reducers: Sequence[BucketReducer]) -> Strategy:

@@ -48,11 +48,6 @@ def tensorboard_folder(settings: TrainingSettings) -> Path:
     return settings.folder / "tensorboard"
 
 
-def require_packages(settings: TrainingSettings) -> None:
-    """Raise UsageError if a package that an option needs is not installed."""
-    settings.monitoring.require_packages()
-
-
 def require_writable(settings: TrainingSettings) -> None:
     """Raise UsageError now for a file that the run could not write later. Call it on rank 0."""
     weights_folder = hub.folder_of(settings.weights) if settings.weights else None

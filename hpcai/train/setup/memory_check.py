@@ -149,14 +149,6 @@ def full_model_fits(settings: TrainingSettings, dataset: Dataset) -> bool:
     return all(node_bytes <= pool.free for pool in pools())
 
 
-def needed(
-    settings: TrainingSettings, elements: int, largest: int, axes: Sizes, states: int
-) -> int:
-    """Return a rank's certain minimum, for a model and its largest array of so many elements."""
-    sizes = ModelSizes(elements, frozen=0, teacher=0, unit=largest, states=states)
-    return memory_account.minimum(memory_account.of_state(settings, axes, sizes))
-
-
 def out_of_memory(settings: TrainingSettings, steps: int, error: MemoryError) -> UsageError:
     """Return the error for a run whose memory ran out after this many steps."""
     advice = ", ".join([*_fewer_activations(settings), "more ranks"])
