@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -116,11 +117,7 @@ def _parse_record(record: dict[str, Any]) -> dict[str, Any]:
 
 def _as_json(value: Any) -> Any:
     """Return a value as JSON can hold it: NaN and infinity as text."""
-    if not isinstance(value, float) or math.isfinite(value):
-        return value
-    if math.isnan(value):
-        return "NaN"
-    return "Infinity" if value > 0 else "-Infinity"
+    return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
 class Evaluation(NamedTuple):

@@ -18,7 +18,7 @@ from hpcai.compress.codec import Codec, Payload, encode_with_feedback
 from hpcai.core.arena import ALIGN
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
-from hpcai.parallel.zero import Piece, back_to_back
+from hpcai.parallel.zero import Piece, back_to_back, shard_size
 from hpcai.reduce import decode_into
 from hpcai.strategies.strategy import PersistentArray
 
@@ -104,7 +104,7 @@ class Pushes:
         is_server = bool(cluster.local_slices)
         workers = range(cluster.workers if is_server else 0)
         pieces = back_to_back(cluster.local_slices)
-        size = pieces[-1].shard.stop if pieces else 0
+        size = shard_size(pieces)
         self._sources = parts or [np.zeros(size, grads.dtype) for _ in workers]
         self.gradients = [[self.gradient(worker, piece) for piece in pieces] for worker in workers]
 

@@ -11,7 +11,7 @@ from hpcai.comm.launch import placement
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression, format_variables
-from hpcai.strategies.strategy import find_state
+from hpcai.strategies.strategy import find_state, get_state
 from hpcai.strategies.wrappers import redundant
 from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
@@ -261,8 +261,7 @@ def compression(replica: Replica) -> dict[str, Any]:
     buckets: list[dict[str, Any]] = []
     dp = replica.mesh.dp
     by_node = has_two_levels(dp.layout)
-    state = find_state(replica.state, compressed.CompressionState)
-    assert state is not None
+    state = get_state(replica.state, compressed.CompressionState)
     buffers = replica.buffers
 
     def sent(call: Sent) -> float:

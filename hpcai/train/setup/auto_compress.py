@@ -17,7 +17,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.reduce import FOR_SHARDS, Prediction, advice, exact
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import find_state
+from hpcai.strategies.strategy import get_state
 from hpcai.train.builders import device
 from hpcai.train.builders.parts import build_model, build_reducers
 from hpcai.train.options.own_name import is_own_codec
@@ -146,8 +146,7 @@ def local_compute_s(replica: Replica, steps: int = 12) -> float:
     x, target = replica.dataset.source().gather(sample_indices, replica.params.dtype)
     times_s = []
     tiny_lr = 1e-6  # only the update's time matters
-    base = find_state(replica.state, Sharded)
-    assert base is not None
+    base = get_state(replica.state, Sharded)
     for step in range(steps):
         comm.barrier()
         started = perf_counter()
