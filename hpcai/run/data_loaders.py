@@ -202,7 +202,8 @@ class SampledFeed(BatchFeed):
 
     def check_resumable(self, is_tracked: bool) -> None:
         """Warn of a data set with a state, and of arguments that are not obeyed."""
-        if _has_state(dataset := self.loader.dataset):
+        dataset = self.loader.dataset
+        if hasattr(dataset, "state_dict") or any(map(generators.type_of, _attributes(dataset))):
             self._warn(
                 f"the loader's {type(dataset).__name__} has a state or a generator of its own, "
                 "which batches does not resume; draw from the global generators"
@@ -372,10 +373,6 @@ def _is_map_style(loader: Any) -> bool:
 
 def _attributes(value: Any) -> Iterable[Any]:
     return getattr(value, "__dict__", {}).values()
-
-
-def _has_state(dataset: Any) -> bool:
-    return hasattr(dataset, "state_dict") or any(map(generators.type_of, _attributes(dataset)))
 
 
 def _differs(comm: Communicator, value: Any) -> bool:

@@ -247,7 +247,8 @@ def _require_writable(folder: Path) -> None:
     existing = folder.absolute()
     try:
         while not existing.exists() and existing != existing.parent:
-            _require_valid_name(existing.name)
+            if len(os.fsencode(existing.name)) > NAME_BYTES:
+                raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
             existing = existing.parent
         with tempfile.TemporaryFile(dir=existing):
             pass  # creating the file is the test
@@ -255,9 +256,3 @@ def _require_writable(folder: Path) -> None:
         raise UsageError(
             f"nothing can be written to {folder}: {error.strerror or error} ({existing})"
         ) from None
-
-
-def _require_valid_name(name: str) -> None:
-    """Raise OSError for a name that is too long for any folder."""
-    if len(os.fsencode(name)) > NAME_BYTES:
-        raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))

@@ -82,7 +82,8 @@ def overlap_gain_s(
     from hpcai.reduce import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
 
     overlapped = bucket_bytes[:-1]
-    sent_bytes = sum(overlapped) * _sent_per_byte(layout)
+    nodes = len(layout.nodes)
+    sent_bytes = sum(overlapped) * (2 * (nodes - 1) / nodes)  # that leave a node in an all-reduce
     seconds = sent_bytes * constants.network_byte_s
     busy_s = len(overlapped) * HANDOVER_S
     if not spare_core:
@@ -94,9 +95,3 @@ def overlap_pays(comm: Communicator, bucket_bytes: Sequence[int], on_gpu: bool) 
     """Return, on all ranks, whether overlap with backward can shorten the step. Collective."""
     spare_core = votes.all_true(comm, on_gpu or placement.has_spare_core())
     return overlap_gain_s(bucket_bytes, comm.layout, comm.selection().constants, spare_core) > 0
-
-
-def _sent_per_byte(layout: NodeLayout) -> float:
-    """Return the bytes that leave a node for each byte of an all-reduce."""
-    nodes = len(layout.nodes)
-    return 2 * (nodes - 1) / nodes

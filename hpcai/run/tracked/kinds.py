@@ -460,21 +460,13 @@ def restore(current: StateNode | None, saved: StateNode, in_place: bool = True) 
     kind = KINDS[saved.kind]
     current_members = NO_MEMBERS if current is None else current.members
     keys = list(saved.members)
-    if saved.kind != "OrderedDict":
-        keys = _in_current_order(current_members, keys)
+    if saved.kind != "OrderedDict" and current_members.keys() == set(keys):
+        keys = list(current_members)  # a program may pair two dicts by their order
     members = {
         key: restore(current_members.get(key), saved.members[key], in_place and not kind.exports)
         for key in keys
     }
     return kind.join(_source_for(current, saved, in_place), saved.content, members)
-
-
-def _in_current_order(current_members: Members, keys: list[Hashable]) -> list[Hashable]:
-    """Return the saved keys, in the program's order if it has the same keys.
-
-    A program may pair two dicts by their order.
-    """
-    return list(current_members) if current_members.keys() == set(keys) else keys
 
 
 def _source_for(current: StateNode | None, saved: StateNode, in_place: bool) -> Any:

@@ -157,9 +157,11 @@ def _describe(replica: Replica, predicted: Account) -> None:
         predicted | memory_account.counted(replica), memory_account.larger
     )
     comm.on_root(lambda: _print_plan(replica, layers, account, steps_done))
-    step_times_s = [
-        _step_seconds(replica, *inputs) for inputs in itertools.islice(_steps(replica), TIMED_STEPS)
-    ]
+    step_times_s = []
+    for inputs in itertools.islice(_steps(replica), TIMED_STEPS):
+        started = perf_counter()
+        train_step(replica, *inputs, TIMING_LR)
+        step_times_s.append(perf_counter() - started)
     with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(step_times_s[1:])]), "max")[0])
         comm.on_root(lambda: _print_time(step_s, max(0, settings.total_steps - steps_done)))
@@ -203,13 +205,6 @@ def _print_time(step_s: float, steps_left: int) -> None:
 
 def _print_fact(name: str, text: str) -> None:
     print(f"  {name:<16}  {text}", flush=True)
-
-
-def _step_seconds(replica: Replica, x: Array, target: Array, batch: int, step: int) -> float:
-    """Make a training step, and return its seconds. Collective."""
-    started = perf_counter()
-    train_step(replica, x, target, batch, step, TIMING_LR)
-    return perf_counter() - started
 
 
 def _layers(settings: TrainingSettings, dataset: Dataset) -> list[LayerSummary]:

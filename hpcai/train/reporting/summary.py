@@ -71,9 +71,10 @@ def _loss_rows(summary: dict[str, Any]) -> list[Row]:
         rows = [("training loss", _format_metric(summary["epoch_losses"][-1]))]
     else:
         rows = [("training loss", "-")]
-    rows.append(
-        ("test loss", f"{_format_metric(summary['test_loss'])}{_bits_per_byte_suffix(summary)}")
-    )
+    test_loss = _format_metric(summary["test_loss"])
+    if "bits_per_byte" in summary:
+        test_loss += f"   ({_format_metric(summary['bits_per_byte'])} bits per byte)"
+    rows.append(("test loss", test_loss))
     if "initial_test_loss" in summary:
         rows.append(("", f"{_format_metric(summary['initial_test_loss'])} before the first step"))
     return rows
@@ -223,12 +224,6 @@ def _frozen_suffix(summary: dict[str, Any]) -> str:
     if not frozen:
         return ""
     return f" in adapters, {summary['parameters'] / frozen:.1%} of the {frozen:,} frozen ones"
-
-
-def _bits_per_byte_suffix(summary: dict[str, Any]) -> str:
-    if "bits_per_byte" not in summary:
-        return ""
-    return f"   ({_format_metric(summary['bits_per_byte'])} bits per byte)"
 
 
 def _mesh_suffix(mesh: dict[str, int]) -> str:
