@@ -11,7 +11,7 @@ from hpcai.comm.launch import placement
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression, format_variables
-from hpcai.strategies.strategy import find_state
+from hpcai.strategies.strategy import find_state, get_state
 from hpcai.strategies.wrappers import redundant
 from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
@@ -71,9 +71,10 @@ def _loss_rows(summary: dict[str, Any]) -> list[Row]:
         rows = [("training loss", _format_metric(summary["epoch_losses"][-1]))]
     else:
         rows = [("training loss", "-")]
-    rows.append(
-        ("test loss", f"{_format_metric(summary['test_loss'])}{_bits_per_byte_suffix(summary)}")
-    )
+    test_loss = _format_metric(summary["test_loss"])
+    if "bits_per_byte" in summary:
+        test_loss += f"   ({_format_metric(summary['bits_per_byte'])} bits per byte)"
+    rows.append(("test loss", test_loss))
     if "initial_test_loss" in summary:
         rows.append(("", f"{_format_metric(summary['initial_test_loss'])} before the first step"))
     return rows
@@ -225,12 +226,6 @@ def _frozen_suffix(summary: dict[str, Any]) -> str:
     return f" in adapters, {summary['parameters'] / frozen:.1%} of the {frozen:,} frozen ones"
 
 
-def _bits_per_byte_suffix(summary: dict[str, Any]) -> str:
-    if "bits_per_byte" not in summary:
-        return ""
-    return f"   ({_format_metric(summary['bits_per_byte'])} bits per byte)"
-
-
 def _mesh_suffix(mesh: dict[str, int]) -> str:
     """Describe a mesh in words; empty for data parallelism alone."""
     if _only_dp(mesh):
@@ -261,8 +256,7 @@ def compression(replica: Replica) -> dict[str, Any]:
     buckets: list[dict[str, Any]] = []
     dp = replica.mesh.dp
     by_node = has_two_levels(dp.layout)
-    state = find_state(replica.state, compressed.CompressionState)
-    assert state is not None
+    state = get_state(replica.state, compressed.CompressionState)
     buffers = replica.buffers
 
     def sent(call: Sent) -> float:
