@@ -11,12 +11,13 @@ import math
 from functools import partial
 
 from bench.harness.output import print_header, print_row
-from hpcai.comm.algorithms import compressed, counter, table
+from hpcai.comm.algorithms import compressed, table
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call, Schedule
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
 from hpcai.reduce.reducers.wire import flat_call
+from tests.support.comm import counter
 
 BUCKET_BYTES = 25 << 20
 SIZES = ((2, 6), (12, 8), (16, 128), (100, 128), (1000, 128))

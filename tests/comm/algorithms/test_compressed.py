@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.algorithms import compressed, counter
+from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import FABRIC, Await, Code, OnNode, Pacing, Receive, Send
 from hpcai.comm.base.layout import NodeLayout
@@ -21,6 +21,7 @@ from hpcai.reduce.reducers.wire import flat_call, residual_slices
 from hpcai.reduce.verify import Verified
 from tests.comm.algorithms.steps import initials, lengths_of
 from tests.support import device
+from tests.support.comm import counter
 from tests.support.comm.compressed import cut_into_short_stages, random_call, steps_of
 from tests.support.nodes import on_nodes
 

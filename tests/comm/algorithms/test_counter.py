@@ -19,7 +19,7 @@ from bench.core.counts import (
     schedule_of,
 )
 from hpcai.comm import threads
-from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import (
     FABRIC,
     Builder,
@@ -34,6 +34,7 @@ from hpcai.comm.algorithms.schedule import (
 )
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.transport.threads import ThreadTransport
+from tests.support.comm import counter
 
 SIZES = [
     (2, 6),

@@ -7,13 +7,14 @@ import functools
 import numpy as np
 import pytest
 
-from hpcai.comm.algorithms import counter, rooted, schedule, uneven
+from hpcai.comm.algorithms import rooted, schedule, uneven
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Receive, Send
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.calls.uneven_calls import CountsHeader
 from tests.comm.algorithms.steps import KIB, MIB
 from tests.comm.algorithms.symbolic import Simulation, divided, symbols
+from tests.support.comm import counter
 
 LAYOUTS = ["ab", "aab", "abb", "abcde", "aabbcc", "abcabca", "abbacab", "aaaaaaaaab", "abcdefghijk"]
 

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from hpcai.checkpoint import format
-from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
 from hpcai.train.checkpoints import resume
+from tests.support.comm import counter
 from tests.support.comm.two_hosts import SCRIPT, across, namespaces, refused, started
 from tests.support.command import (
     descendants,
