@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.ops.gpu.memory import extent
+
 MAX_CACHED_CALLS = 1024
 """Combinations that the check of one operation caches."""
 
@@ -137,18 +139,10 @@ def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) ->
         y = args[second]
         if x is None or y is None or not x.size or not y.size:
             continue
-        x_start, x_stop = _extent(x)
-        y_start, y_stop = _extent(y)
+        x_start, x_stop = extent(x)
+        y_start, y_stop = extent(y)
         lowest = x_start - y_stop
         highest = x_stop - y_start
         may_alias = may_be_same and x.dtype == y.dtype and x.shape == y.shape
         conflicts.append((present.index(first), present.index(second), lowest, highest, may_alias))
     return _Accepted(run, [args[position].itemsize for position in present], conflicts)
-
-
-def _extent(x: Any) -> tuple[int, int]:
-    """Return where an array's memory starts and stops, in bytes from its first element."""
-    offsets = [(length - 1) * stride for length, stride in zip(x.shape, x.strides, strict=True)]
-    start = sum(offset for offset in offsets if offset < 0)
-    stop = sum(offset for offset in offsets if offset > 0) + x.itemsize
-    return start, stop

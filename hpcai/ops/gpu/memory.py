@@ -19,6 +19,14 @@ def address(x: Array) -> int:
     return x.data.ptr  # type: ignore[attr-defined]
 
 
+def extent(x: Any) -> tuple[int, int]:
+    """Return where an array's memory starts and stops, in bytes from its first element."""
+    offsets = [(length - 1) * stride for length, stride in zip(x.shape, x.strides, strict=True)]
+    start = sum(offset for offset in offsets if offset < 0)
+    stop = sum(offset for offset in offsets if offset > 0) + x.itemsize
+    return start, stop
+
+
 def enable_peer_access(xp: Any, peer: int) -> bool:
     """Let kernels on the current GPU address the memory of GPU `peer`.
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.ops.gpu.memory import address
+from hpcai.ops.gpu.memory import address, extent
 
 
 class _Footprint(NamedTuple):
@@ -52,7 +52,7 @@ class OverlapFinder:
             starts = list(map(native.address, arrays))
         strides = [x.strides for x in arrays]
         if strides != self._strides:
-            self._extents = np.array([_extent(x) for x in arrays]).T
+            self._extents = np.array([extent(x) for x in arrays]).T
         elif starts == self._starts:
             return self._found
         self._starts = starts
@@ -71,7 +71,7 @@ class OverlapFinder:
 def byte_range(x: Array) -> tuple[int, int]:
     """Return the address of an array's first byte, and the one after its last."""
     start = native.address(x) if type(x) is np.ndarray else address(x)
-    below, above = (0, x.nbytes) if x.flags.c_contiguous else _extent(x)
+    below, above = (0, x.nbytes) if x.flags.c_contiguous else extent(x)
     return start + below, start + above
 
 
@@ -79,13 +79,6 @@ def shares_memory(*pair: Array) -> bool:
     """Return whether two arrays of numpy or cupy have a byte in common."""
     a, b = (_Footprint(address(x), x.shape, x.strides, x.itemsize).template() for x in pair)
     return bool(np.shares_memory(a, b))
-
-
-def _extent(x: Array) -> tuple[int, int]:
-    """Return the range of an array's bytes, counted from its first element."""
-    spans = [(length - 1) * stride for length, stride in zip(x.shape, x.strides, strict=True)]
-    below = sum(span for span in spans if span < 0)
-    return below, sum(spans) - below + x.itemsize
 
 
 def _clusters(starts: Array, stops: Array) -> list[list[int]]:
