@@ -15,10 +15,9 @@ from __future__ import annotations
 
 from math import sqrt
 
-import numpy as np
-
 from hpcai.core.xp import Array
 from hpcai.ops import native
+from hpcai.ops.native import has_f32_kernel
 from hpcai.ops.reference import gated, rows
 from hpcai.ops.signature import takes
 
@@ -77,7 +76,7 @@ def attention_into(
     """
     context = norms.shape[2]
     head_dim = x.shape[1] // (3 * heads)
-    if spans is None and _has_kernel(x):
+    if spans is None and has_f32_kernel(x):
         addresses = map(native.address, (y, norms, x))
         native.kernels().attention(
             *addresses, 0, len(norms) * heads, context, heads, head_dim, 1 / sqrt(head_dim)
@@ -105,7 +104,7 @@ def attention_backward_into(
     """
     context = norms.shape[2]
     head_dim = x.shape[1] // (3 * heads)
-    if spans is None and _has_kernel(x):
+    if spans is None and has_f32_kernel(x):
         arrays = map(native.address, (dx, dy, y, norms, x))
         native.kernels().attention_backward(
             *arrays, 0, len(norms) * heads, context, heads, head_dim, 1 / sqrt(head_dim)
@@ -160,7 +159,3 @@ def gqa_backward_into(
     Returns dx.
     """
     return gated.gqa_backward_into(dx, dy, y, norms, x, spans, window, cap)
-
-
-def _has_kernel(x: Array) -> bool:
-    return native.is_native() and x.dtype == np.float32

@@ -9,13 +9,13 @@ which the last may be shorter; their row indices ascend.
 from __future__ import annotations
 
 import threading
-from typing import Any
 
 import numpy as np
 
 from hpcai.core.integers import ceil_div  # noqa: F401  declarations name it
 from hpcai.core.xp import Array
 from hpcai.ops import native
+from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import codecs
 from hpcai.ops.signature import U32, takes
 
@@ -71,19 +71,19 @@ def encode_blocks_into(
         the whole block does).
     Cost: int8 with memory: reads 8 bytes and writes 5 bytes an element, and writes a scale a block.
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         return codecs.encode_blocks_into(scales, packed, x, form, memory, key)
-    residual_address = native.address_or_null(memory)
+    residual_address = address_or_null(memory)
     format_code = list(FORMATS).index(form)
     stochastic = key is not None
     return kernels.encode_blocks(
         format_code,
-        native.address(x),
+        address(x),
         residual_address,
         x.size,
-        native.address(scales),
-        native.address(packed),
+        address(scales),
+        address(packed),
         stochastic,
         key or 0,
     )
@@ -119,18 +119,12 @@ def add_blocks_into(
 
 def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, add: bool) -> Array:
     """Decode blocks into `out` by the native kernel, or by the reference without one."""
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         return codecs.decode_blocks_into(out, scales, packed, form, weight, add)
     format_code = list(FORMATS).index(form)
     kernels.decode_blocks(
-        format_code,
-        add,
-        native.address(out),
-        out.size,
-        native.address(scales),
-        native.address(packed),
-        weight,
+        format_code, add, address(out), out.size, address(scales), address(packed), weight
     )
     return out
 
@@ -155,7 +149,7 @@ def select_above(
     At most the first `room` elements are returned, in memory that this thread's next call
     overwrites. NaN counts as infinite.
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         return codecs.select_above(x, threshold, room, memory)
     index, value = getattr(_thread_buffers, "selected", (_EMPTY, _EMPTY))
@@ -164,15 +158,9 @@ def select_above(
         value = np.empty(room, np.float32)
         _thread_buffers.selected = index, value
     threshold_bits = int(np.float32(threshold).view(np.uint32))
-    residual_address = native.address_or_null(memory)
+    residual_address = address_or_null(memory)
     count = kernels.select_above(
-        native.address(x),
-        residual_address,
-        x.size,
-        threshold_bits,
-        room,
-        native.address(index),
-        native.address(value),
+        address(x), residual_address, x.size, threshold_bits, room, address(index), address(value)
     )
     returned_count = min(count, room)
     return index[:returned_count], value[:returned_count], count
@@ -181,27 +169,20 @@ def select_above(
 @takes(acc="f32 n", index="u32 k <n", value="f32 k", writes="acc")
 def scatter_add_into(acc: Array, index: Array, value: Array, weight: float = 1.0) -> Array:
     """acc[index] += weight * value; each index may occur once. Returns acc."""
-    return _scatter(acc, index, value, weight)
+    kernels = native.kernels()
+    if kernels is None:
+        return codecs.scatter_add_into(acc, index, value, weight)
+    kernels.scatter(True, address(acc), address(index), address(value), index.size, weight)
+    return acc
 
 
 @takes(out="f32 n", index="u32 k <n", writes="out")
 def scatter_zero_into(out: Array, index: Array) -> Array:
     """out[index] = 0. Returns out."""
-    return _scatter(out, index, None, 0.0)
-
-
-def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Array:
-    """Do out[index] += weight * value, or out[index] = 0 if `value` is None. Returns out."""
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
-        if value is None:
-            return codecs.scatter_zero_into(out, index)
-        return codecs.scatter_add_into(out, index, value, weight)
-    value_address = 0 if value is None else native.address(value)
-    adding = value is not None
-    kernels.scatter(
-        adding, native.address(out), native.address(index), value_address, index.size, weight
-    )
+        return codecs.scatter_zero_into(out, index)
+    kernels.scatter(False, address(out), address(index), 0, index.size, 0.0)
     return out
 
 

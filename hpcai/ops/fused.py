@@ -240,7 +240,7 @@ def max_pool_into(out: Array, winner: Array, x: Array, size: int) -> Array:
 
     Returns out.
     """
-    if native.is_native() and x.dtype == native.F32:
+    if native.has_f32_kernel(x):
         native.kernels().max_pool(*map(native.address, (out, winner, x)), *x.shape, size)
     else:
         _max_pool(out, winner, x, size)
@@ -265,7 +265,7 @@ def _max_pool_backward(dx, dy, winner, size):
 @takes(dx="S n h w c", dy=f"S {_TILES}", winner=f"u8 {_TILES} <size*size", writes="dx", where=_TILE)
 def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Array:
     """dx = dy at each tile's winner, 0 elsewhere. Returns dx."""
-    if native.is_native() and dx.dtype == native.F32:
+    if native.has_f32_kernel(dx):
         native.kernels().max_pool_backward(*map(native.address, (dx, dy, winner)), *dx.shape, size)
     else:
         _max_pool_backward(dx, dy, winner, size)
@@ -297,7 +297,7 @@ def sum_of_squares(x: Array) -> float:
 
     It is NaN or infinite exactly if an element of x is, or is beyond 1e154.
     """
-    if native.is_native() and x.dtype == np.float32:
+    if native.has_f32_kernel(x):
         return native.kernels().sum_of_squares(native.address(x), x.size)
     return float(_sum_of_squares(x))
 

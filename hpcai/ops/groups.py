@@ -31,7 +31,7 @@ def group_scales_into(tops: Array, shares: Array, x: Array, memory: Array | None
     With a memory: memory += x, and the sum is measured. A block with a non-finite value has the
     absmax NaN, and all of it decodes to NaN.
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         codecs.group_scales_into(tops, shares, x, memory)
     else:
@@ -55,7 +55,7 @@ def encode_groups_into(
         raise ValueError(
             "encode_groups_into: expected a writable x with keep=True, got a read-only array"
         )
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         codecs.encode_groups_into(planes, tops, shares, widths, x, keep)
     else:
@@ -71,7 +71,7 @@ def decode_groups_into(
     Raises: ValueError (invalid widths).
     """
     _require_planes(planes, widths)
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         return codecs.decode_groups_into(out, planes, tops, shares, widths, weight, add)
     kernels.decode_groups(

@@ -259,4 +259,4 @@ def _sizes(x: Array) -> tuple[int, int, int]:
 
 def has_kernel(x: Array) -> bool:
     """Return whether the C++ kernels take images like x, on the CPU."""
-    return native.is_native() and x.dtype == native.F32 and x.size > 0
+    return native.has_f32_kernel(x) and x.size > 0

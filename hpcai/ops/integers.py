@@ -8,13 +8,12 @@ integer of units in i64.
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops import native
 from hpcai.ops.blocks import block_count  # noqa: F401  declarations name it
+from hpcai.ops.native import address
 from hpcai.ops.reference import codecs
 from hpcai.ops.signature import takes
 
@@ -22,9 +21,9 @@ from hpcai.ops.signature import takes
 @takes(tops="f32 block_count(n)", x="f32 n", memory="f32 n", writes="tops memory")
 def block_absmax_into(tops: Array, x: Array, memory: Array) -> Array:
     """memory += x; tops = each block's absmax of memory, NaN if not finite. Returns tops."""
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is not None:
-        kernels.block_tops(native.address(tops), native.address(x), native.address(memory), x.size)
+        kernels.block_tops(address(tops), address(x), address(memory), x.size)
         return tops
     return codecs.block_absmax_into(tops, x, memory)
 
@@ -41,15 +40,10 @@ def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) ->
 
     The memory keeps the quantization error.
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is not None:
         kernels.encode_lanes(
-            lanes.itemsize,
-            native.address(lanes),
-            native.address(scales),
-            native.address(memory),
-            memory.size,
-            limit,
+            lanes.itemsize, address(lanes), address(scales), address(memory), memory.size, limit
         )
         return lanes
     return codecs.encode_lanes_into(lanes, scales, memory, limit)
@@ -71,18 +65,12 @@ def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks
 
     Returns out.
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is not None:
         offset = ranks * limit
         factor = float(np.float32(1) / np.float32(ranks))
         kernels.decode_lanes(
-            lanes.itemsize,
-            native.address(out),
-            native.address(lanes),
-            native.address(scales),
-            out.size,
-            offset,
-            factor,
+            lanes.itemsize, address(out), address(lanes), address(scales), out.size, offset, factor
         )
         return out
     return codecs.decode_lanes_into(out, lanes, scales, limit, ranks)
@@ -97,18 +85,18 @@ def add_fixed_into(sums: Array, x: Array, exponent: int) -> Array:
 
     |x| must be below 2**(exponent + 62).
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         return codecs.add_fixed_into(sums, x, exponent)
-    kernels.add_fixed(native.address(sums), native.address(x), x.size, 2.0**-exponent)
+    kernels.add_fixed(address(sums), address(x), x.size, 2.0**-exponent)
     return sums
 
 
 @takes(out="f32 n", sums="i64 n", writes="out", where=_UNIT)
 def from_fixed_into(out: Array, sums: Array, exponent: int) -> Array:
     """out = sums * 2**exponent, rounded to f32. Returns out."""
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         return codecs.from_fixed_into(out, sums, exponent)
-    kernels.from_fixed(native.address(out), native.address(sums), out.size, 2.0**exponent)
+    kernels.from_fixed(address(out), address(sums), out.size, 2.0**exponent)
     return out

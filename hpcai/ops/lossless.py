@@ -7,8 +7,6 @@ describes the payload.
 
 from __future__ import annotations
 
-from typing import Any
-
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import DTYPES, Array
 from hpcai.ops import native
@@ -36,7 +34,7 @@ def longest_payload(n: int, itemsize: int) -> int:
 )
 def encode_lossless_into(payload: Array, x: Array) -> int:
     """Encode the host array x into the start of `payload`, and return the number of bytes."""
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         return lossless.encode_lossless_into(payload, x)
     return kernels.encode_lossless(native.address(payload), native.address(x), x.size, x.itemsize)
@@ -48,7 +46,7 @@ def decode_lossless_into(out: Array, payload: Array) -> Array:
 
     Raises: ValueError if it is not a payload of n elements.
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         valid = lossless.decode_lossless_into(out, payload)
     else:

@@ -38,6 +38,11 @@ def is_native() -> bool:
     return _native is not None
 
 
+def has_f32_kernel(x: Array) -> bool:
+    """Return whether the C++ kernels are built and x is of f32, which most of them require."""
+    return is_native() and x.dtype == F32
+
+
 def kernels() -> Any:
     """Return the compiled module, or None if it is not built."""
     return _native

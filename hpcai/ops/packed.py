@@ -12,6 +12,7 @@ from math import sqrt
 from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
 from hpcai.ops import native
+from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import packed as reference
 from hpcai.ops.signature import takes
 
@@ -51,8 +52,7 @@ def pack_into(packed: Array, weight: Array) -> Array:
         return reference.pack_into(packed, weight)
     k, n = weight.shape
     row_stride, column_stride = (stride // weight.itemsize for stride in weight.strides)
-    addresses = native.address(packed), native.address(weight)
-    native.kernels().pack(*addresses, row_stride, column_stride, n, k)
+    native.kernels().pack(address(packed), address(weight), row_stride, column_stride, n, k)
     return packed
 
 
@@ -64,12 +64,7 @@ def packed_matmul_into(out: Array, x: Array, packed: Array, bias: Array | None =
     """
     if not native.is_native():
         return reference.packed_matmul_into(out, x, packed, bias)
-    addresses = (
-        native.address(out),
-        native.address(x),
-        native.address(packed),
-        native.address_or_null(bias),
-    )
+    addresses = *map(address, (out, x, packed)), address_or_null(bias)
     native.kernels().packed_product(*addresses, *out.shape, x.shape[1])
     return out
 
@@ -97,7 +92,7 @@ def paged_attention_into(
         return reference.paged_attention_into(y, keys, values, x, slots, positions, tables)
     _, heads, head_dim, _ = keys.shape
     max_pages = tables.shape[1]
-    addresses = map(native.address, (y, keys, values, x, slots, positions, tables))
+    addresses = map(address, (y, keys, values, x, slots, positions, tables))
     scale = 1 / sqrt(head_dim)
     native.kernels().paged_attention(*addresses, len(x), max_pages, heads, head_dim, scale)
     return y
@@ -145,7 +140,7 @@ def int4_matmul_into(
     """
     if not native.is_native():
         return reference.int4_matmul_into(out, x, packed, group, bias)
-    addresses = *map(native.address, (out, x, packed)), native.address_or_null(bias)
+    addresses = *map(address, (out, x, packed)), address_or_null(bias)
     native.kernels().int4_product(*addresses, *out.shape, x.shape[1], group)
     return out
 
@@ -171,9 +166,7 @@ def pack_int8_into(packed: Array, weight: Array) -> Array:
     if not native.is_native():
         return reference.pack_int8_into(packed, weight)
     k, n = weight.shape
-    native.kernels().pack_levels(
-        native.address(packed), native.address(weight), *weight.strides, n, k
-    )
+    native.kernels().pack_levels(address(packed), address(weight), *weight.strides, n, k)
     return packed
 
 
@@ -204,7 +197,7 @@ def int8_matmul_into(
     """
     if not native.is_native():
         return reference.int8_matmul_into(out, x, packed, scales, scale, zero, bias)
-    addresses = *map(native.address, (out, x, packed, scales)), native.address_or_null(bias)
+    addresses = *map(address, (out, x, packed, scales)), address_or_null(bias)
     native.kernels().level_product(*addresses, *out.shape, x.shape[1], scale, zero)
     return out
 
@@ -243,8 +236,8 @@ def pruned_matmul_into(
     if not native.is_native():
         return reference.pruned_matmul_into(out, x, ends, starts, places, values, bias)
     addresses = (
-        *map(native.address, (out, x, ends, starts, places, values)),
-        native.address_or_null(bias),
+        *map(address, (out, x, ends, starts, places, values)),
+        address_or_null(bias),
     )
     native.kernels().pruned_product(*addresses, *out.shape, x.shape[1])
     return out

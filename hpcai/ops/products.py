@@ -106,7 +106,7 @@ def add_into(out: Array, a: Array, b: Array) -> Array:
 @takes(out="S *", x="S *", writes="out", same="out x")
 def relu_into(out: Array, x: Array) -> Array:
     """out = max(x, 0); NaN stays NaN. out may be x. Returns out."""
-    if native.is_native() and x.dtype == native.F32:
+    if native.has_f32_kernel(x):
         native.kernels().relu(native.address(out), native.address(x), x.size)
         return out
     return x.clip(0, np.inf, out=out)  # a quarter of the time of np.maximum

@@ -6,7 +6,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops import fused, images, native, products, sequence
-from hpcai.ops.native import address
+from hpcai.ops.native import address, has_f32_kernel
 from hpcai.ops.reference import rows
 from hpcai.ops.signature import takes
 
@@ -17,7 +17,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
 
     by_tanh: GELU's approximation by tanh, which published GPT-2s have; it differs by 5e-4 at most.
     """
-    if _has_kernel(y):
+    if has_f32_kernel(y):
         native.kernels().bias_gelu(address(y), address(slope), address(bias), by_tanh, *y.shape)
         return y
     if by_tanh:
@@ -30,7 +30,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
 @takes(x="S rows columns", by="S rows columns", sums="T columns", writes="x sums")
 def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
     """x *= by, and sums = the sums of the new x's columns. Returns x."""
-    if _has_kernel(x):
+    if has_f32_kernel(x):
         native.kernels().multiply_and_sum(address(x), address(by), address(sums), *x.shape)
         return x
     return rows.multiply_and_sum_into(x, by, sums)
@@ -39,7 +39,7 @@ def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
 @takes(sums="T columns", x="S rows columns", writes="sums")
 def column_sums_into(sums: Array, x: Array) -> Array:
     """sums = the sums of x's columns. Returns sums."""
-    if _has_kernel(x):
+    if has_f32_kernel(x):
         native.kernels().column_sums(address(sums), address(x), *x.shape)
         return sums
     return rows.column_sums_into(sums, x)
@@ -55,7 +55,7 @@ def column_sums_into(sums: Array, x: Array) -> Array:
 def row_max_into(top: Array, x: Array) -> Array:
     """top = the largest element of each row; undefined for a row with NaN. Returns top."""
     x = np.ascontiguousarray(x)  # only a GPU's kernels take padded rows
-    if _has_kernel(x):
+    if has_f32_kernel(x):
         native.kernels().row_max(address(top), address(x), *x.shape)
         return top
     return rows.row_max_into(top, x)
@@ -85,7 +85,7 @@ def exponentials_into(
     infinite, so its gradient becomes 0, and cross_entropy_totals skips it.
     """
     x = np.ascontiguousarray(x)
-    exponentials = _exponentials_by_kernel if _has_kernel(x) else sequence.exponentials
+    exponentials = _exponentials_by_kernel if has_f32_kernel(x) else sequence.exponentials
     exponentials(out, sums, picked, x, top, labels, first)
     sums[labels < 0] = np.inf
 
@@ -139,8 +139,8 @@ def layer_norm_into(
     Source: Ba et al., arXiv:1607.06450; Zhang & Sennrich, arXiv:1910.07467.
     """
     weight = weight + offset if offset else weight
-    if _has_kernel(x):
-        addresses = [address(array) for array in (y, mean, inverse, x, weight)]
+    if has_f32_kernel(x):
+        addresses = map(address, (y, mean, inverse, x, weight))
         native.kernels().layer_norm(*addresses, native.address_or_null(bias), *x.shape, epsilon)
     else:
         centered = bias is not None
@@ -175,7 +175,7 @@ def layer_norm_backward_into(
     of released versions.
     """
     weight = weight + offset if offset else weight
-    if _has_kernel(x):
+    if has_f32_kernel(x):
         native.kernels().layer_norm_backward(
             *map(address, (dx, dy, x, mean, inverse, weight)), centred, *dx.shape
         )
@@ -197,8 +197,8 @@ def layer_norm_gradients_into(
     dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
     """Write the gradients of weight and bias (None for RMSNorm), summed over rows."""
-    if _has_kernel(x):
-        addresses = [address(array) for array in (dy, x, mean, inverse)]
+    if has_f32_kernel(x):
+        addresses = map(address, (dy, x, mean, inverse))
         native.kernels().layer_norm_gradients(
             address(dweight), native.address_or_null(dbias), *addresses, *dy.shape
         )
@@ -206,10 +206,6 @@ def layer_norm_gradients_into(
         centered = dbias is not None
         sums = dbias if centered else dweight[:0]  # Numba needs an array in either case
         sequence.layer_norm_gradients(dweight, sums, dy, x, mean, inverse, centered)
-
-
-def _has_kernel(x: Array) -> bool:
-    return native.is_native() and x.dtype == np.float32
 
 
 @takes(

@@ -140,10 +140,7 @@ def sparse_steps_into(
             factors,
         )
         return
-    tables = [
-        0 if array is None else native.address(array)
-        for array in (weight, factors, shared, curvature)
-    ]
+    tables = [native.address_or_null(array) for array in (weight, factors, shared, curvature)]
     samples = [native.address(array) for array in (cells, starts, heads, labels)]
     work = [native.address(array) for array in (rows, ends, rates, losses, taken)]
     native.kernels().sparse_steps(

@@ -10,7 +10,6 @@ of the same blocks in scratch memory. The functions here trust their arguments.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
@@ -43,7 +42,7 @@ def encode(
 
     key: 32 bits, from which stochastic rounding derives its random numbers.
     """
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         reference.encode(form, table, scratch, x, residual, out, key)
         return
@@ -53,7 +52,7 @@ def encode(
 
 def decode(form: str, table: Array, scratch: Array, x: Array, divisor: int) -> None:
     """Write the sum of one or two terms, divided by `divisor`, to x."""
-    kernels: Any = native.kernels()
+    kernels = native.kernels()
     if kernels is None:
         reference.decode(form, table, scratch, x, divisor)
         return
