@@ -635,7 +635,7 @@ class Communicator:
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
         if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
-            return cast(Array, arrays.allgather_value(self, x, algorithm))
+            return arrays.allgather_value(self, x, algorithm)
         return self.collective("allgather", x, "", 0, algorithm, out)
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
@@ -721,11 +721,10 @@ class Communicator:
             if problem := checks.root_problem("reduce", root, self.size):
                 self.dispatch.refuse("reduce", problem)
             total = scalars.collective(self, "reduce", x, op, int(root))
-            return cast(T, total) if self.rank == root else None
-        result: T | None = self.dispatch.guarded(
+            return total if self.rank == root else None
+        return self.dispatch.guarded(
             "reduce", rooted_calls.to_root, self, "reduce", x, op, root, out
         )
-        return result
 
     def gather(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
         """Stack all ranks' `x` on rank `root`. `x` is only read.
@@ -940,7 +939,7 @@ class Communicator:
             is not a rank).
         Cost: one `broadcast` for a pickle of up to 248 bytes, else two.
         """
-        return cast(T, objects.broadcast(self.dispatch, value, root))
+        return objects.broadcast(self.dispatch, value, root)
 
     @exclusive
     def gather_object(self, value: T, root: int = 0) -> list[T] | None:
@@ -953,7 +952,7 @@ class Communicator:
         Raises: as `broadcast_object`.
         Cost: a rank receives from at most log2 P ranks, and passes their pickles on.
         """
-        return cast("list[T] | None", objects.gather(self.dispatch, value, root))
+        return objects.gather(self.dispatch, value, root)
 
     @exclusive
     def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
@@ -976,7 +975,7 @@ class Communicator:
         >>> threads.run(3, lambda comm: comm.allreduce_object({comm.rank % 2}, set.union))
         [{0, 1}, {0, 1}, {0, 1}]
         """
-        return cast(T, objects.allreduce(self.dispatch, value, combine))
+        return objects.allreduce(self.dispatch, value, combine)
 
     def on_root(self, work: Callable[[], T], *, slow: bool = False) -> T:
         """Run `work` on rank 0 only, as to read or write a file once. Collective.

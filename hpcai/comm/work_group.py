@@ -159,10 +159,9 @@ class WorkGroup:
         content = received.content
         if content is None:
             content = _broadcast_bytes_to_nodes(self, packed and packed.content, received.nbytes)
-        result: T = pickle.loads(
+        return pickle.loads(
             received.head, buffers=[content[start:stop] for start, stop in received.spans]
         )
-        return result
 
     def memory_per_rank(self) -> int:
         """Return the minimum over all ranks of a rank's share of its node's free bytes."""

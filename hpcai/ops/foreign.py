@@ -91,8 +91,7 @@ class Borrowed:
             raise TypeError("it is read-only; pass y = cupy.array(x), which then holds the result")
         self._stream = _stream_of(x, interface)
         if hasattr(x, "__dlpack__"):  # only DLPack knows bf16; it also orders the streams
-            view: Array = cupy.from_dlpack(x)
-            return view
+            return cupy.from_dlpack(x)
         assert interface is not None
         assert self._stream is not None
         # With a stream in the interface, cupy would make the host wait.
@@ -294,8 +293,7 @@ def _tensor_view(tensor: Any) -> Array:
 def _is_read_only(x: Any, interface: dict[str, Any] | None) -> bool:
     if interface is None:
         return _is_read_only_by_dlpack(x)
-    is_read_only: bool = interface["data"][1]  # "data" is (address, read-only)
-    return is_read_only
+    return interface["data"][1]  # "data" is (address, read-only)
 
 
 def _is_read_only_by_dlpack(x: Any) -> bool:
@@ -315,9 +313,8 @@ def _is_read_only_by_dlpack(x: Any) -> bool:
 
 def _stream_of(x: Any, interface: dict[str, Any] | None) -> int | None:
     """Return the stream on which the array's library works; None if it does not say."""
-    torch = sys.modules.get("torch")
-    if torch is not None and isinstance(x, torch.Tensor):  # its interface names no stream
-        return int(torch.cuda.current_stream(x.device).cuda_stream)
+    if is_torch(x):  # its interface names no stream
+        return int(sys.modules["torch"].cuda.current_stream(x.device).cuda_stream)
     if interface is None:
         return None
     if interface.get("stream") is None and hasattr(x, "__dlpack__"):

@@ -84,13 +84,11 @@ class StagedReceive:
 
     def done(self) -> bool:
         """Return whether the message has arrived in host memory."""
-        arrived: bool = self._request.done()
-        return arrived
+        return self._request.done()
 
     def advance(self) -> bool:
         """Return `done()`, without checking the calling thread (see message.py)."""
-        arrived: bool = self._request.advance()
-        return arrived
+        return self._request.advance()
 
 
 class AddressSpace(Protocol):

@@ -47,8 +47,7 @@ def readable(kind: str, x: Any) -> Array:
         ) from None
     if problem := checks.type_problem(kind, x):
         raise problem
-    view: Array = x
-    return view
+    return x
 
 
 def detached(kind: str, x: Any) -> Any:

@@ -416,8 +416,7 @@ def device_of(comm: DeviceComm, xp: Any, carrier: Carrier | None = None) -> Devi
     if comm.dispatch.device is None:
         with comm.guard.nested():
             comm.dispatch.device = Device(comm, xp, carrier)
-    device: Device = comm.dispatch.device
-    return device
+    return comm.dispatch.device
 
 
 def collective(comm: DeviceComm, call: CallRecord) -> None:

@@ -251,8 +251,7 @@ class Peers:
         """Return an array at an address in any rank's memory."""
         nbytes = math.prod(shape) * np.dtype(dtype).itemsize
         unowned = self.xp.cuda.UnownedMemory(address, nbytes, owner, self.xp.cuda.get_device_id())
-        array: Array = self.xp.ndarray(shape, dtype, self.xp.cuda.MemoryPointer(unowned, 0))
-        return array
+        return self.xp.ndarray(shape, dtype, self.xp.cuda.MemoryPointer(unowned, 0))
 
     def publish(self, address: int) -> None:
         """Before the hosts meet, publish the location of this rank's array, and record `ready`."""

@@ -341,8 +341,7 @@ def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     def guarded_method(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
         """Call the method inside the guard, and tell the guard of any error."""
         call = functools.partial(method, **named) if named else method
-        result: T = self.dispatch.guarded(call_name, call, self, *arguments)
-        return result
+        return self.dispatch.guarded(call_name, call, self, *arguments)
 
     return guarded_method
 

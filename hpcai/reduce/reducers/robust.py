@@ -246,8 +246,7 @@ def by_name(name: str) -> Reducer:
     if not is_valid:
         raise UsageError(f"--robust {base}: expected {expected}; got {name[:60]!r}")
     rule = RULES.get(base) or RULES[f"{base}:F"]
-    reducer: Reducer = rule.make(argument)
-    return reducer
+    return rule.make(argument)
 
 
 def min_ranks(name: str) -> int:
