@@ -317,5 +317,4 @@ def close_after_fork() -> None:
         connections.close()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=close_after_fork)
+os.register_at_fork(after_in_child=close_after_fork)

@@ -480,5 +480,4 @@ def _reset_after_fork() -> None:
     _thread_local.background = None
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_after_fork)
+os.register_at_fork(after_in_child=_reset_after_fork)

@@ -352,5 +352,4 @@ def shut_all(reason: str = FORKED) -> None:
         guard.shut(reason)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=shut_all)
+os.register_at_fork(after_in_child=shut_all)

@@ -460,6 +460,5 @@ def end_guests(tell: bool = True) -> None:
         guest.close()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=stop)  # a forked child must not keep the rank's port
-    os.register_at_fork(after_in_child=lambda: end_guests(tell=False))
+os.register_at_fork(after_in_child=stop)  # a forked child must not keep the rank's port
+os.register_at_fork(after_in_child=lambda: end_guests(tell=False))
