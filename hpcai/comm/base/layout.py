@@ -41,10 +41,7 @@ class NodeLayout:
         hosts: for each rank, any value that is equal for the ranks of a node.
         nodes: as for `of_nodes`.
         """
-        ranks_by_host: dict[Hashable, list[int]] = {}
-        for rank, host in enumerate(hosts):
-            ranks_by_host.setdefault(host, []).append(rank)
-        self.nodes = tuple(nodes or map(rank_lists.compact, ranks_by_host.values()))
+        self.nodes = tuple(nodes or map(rank_lists.compact, domains.grouped(hosts)))
         self.size = sum(map(len, self.nodes))
         self.smallest = min(map(len, self.nodes))
         self.largest = max(map(len, self.nodes))

@@ -293,7 +293,7 @@ class Device:
         if algorithm == "auto":
             algorithm = cost_model.choose_for(call, self._shape, self.constants)
         program = self._program(
-            self._executor, call, algorithm, _real_dtype(flat.dtype), _fold_op(op)
+            self._executor, call, algorithm, _real_dtype(flat.dtype), checks.FOLD_NAMES[op]
         )
         self._executor.run(program, (flat,), kind)
 
@@ -354,7 +354,9 @@ class Device:
         node_peers = self._node.peers
         size = self.comm.size
         divisor = size if op == "mean" else 1
-        call = NodeCall(kind, range(size), root, _real_dtype(flat.dtype), _fold_op(op), divisor)
+        call = NodeCall(
+            kind, range(size), root, _real_dtype(flat.dtype), checks.FOLD_NAMES[op], divisor
+        )
         location = node_peers.common_location() if is_published else None
         if location is not None:
             block, offset = location
@@ -400,10 +402,6 @@ class Device:
         parts = 1 if kind in ELEMENTWISE else self.comm.size
         pieces = list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize))
         self._bounce.process(flat, pieces, work, kind)
-
-
-def _fold_op(op: str) -> str:
-    return "sum" if op in ("", "mean") else op
 
 
 def _real_dtype(dtype: np.dtype) -> np.dtype:

@@ -122,7 +122,7 @@ class Node:
 
         tuning = _Tuning.read(transport, domains) if transport.rank == 0 else None
         tuning = transport.broadcast_object(tuning)
-        limits, self.staged_by = tuning.limits
+        limits, _ = tuning.limits
         plan, self.planned_by = tuning.plan
         self.ways_key = tuning.ways_key
         self.allows_mpi = tuning.allows_mpi
@@ -266,9 +266,14 @@ class Node:
     def raise_failure(self, status: int, call_name: str) -> NoReturn:
         """Raise the error of a call that ended as STALLED, ABANDONED or UNREACHED."""
         if status == STALLED:
-            self.raise_stall(call_name)
+            self.raise_if_lost(call_name, self.native.missing())
+            raise timeouts.stall_error(self.transport, call_name, self.native.missing)
         if status == UNREACHED:
-            self.raise_if_unreached(call_name)
+            # The rank may be ending: a process's memory vanishes shortly before the process ends.
+            deadline = time.monotonic() + ENDING_S
+            while time.monotonic() < deadline:
+                self.raise_if_lost(call_name, list(range(self.transport.size)))
+                time.sleep(0.001)
             raise HpcaiError(
                 f"{call_name}: the kernel denied access to another rank's memory during the call, "
                 "so the array is undefined on all ranks; set HPCAI_REACH=0 and start again"
@@ -285,19 +290,6 @@ class Node:
             f"rank {ranks[self.transport.rank]} cannot finish {call_name}: rank "
             f"{ranks[first_to_leave]} has stopped waiting, since {cause}"
         )
-
-    def raise_stall(self, call_name: str) -> None:
-        """Raise StallError, naming the missing ranks, or RankFailed if one of them has ended."""
-        self.raise_if_lost(call_name, self.native.missing())
-        raise timeouts.stall_error(self.transport, call_name, self.native.missing)
-
-    def raise_if_unreached(self, call_name: str) -> None:
-        """Raise RankFailed if an access to a rank's memory failed because its process ended."""
-        deadline = time.monotonic() + ENDING_S
-        while time.monotonic() < deadline:
-            # a process's memory vanishes shortly before the process ends
-            self.raise_if_lost(call_name, list(range(self.transport.size)))
-            time.sleep(0.001)
 
     def revoke(self) -> None:
         """End all ranks' waits on this node with RankFailed, now and later."""
