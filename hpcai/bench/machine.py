@@ -125,6 +125,7 @@ class HostSurvey:
         """Return the description of the machine."""
         comm = self.comm
         MPI = self.mpi.MPI
+        xp = self.mpi.xp
         layout = JobLayout(
             ranks=comm.size,
             nodes=len(comm.layout.nodes),
@@ -146,7 +147,7 @@ class HostSurvey:
             host=socket.gethostname(),
             processor=processor_name(),
             cores=os.cpu_count() or 1,
-            gpu="" if self.mpi.xp is np else gpus.describe(self.mpi.xp),
+            gpu="" if xp is np else gpus.describe(xp),
             hpcai=__version__,
             kernels=self.mpi.total(ops.is_native()) == comm.size,
             python=platform.python_version(),
@@ -155,17 +156,9 @@ class HostSurvey:
             settings={name: os.environ[name] for name in names if os.environ.get(name)},
             mpi=setup,
             layout=layout,
-            gpu_paths=self._gpu_paths(),
+            gpu_paths="" if xp is np or comm.size == 1 else device_of(comm, xp).paths,
         )
         return comm.broadcast_object(local_machine)
-
-    def _gpu_paths(self) -> str:
-        """Describe how hpcai moves GPU arrays between the ranks; empty on CPUs or one rank."""
-        comm = self.comm
-        xp = self.mpi.xp
-        if xp is np or comm.size == 1:
-            return ""
-        return device_of(comm, xp).paths
 
     def rank_bytes(self) -> int:
         """Return the memory that each rank may take, on its host and on its GPU."""

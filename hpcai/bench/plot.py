@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.bench.kinds import KINDS
-from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, SideTime, StepDuel
+from hpcai.bench.results import BenchResults, CollectiveDuel, SideTime
 from hpcai.bench.verdict import BenchVerdict
 from hpcai.core.text import format_size, one_line
 from hpcai.errors import UsageError
@@ -57,10 +57,12 @@ def _panels(results: BenchResults) -> list[Callable[[Any], None]]:
     for kind in KINDS.values():
         if rows := results.rows_of(kind):
             panels.append(partial(_draw_collective, kind.title.capitalize(), rows))
-    if results.compression:
-        panels.append(partial(_draw_compression, results.compression))
-    if results.step is not None:
-        panels.append(partial(_draw_step, results.step))
+    if codecs := results.compression:
+        title = f"Compression of {format_size(codecs[0].nbytes)}"
+        sides = {row.compress: row.hpcai for row in codecs}
+        panels.append(partial(_draw_bars, title, codecs[0].mpi, sides))
+    if step := results.step:
+        panels.append(partial(_draw_bars, f"Step of {step.model}", step.mpi, {"hpcai": step.hpcai}))
     if results.collectives:
         panels.append(partial(_draw_speedups, results))
     return panels
@@ -119,17 +121,7 @@ def _format_size_axis(axes: Any) -> None:
     axes.legend(fontsize="small")
 
 
-def _draw_compression(rows: Sequence[CodecDuel], axes: Any) -> None:
-    _draw_bars(axes, rows[0].mpi, {row.compress: row.hpcai for row in rows})
-    axes.set_title(f"Compression of {format_size(rows[0].nbytes)}")
-
-
-def _draw_step(duel: StepDuel, axes: Any) -> None:
-    _draw_bars(axes, duel.mpi, {"hpcai": duel.hpcai})
-    axes.set_title(f"Step of {duel.model}")
-
-
-def _draw_bars(axes: Any, mpi: SideTime, hpcai_sides: dict[str, SideTime]) -> None:
+def _draw_bars(title: str, mpi: SideTime, hpcai_sides: dict[str, SideTime], axes: Any) -> None:
     """Draw a horizontal bar for MPI's time, and one for each of hpcai's."""
     sides = {"MPI": mpi, **hpcai_sides}
     colors = [COLORS["MPI"]] + [COLORS["hpcai"]] * len(hpcai_sides)
@@ -142,4 +134,4 @@ def _draw_bars(axes: Any, mpi: SideTime, hpcai_sides: dict[str, SideTime]) -> No
     axes.bar_label(bars, fmt="{:,.1f}", padding=3)
     axes.invert_yaxis()
     axes.margins(x=0.2)
-    axes.set_xlabel("time (ms); shorter is better")
+    axes.set(title=title, xlabel="time (ms); shorter is better")
