@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -29,13 +29,6 @@ from hpcai.ops.gpu import device
 
 WEIGHTS = {"allreduce": 2.0, "compression": 2.0, "step": 2.0}
 """Shares of the time. Each other stage has 1."""
-
-
-class BenchStage(NamedTuple):
-    """A part of the run, or one collective. `measure` records and prints its results."""
-
-    name: str
-    measure: Callable[[Budget], LeftOut | None]
 
 
 def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
@@ -85,11 +78,11 @@ class BenchRun:
     def measure(self, budget: Budget) -> None:
         """Run all stages. Time that a stage does not use goes to the later ones. Collective."""
         stages = self._stages()
-        weights = [WEIGHTS.get(stage.name, 1.0) for stage in stages]
-        for index, stage in enumerate(stages):
-            left_out = stage.measure(budget.share(weights[index] / sum(weights[index:])))
+        weights = [WEIGHTS.get(name, 1.0) for name in stages]
+        for index, (name, measure) in enumerate(stages.items()):
+            left_out = measure(budget.share(weights[index] / sum(weights[index:])))
             if left_out is not None:
-                self.results.left_out[stage.name] = left_out
+                self.results.left_out[name] = left_out
                 self.show(text.left_out(left_out))
         self.results.seconds = budget.used_s()
 
@@ -99,22 +92,23 @@ class BenchRun:
             with ignoring_write_errors("stdout"):
                 print(lines, flush=True)
 
-    def _stages(self) -> list[BenchStage]:
-        """Return the requested measurements that this job's ranks and nodes allow."""
+    def _stages(self) -> dict[str, Callable[[Budget], LeftOut | None]]:
+        """Return the requested measurements that this job's ranks and nodes allow, by name.
+
+        Each is a part of the run or one collective, and records and prints its results.
+        """
         comm = self.setting.comm
         options = self.setting.options
-        stages = []
+        stages: dict[str, Any] = {}
         if "link" in options.parts and len(comm.layout.nodes) > 1:
-            stages.append(BenchStage("link", self._link))
+            stages["link"] = self._link
         if "collectives" in options.parts and comm.size > 1:
-            stages += [
-                BenchStage(name, partial(self._collective, KINDS[name]))
-                for name in options.collectives
-            ]
+            for name in options.collectives:
+                stages[name] = partial(self._collective, KINDS[name])
         if "compression" in options.parts and comm.size > 1:
-            stages.append(BenchStage("compression", self._compression))
+            stages["compression"] = self._compression
         if "step" in options.parts:
-            stages.append(BenchStage("step", self._step))
+            stages["step"] = self._step
         return stages
 
     def _link(self, budget: Budget) -> LeftOut | None:
