@@ -395,7 +395,7 @@ class Channel:
         requests = {}
         versions = {rank: np.zeros(1, np.int64) for ranks in members.values() for rank in ranks}
         for group, ranks in members.items():
-            invitation = np.array([VERSION, group, ulfm.enabled(), *ranks], np.int64).view(np.uint8)
+            invitation = protocol.message_of(VERSION, group, ulfm.enabled(), *ranks)
             for rank in ranks:
                 requests[rank] = [
                     world.Isend(invitation, rank, TAG),
@@ -449,7 +449,7 @@ class Channel:
             ):
                 intercomm = self.MPI.COMM_SELF.Spawn(program, arguments, self.group_size, info)
             link = self._new_link(intercomm, group, spawned=True)
-            invitation = np.array([VERSION, group, ulfm.enabled()], np.int64).view(np.uint8)
+            invitation = protocol.message_of(VERSION, group, ulfm.enabled())
             for rank in range(self.group_size):
                 intercomm.Send(invitation, rank, TAG)
         except self.MPI.Exception as error:
@@ -540,7 +540,7 @@ class Channel:
             for rank in self._uninvited:
                 # An invitation with version 0 tells a solver rank to quit.
                 with contextlib.suppress(self.MPI.Exception):
-                    self.MPI.COMM_WORLD.Send(np.zeros(3, np.int64).view(np.uint8), rank, TAG)
+                    self.MPI.COMM_WORLD.Send(protocol.message_of(0, 0, 0), rank, TAG)
         self._closed = True
         self._uninvited = []
 

@@ -235,7 +235,7 @@ class Link:
         self.wait()
         self._close_pidfds()  # the ranks may still write their results
         answers = list(np.zeros((self.size, HEADER_BYTES), np.uint8))
-        stop = np.array([protocol.STOP, 0], np.int64).view(np.uint8)
+        stop = protocol.message_of(protocol.STOP, 0)
         self._exchange([stop] * self.size, answers)
         self.wait()
         self.ended = True
@@ -251,7 +251,7 @@ class Link:
         self.ended = True
         _kill(self._pidfds)
         self._close_pidfds()
-        quit_command = np.array([protocol.QUIT, 0], np.int64).view(np.uint8)
+        quit_command = protocol.message_of(protocol.QUIT, 0)
         for rank in self._peers:
             with contextlib.suppress(self.MPI.Exception):
                 _unfinished.append(self.comm.Isend(quit_command, rank, TAG))

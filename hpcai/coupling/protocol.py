@@ -78,6 +78,11 @@ MAX_SLEEP_S = 0.002
 """A wait sleeps for a 64th of its time so far, and so is late by at most that; up to this limit."""
 
 
+def message_of(*numbers: int) -> Array:
+    """Return the bytes of a message of 64-bit integers."""
+    return np.array(numbers, np.int64).view(np.uint8)
+
+
 def within(array: Array, limit: float) -> bool:
     """Return whether no float of the array is NaN or larger in magnitude than the limit."""
     if array.dtype.kind != "f":

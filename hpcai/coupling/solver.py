@@ -76,7 +76,7 @@ class Solver:
             time.sleep(1)
             deadlines.quit()
         if not self._spawned:
-            source.Send(np.array([VERSION], np.int64).view(np.uint8), learner, TAG)
+            source.Send(protocol.message_of(VERSION), learner, TAG)
         if version != VERSION:
             raise UsageError(
                 f"expected a learner with protocol {VERSION}, got {version}; install the same "
@@ -236,7 +236,7 @@ class Solver:
         memory = _map_shared_file(attach[0])
         self._limit = float(attach["limit"][0])
         self._place_blocks(attach["offsets"][0].tolist(), memory)
-        reply = np.array([protocol.RUNNING, memory is not None], np.int64).view(np.uint8)
+        reply = protocol.message_of(protocol.RUNNING, memory is not None)
         return self._request(reply, self._messages[ACTION])
 
     def _place_blocks(self, offsets: list[int], memory: Array | None) -> None:
@@ -283,7 +283,7 @@ class Solver:
         """Send this rank's last report."""
         self._stopped = True
         with contextlib.suppress(self.MPI.Exception):
-            self._link.Send(np.array([status, 0], np.int64).view(np.uint8), 0, TAG)
+            self._link.Send(protocol.message_of(status, 0), 0, TAG)
 
     def _at_exit(self) -> None:
         """Tell the learner that this rank ends.
