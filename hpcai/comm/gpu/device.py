@@ -293,7 +293,7 @@ class Device:
         if algorithm == "auto":
             algorithm = cost_model.choose_for(call, self._shape, self.constants)
         program = self._program(
-            self._executor, call, algorithm, _real_dtype(flat.dtype), _fold_op(op)
+            self._executor, call, algorithm, _real_dtype(flat.dtype), checks.FOLD_NAMES[op]
         )
         self._executor.run(program, (flat,), kind)
 
@@ -354,7 +354,9 @@ class Device:
         node_peers = self._node.peers
         size = self.comm.size
         divisor = size if op == "mean" else 1
-        call = NodeCall(kind, range(size), root, _real_dtype(flat.dtype), _fold_op(op), divisor)
+        call = NodeCall(
+            kind, range(size), root, _real_dtype(flat.dtype), checks.FOLD_NAMES[op], divisor
+        )
         location = node_peers.common_location() if is_published else None
         if location is not None:
             block, offset = location
@@ -402,10 +404,6 @@ class Device:
         self._bounce.process(flat, pieces, work, kind)
 
 
-def _fold_op(op: str) -> str:
-    return "sum" if op in ("", "mean") else op
-
-
 def _real_dtype(dtype: np.dtype) -> np.dtype:
     """Return the dtype that kernels fold: complex numbers are summed as pairs of floats."""
     return np.dtype(f"f{dtype.itemsize // 2}") if dtype.kind == "c" else dtype
@@ -416,8 +414,7 @@ def device_of(comm: DeviceComm, xp: Any, carrier: Carrier | None = None) -> Devi
     if comm.dispatch.device is None:
         with comm.guard.nested():
             comm.dispatch.device = Device(comm, xp, carrier)
-    device: Device = comm.dispatch.device
-    return device
+    return comm.dispatch.device
 
 
 def collective(comm: DeviceComm, call: CallRecord) -> None:
