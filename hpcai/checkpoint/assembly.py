@@ -24,7 +24,7 @@ from hpcai.checkpoint.streams import Block, Destination, Destinations
 from hpcai.comm import Communicator
 from hpcai.core.arena import merge_slices
 from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.core.xp import Array
 
 MIN_PORTION_BYTES = 1 << 24
 """Several ranks read from one shard only if each of them gets this many bytes of the array."""
@@ -170,23 +170,10 @@ def assemble(
     """
     # Summing integers keeps the bits of NaN and -0.0, which summing floats might change.
     terms = share if copies else share.view(f"u{share.itemsize}")
-    for window in _windows(share.size, share.itemsize):
-        values = comm.allreduce(terms[window].copy()).view(share.dtype)
+    filled = Destinations(streams.as_one_part(share.size), destinations)
+    step = WINDOW_BYTES // share.itemsize
+    for start in range(0, share.size, step):
+        values = comm.allreduce(terms[start : start + step].copy()).view(share.dtype)
         if copies:
             values *= 1 / copies
-        for into, part in _overlaps(destinations, window):
-            into[...] = to_library(values[part], namespace(into))
-
-
-def _windows(size: int, itemsize: int) -> list[slice]:
-    step = WINDOW_BYTES // itemsize
-    return [slice(start, min(start + step, size)) for start in range(0, size, step)]
-
-
-def _overlaps(destinations: Sequence[Destination], window: slice) -> Iterator[tuple[Array, slice]]:
-    """Yield each destination's view within a window, with its slice of that window."""
-    for start, array in destinations:
-        common = boxes.overlap(window, slice(start, start + array.size))
-        if common.start < common.stop:
-            into = array[common.start - start : common.stop - start]
-            yield into, slice(common.start - window.start, common.stop - window.start)
+        filled.put(Block("", ((start, start + values.size),), values))
