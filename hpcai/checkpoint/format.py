@@ -286,10 +286,11 @@ class CheckpointReader:
 
         Raises: BrokenCheckpoint.
         """
-        parts = []
-        for shard, _ in self.spans(array, layout):
-            for run, values in self.values(shard, self.runs(shard, array, layout)):
-                parts.append((run.start, values))
+        parts = [
+            (run.start, values)
+            for shard, _ in self.spans(array, layout)
+            for run, values in self.values(shard, self.runs(shard, array, layout))
+        ]
         parts.sort(key=lambda start_and_values: start_and_values[0])
         return np.concatenate([values for _, values in parts])
 

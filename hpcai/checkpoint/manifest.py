@@ -158,7 +158,7 @@ def _schema_validator() -> schema.Check:
 
 def _count_values(raw: bytes) -> int:
     """Return a tight upper bound on the number of JSON values, which limits the cost of parsing."""
-    return raw.count(b",") + raw.count(b":") + raw.count(b"[") + raw.count(b"{")
+    return sum(map(raw.count, b",:[{"))
 
 
 def _parse(raw: bytes) -> dict[str, Any]:

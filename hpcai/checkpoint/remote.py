@@ -40,7 +40,7 @@ class RemoteStore:
         """List the checkpoints that have a manifest."""
         return [
             name
-            for name in in_order(self._names_in(self.root))
+            for name in in_order(self._list_folder(self.root))
             if self._call("exists", self._key(name, MANIFEST))
         ]
 
@@ -120,7 +120,7 @@ class RemoteStore:
 
         Others' objects stay. Returns that URL.
         """
-        aside = next_previous(self._names_in(self.root))
+        aside = next_previous(self._list_folder(self.root))
         for name in reversed(in_order(names)):
             self._make_folder(self._key(f"{aside}/{name}"))
             manifest_last = sorted(self._own_files(name), key=lambda file: file == MANIFEST)
@@ -134,13 +134,13 @@ class RemoteStore:
 
         Objects of other programs stay.
         """
-        checkpoints = in_order(self._names_in(self.root)) if name is None else [name]
+        checkpoints = in_order(self._list_folder(self.root)) if name is None else [name]
         for checkpoint in checkpoints:
             shards = self._own_files(checkpoint)
             if shards and MANIFEST not in shards:
                 for file in shards:
                     self._call("rm_file", self._key(checkpoint, file))
-                if self._has_folders() and not self._names_in(self._key(checkpoint)):
+                if self._has_folders() and not self._list_folder(self._key(checkpoint)):
                     self._call("rmdir", self._key(checkpoint))
 
     def free_bytes(self) -> None:
@@ -159,10 +159,6 @@ class RemoteStore:
     def _key(self, name: str, file: str = "") -> str:
         return f"{self.root}/{name}/{file}".rstrip("/")
 
-    def _names_in(self, folder: str) -> list[str]:
-        """List the names in a folder."""
-        return list(self._list_folder(folder))
-
     def _list_folder(self, folder: str) -> dict[str, dict[str, Any]]:
         """Return fsspec's description of each entry of a folder, by name; empty if it is absent."""
         try:
@@ -173,7 +169,7 @@ class RemoteStore:
 
     def _own_files(self, name: str) -> list[str]:
         """List the files of a checkpoint whose names hpcai uses."""
-        return [file for file in self._names_in(self._key(name)) if OWN_FILES.fullmatch(file)]
+        return [file for file in self._list_folder(self._key(name)) if OWN_FILES.fullmatch(file)]
 
     def _has_folders(self) -> bool:
         protocols = self.system.protocol

@@ -222,8 +222,8 @@ def _pieces(model: Transformer) -> list[TensorRows]:
     }
     pieces = []
     for ours, theirs in names(model.layers, model.tied).items():
-        matches = [shape for suffix, shape in shapes_by_suffix.items() if ours.endswith(suffix)]
-        shape = matches[0] if matches else (width,)  # norms and the remaining biases
+        matches = (shape for suffix, shape in shapes_by_suffix.items() if ours.endswith(suffix))
+        shape = next(matches, (width,))  # norms and the remaining biases
         piece = TensorRows(
             ours,
             full_box(shape),

@@ -281,8 +281,7 @@ def _full_attention_blocks(config: ModelConfig, layers: int) -> list[int]:
     if layer_types is not None:
         known_layers = 0
         if isinstance(layer_types, list):
-            known_layers += layer_types.count("full_attention")
-            known_layers += layer_types.count("sliding_attention")
+            known_layers = sum(map(layer_types.count, ("full_attention", "sliding_attention")))
         if known_layers != layers:
             raise config.field_error(
                 "layer_types",
@@ -382,11 +381,7 @@ def _attention_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -
         found.append(_tensor(f"{ours}/head_norm.query", f"{self_attn}.q_norm.weight", shape))
         found.append(_tensor(f"{ours}/head_norm.key", f"{self_attn}.k_norm.weight", shape))
     found += _output_pieces(
-        f"{ours}/out",
-        f"{self_attn}.o_proj",
-        in_features=model.heads * model.head_width,
-        out_features=model.width,
-        has_bias="out" in model.architecture.biases,
+        model, f"{ours}/out", f"{self_attn}.o_proj", model.heads * model.head_width
     )
     if model.architecture.post_norms:
         found.append(_norm(model, f"{ours}/post_norm", f"{theirs}.post_attention_layernorm"))
@@ -400,13 +395,7 @@ def _mlp_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -> list
     input_norm = "pre_feedforward_layernorm" if post_norms else "post_attention_layernorm"
     found = [_norm(model, f"{ours}/norm", f"{theirs}.{input_norm}")]
     found += _gate_up_pieces(model, f"{ours}/up", f"{theirs}.mlp", fused)
-    found += _output_pieces(
-        f"{ours}/down",
-        f"{theirs}.mlp.down_proj",
-        in_features=model.hidden_width,
-        out_features=model.width,
-        has_bias="down" in model.architecture.biases,
-    )
+    found += _output_pieces(model, f"{ours}/down", f"{theirs}.mlp.down_proj", model.hidden_width)
     if post_norms:
         found.append(_norm(model, f"{ours}/post_norm", f"{theirs}.post_feedforward_layernorm"))
     return found
@@ -489,19 +478,19 @@ def _row_shapes(model: Transformer, linear: str) -> dict[str, tuple[int, ...]]:
 
 
 def _output_pieces(
-    ours: str, theirs: str, in_features: int, out_features: int, has_bias: bool
+    model: Transformer, ours: str, theirs: str, in_features: int
 ) -> list[TensorRows]:
     """Return the pieces of an output projection, whose weight hpcai stores transposed."""
     weight = TensorRows(
         ours=f"{ours}.weight",
-        box=full_box((in_features, out_features)),
+        box=full_box((in_features, model.width)),
         theirs=f"{theirs}.weight",
-        shape=(out_features, in_features),
+        shape=(model.width, in_features),
         transposed=True,
     )
-    if not has_bias:
+    if ours.rpartition("/")[2] not in model.architecture.biases:
         return [weight]
-    return [weight, _tensor(f"{ours}.bias", f"{theirs}.bias", (out_features,))]
+    return [weight, _tensor(f"{ours}.bias", f"{theirs}.bias", (model.width,))]
 
 
 def _norm(model: Transformer, ours: str, theirs: str) -> TensorRows:
