@@ -165,17 +165,18 @@ def supports_16_bits(layer: Layer) -> Layer:
 
     This covers x, y, dy, dx and the parameters; `grads` stay f32.
     """
-    for function in _functions(layer):
+    for function in functions_of(layer):
         mark_16_bits(function)
     return layer
 
 
 def has_16_bit_support(layer: Layer) -> bool:
     """Return whether all functions of the layer take 16-bit arrays on a GPU."""
-    return all(map(takes_16_bits, _functions(layer)))
+    return all(map(takes_16_bits, functions_of(layer)))
 
 
-def _functions(layer: Layer) -> list[Callable[..., Any]]:
+def functions_of(layer: Layer) -> list[Callable[..., Any]]:
+    """Return a layer's forward, backward and, if it has one, gradients."""
     return [
         function
         for function in (layer.forward, layer.backward, layer.gradients)

@@ -310,21 +310,24 @@ def format_class_table(summary: dict[str, Any], classes: int) -> str:
             row.append(_most_confused_with(confusion[i], i, listed))
         rows.append(row)
 
-    widths = [max(len(row[column]) for row in rows) for column in range(aligned_columns)]
-    lines = [_format_row(row, widths) for row in rows]
+    lines = align_rows(rows, aligned_columns)
     if not show_all:
         worst = counted(len(shown), "worst class", "worst classes")
         lines.insert(0, f"  the {worst} of {classes:,}, by f1:")
     return "\n".join(lines)
 
 
-def _format_row(row: list[str], widths: list[int]) -> str:
-    """Align the name to the left and the numbers to the right. Further cells stay as they are."""
-    cells = list(row)
-    cells[0] = row[0].ljust(widths[0])
-    for column in range(1, len(widths)):
-        cells[column] = row[column].rjust(widths[column])
-    return f"  {'  '.join(cells)}".rstrip()
+def align_rows(rows: list[list[str]], columns: int) -> list[str]:
+    """Return indented lines, with the name to the left and the numbers to the right.
+
+    Cells after the first `columns` stay as they are.
+    """
+    name_width, *widths = (max(len(row[column]) for row in rows) for column in range(columns))
+    lines = []
+    for row in rows:
+        cells = [row[0].ljust(name_width), *map(str.rjust, row[1:], widths), *row[columns:]]
+        lines.append(f"  {'  '.join(cells)}".rstrip())
+    return lines
 
 
 def _most_confused_with(row: list[int], true_class: int, listed: list[dict[str, Any]]) -> str:

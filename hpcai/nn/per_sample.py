@@ -17,7 +17,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import grouped, losses, models
 from hpcai.nn.clipping import Convolved, OuterProducts, PerSample
-from hpcai.nn.layers import Cache, Layer, buffer
+from hpcai.nn.layers import Cache, Layer, buffer, functions_of
 from hpcai.nn.models import Model
 from hpcai.nn.split import Split
 
@@ -61,13 +61,10 @@ def _row_sums(x: Array) -> Array:
     return x[:, 0] if x.shape[1] == 1 else np.ones(x.shape[1], x.dtype) @ x
 
 
-def _matrix(layer_pass: LayerPass, x: Array, dy: Array) -> dict[str, PerSample]:
-    """Return the per-sample gradients of a layer's matrix, as factors, and of its bias.
-
-    `x` is the matmul's input, and `dy` the gradient of its output.
-    """
-    x = layer_pass.by_sample(x)
-    dy = layer_pass.by_sample(dy)
+def _linear(layer_pass: LayerPass) -> dict[str, PerSample]:
+    """Return the per-sample gradients of a layer's matrix, as factors, and of its bias."""
+    x = layer_pass.by_sample(layer_pass.cache["x"])
+    dy = layer_pass.by_sample(layer_pass.dy)
     layer = layer_pass.layer
     term = OuterProducts(dy, x) if layer.transposed else OuterProducts(x, dy)
     gradients: dict[str, PerSample] = {layer.matrix: [term]}
@@ -154,12 +151,8 @@ def _head_norm(layer_pass: LayerPass) -> dict[str, PerSample]:
     return gradients
 
 
-def _linear(layer_pass: LayerPass) -> dict[str, PerSample]:
-    return _matrix(layer_pass, layer_pass.cache["x"], layer_pass.dy)
-
-
 def _linear_gelu(layer_pass: LayerPass) -> dict[str, PerSample]:
-    return _matrix(layer_pass, layer_pass.cache["x"], layer_pass.cache["dz"])
+    return _linear(layer_pass._replace(dy=layer_pass.cache["dz"]))
 
 
 GRADIENTS: dict[str, Callable[[LayerPass], dict[str, PerSample]]] = {
@@ -243,8 +236,7 @@ def require(model: Model, x: Array, target: Array, dtype: Any = np.float32) -> N
 
 def _is_known_layer(layer: Layer) -> bool:
     """Return whether all functions of the layer come from one known factory."""
-    functions = (layer.forward, layer.backward, layer.gradients)
-    makers = {maker(function) for function in functions if function is not None}
+    makers = set(map(maker, functions_of(layer)))
     if len(makers) > 1 or (layer.shares_parameters_with and layer.matrix != "token"):
         return False
     return makers.issubset(GRADIENTS if layer.parameters else WITHOUT_PARAMETERS)

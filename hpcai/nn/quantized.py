@@ -235,7 +235,13 @@ def _fits(parameter: Parameter, x: Array, scale: Array | None, group: int) -> bo
         return False
     if scale is None:
         return x.dtype.kind == "f"
-    return _scales_fit(x, scale, group)
+    rows = x.reshape(-1, x.shape[-1])
+    if x.dtype not in MAX_LEVEL or scale.ndim != 2 or not np.isfinite(scale).all():
+        return False
+    return all(
+        count in (1, size, ceil_div(size, group or size))
+        for size, count in zip(rows.shape, scale.shape, strict=True)
+    )
 
 
 def _local_shard(
@@ -258,17 +264,6 @@ def _local_shard(
     if rows[0] % group and first_group != last_group:
         return dequantize(x, scale, group)[parameter.part].reshape(parameter.shape), None
     return shard, scale[first_group : last_group + 1]
-
-
-def _scales_fit(levels: Array, scale: Array, group: int) -> bool:
-    """Return whether the scales are finite and their shape fits the levels."""
-    rows = levels.reshape(-1, levels.shape[-1])
-    if levels.dtype not in MAX_LEVEL or scale.ndim != 2 or not np.isfinite(scale).all():
-        return False
-    return all(
-        count in (1, size, ceil_div(size, group or size))
-        for size, count in zip(rows.shape, scale.shape, strict=True)
-    )
 
 
 def int8_matmul(levels: Array, scales: Array, inputs: Array) -> Multiply:

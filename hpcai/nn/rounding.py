@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.core.xp import DTYPES, Array
-from hpcai.nn.layers import Layer, buffer
+from hpcai.nn.layers import buffer
 from hpcai.nn.models import Model
 
 STORAGE = {"f16": np.dtype(DTYPES["f16"]), "bf16": np.dtype(DTYPES["bf16"])}
@@ -18,15 +18,14 @@ STORAGE = {"f16": np.dtype(DTYPES["f16"]), "bf16": np.dtype(DTYPES["bf16"])}
 
 def with_rounding(model: Model, dtype: np.dtype) -> Model:
     """Return the model whose layers round their outputs and input gradients to a 16-bit dtype."""
-    return model._replace(
-        layers=tuple(_layer_with_rounding(layer, dtype) for layer in model.layers)
+    layers = tuple(
+        layer._replace(
+            forward=_with_rounding(layer.forward, dtype),
+            backward=_with_rounding(layer.backward, dtype),
+        )
+        for layer in model.layers
     )
-
-
-def _layer_with_rounding(layer: Layer, dtype: np.dtype) -> Layer:
-    return layer._replace(
-        forward=_with_rounding(layer.forward, dtype), backward=_with_rounding(layer.backward, dtype)
-    )
+    return model._replace(layers=layers)
 
 
 def _with_rounding(compute: Callable[..., Array], dtype: np.dtype) -> Callable[..., Array]:

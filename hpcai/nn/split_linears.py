@@ -46,7 +46,7 @@ def with_split_linears(model: Model, split: Split) -> Model:
 
 def _is_built_in(layer: Layer, *kinds: str) -> bool:
     """Return whether a layer is of one of these kinds, and no function of it was replaced."""
-    functions = filter(None, (layer.forward, layer.backward, layer.gradients))
+    functions = layers.functions_of(layer)
     is_unchanged = all(getattr(one, "__module__", "") == layers.__name__ for one in functions)
     return layer.kind in kinds and is_unchanged and layers.has_16_bit_support(layer)
 

@@ -9,22 +9,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.nn.layers import Layer
 from hpcai.nn.models import Model
 from hpcai.ops.products import USE_TF32
 
 
 def with_tf32(model: Model) -> Model:
     """Return the model whose layers multiply f32 matrices in TF32."""
-    return model._replace(layers=tuple(map(_layer_with_tf32, model.layers)))
-
-
-def _layer_with_tf32(layer: Layer) -> Layer:
-    return layer._replace(
-        forward=_using_tf32(layer.forward),
-        backward=_using_tf32(layer.backward),
-        gradients=None if layer.gradients is None else _using_tf32(layer.gradients),
+    layers = tuple(
+        layer._replace(
+            forward=_using_tf32(layer.forward),
+            backward=_using_tf32(layer.backward),
+            gradients=None if layer.gradients is None else _using_tf32(layer.gradients),
+        )
+        for layer in model.layers
     )
+    return model._replace(layers=layers)
 
 
 def _using_tf32(compute: Callable[..., Any]) -> Callable[..., Any]:

@@ -47,12 +47,7 @@ def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
     for i, (name, counts) in enumerate(zip(names, matrix, strict=True)):
         label = name if name == str(i) else f"{i} {metrics.shorten_name(name)}"
         rows.append([label, *(f"{count:,}" for count in counts)])
-    label_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    lines = []
-    for label, *cells in rows:
-        aligned = [label.ljust(label_width), *map(str.rjust, cells, widths)]
-        lines.append("  " + "  ".join(aligned))
-    return lines
+    return metrics.align_rows(rows, 1 + len(names))
 
 
 def require_matplotlib() -> None:

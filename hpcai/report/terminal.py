@@ -29,8 +29,8 @@ def _single_run(run: RunRecord) -> str:
     time_budget = figures.budget(run)
     total_s = sum(time_budget) or 1.0
     rows = [
-        (formatting.COLUMNS[name], formatting.figure(name, results[name]))
-        for name in formatting.COLUMNS
+        (label, formatting.figure(name, results[name]))
+        for name, label in formatting.COLUMNS.items()
         if results[name] is not None and name != "joules"
     ]
     if run.is_training:
@@ -97,8 +97,5 @@ def _comparison(runs: Sequence[RunRecord]) -> str:
     table, _ = formatting.comparison(order)
     rows = [[printable(cell) for cell in row] for row in table]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = [
-        "  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()
-        for row in rows
-    ]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     return "\n".join(lines if criterion is None else [*lines, f"sorted by {criterion}"])
