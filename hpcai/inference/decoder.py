@@ -26,7 +26,7 @@ from hpcai.inference.model import Restored
 from hpcai.inference.weights import PackedLinear
 from hpcai.nn import memory
 from hpcai.nn.grouped import Heads
-from hpcai.nn.layers import Layer, Params
+from hpcai.nn.layers import Params
 from hpcai.ops import generation
 from hpcai.ops.generation import Call
 from hpcai.ops.packed import PAGE, padded
@@ -273,9 +273,7 @@ class ModelRunner:
 
     def _linear(self, name: str, bits: int, adds_bias: bool = True) -> PackedLinear:
         """Return a linear layer whose matrix is not packed yet."""
-        layer: Layer
-        layer, _ = self._layers[name]
-        params = self._params(name)
+        layer, params = self._layers[name]
         shape = layer.parameters[layer.matrix].shape
         inputs, outputs = shape[::-1] if layer.transposed else shape
         weight = params[layer.matrix]

@@ -215,13 +215,13 @@ class Engine:
         for sequence, row, (tokens, logprobs) in zip(
             finished_batch.sequences, rows.sample_rows, sampled, strict=True
         ):
-            if not self._is_running(sequence) or sequence.id in ids_with_wrong_draft:
+            # A sequence may be canceled or preempted after its batch was scheduled.
+            is_running = self._scheduler.running.get(sequence.id) is sequence
+            if not is_running or sequence.id in ids_with_wrong_draft:
                 continue
             position = int(rows.positions[row])
             if sequence.tokens[position] != rows.tokens[row]:
-                ids_with_wrong_draft.add(
-                    sequence.id
-                )  # this draft token was wrong, so the later ones are void
+                ids_with_wrong_draft.add(sequence.id)  # the later draft tokens are void too
                 continue
             sequence.num_computed = position + 1
             outputs.append(self._append(sequence, tokens, logprobs))
@@ -274,10 +274,6 @@ class Engine:
         if self.pp.size > 1:
             self.pp.broadcast(sampled, self.pp.size - 1)
         return sampled.tolist()
-
-    def _is_running(self, sequence: Sequence) -> bool:
-        """Return False if the sequence was canceled or preempted after its batch was scheduled."""
-        return self._scheduler.running.get(sequence.id) is sequence
 
     def _append(
         self, sequence: Sequence, tokens: list[float], logprobs: list[float]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.checkpoint import adapters, boxes, finding, format, weights
+from hpcai.checkpoint import adapters, boxes, finding, weights
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.described import ModelInputs, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
@@ -324,7 +324,7 @@ def _lazy_parameters(source: CheckpointReader, model: Model, full_model: Model) 
         name, full_shape, box, _ = piece
         x = np.zeros(shape, np.float32)
         layout = FlatLayout(x.size, (boxes.part(name, full_shape, box, 0),))
-        format.fill(x.reshape(-1), "params", layout, [slice(0, x.size)], source)
+        source.fill(x.reshape(-1), "params", layout, [slice(0, x.size)])
         return x
 
     pieces = zip(models.parameters(model).items(), models.pieces(model, full_model), strict=True)
@@ -332,11 +332,7 @@ def _lazy_parameters(source: CheckpointReader, model: Model, full_model: Model) 
         name: LazyParameter(partial(read, piece, parameter.shape))
         for (name, parameter), piece in pieces
     }
-    per_layer: list[Params] = []
-    for layer in model.layers:
-        owner = layer.shares_parameters_with or layer.name
-        per_layer.append({key: lazy[f"{owner}.{key}"] for key in layer.parameters})
-    return per_layer
+    return [{key: lazy[layer.slot_name(key)] for key in layer.parameters} for layer in model.layers]
 
 
 def uses_sparse_kernel(weight: Any) -> bool:

@@ -228,12 +228,9 @@ class Scheduler:
         outgrown = [other for other in self.running.values() if len(other.tokens) > other.capacity]
         for sequence in outgrown:
             while sequence.id in self.running and not self._reserve(sequence, len(sequence.tokens)):
-                self._preempt_youngest()
-
-    def _preempt_youngest(self) -> None:
-        youngest = next(reversed(self.running.values()))
-        self.remove(youngest.id)
-        self.waiting.appendleft(youngest.restarted())
+                youngest = next(reversed(self.running.values()))
+                self.remove(youngest.id)
+                self.waiting.appendleft(youngest.restarted())
 
     def _admit(self) -> None:
         """Start waiting sequences.

@@ -78,16 +78,10 @@ def _format_stage(stage: Stage) -> str:
         *_format_metrics(stage.figures),
         *stage.said,
     ]
+    next_line = "\n" + " " * (WIDTH + 3)
     if len(name) > WIDTH:  # such as a teacher's path, which gets a line of its own
-        output_lines = [f"  {name}"]
-        label = ""
-    else:
-        output_lines = []
-        label = name
-    for line in lines:
-        output_lines.append(f"  {label:<{WIDTH}} {line}")
-        label = ""
-    return "\n".join(output_lines)
+        return next_line.join([f"  {name}", *lines])
+    return f"  {name:<{WIDTH}} {next_line.join(lines)}"
 
 
 def _format_metrics(figures: dict[str, Any]) -> list[str]:

@@ -83,7 +83,11 @@ def _original_options(model: Weights, ctx: ShrinkContext) -> dict[str, Any]:
     """Return the options with which training builds this model and reads its data. Collective."""
     origin = model.parents[0]["path"] if model.parents else model.path
     original = ctx.comm.on_all(lambda: finding.newest(origin))
-    recorded: dict[str, Any] = original.record.options or _options_of_old_checkpoint(model)
+    # An old checkpoint records no options, but has these in its identity.
+    recorded = original.record.options or {
+        "label_column": model.identity.get("label"),
+        "ignore_columns": model.identity.get("ignore"),
+    }
     tokenizer = finding.find_file(original.path, text.FILE)
     options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
     for name in (*RUN_OPTIONS, *model.described.spec.settings):
@@ -91,14 +95,6 @@ def _original_options(model: Weights, ctx: ShrinkContext) -> dict[str, Any]:
     if tokenizer:
         options["tokenizer"] = str(tokenizer)
     return options
-
-
-def _options_of_old_checkpoint(model: Weights) -> dict[str, Any]:
-    """Return the data options of a checkpoint that records no options, from its identity."""
-    return {
-        "label_column": model.identity.get("label"),
-        "ignore_columns": model.identity.get("ignore"),
-    }
 
 
 @contextlib.contextmanager

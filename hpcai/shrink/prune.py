@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from time import perf_counter
+from collections.abc import Sequence
+from timeit import timeit
 
 import numpy as np
 
@@ -115,14 +115,6 @@ def _speedup(weight: Array) -> float:
     dense_s = np.inf
     sparse_s = np.inf
     for _ in range(TRIES):
-        dense_s = min(dense_s, _seconds(lambda: ops.matmul_into(out, x, weight)))
-        sparse_s = min(sparse_s, _seconds(lambda: sparse(x, None)))
+        dense_s = min(dense_s, timeit(lambda: ops.matmul_into(out, x, weight), number=CALLS))
+        sparse_s = min(sparse_s, timeit(lambda: sparse(x, None), number=CALLS))
     return dense_s / sparse_s
-
-
-def _seconds(run: Callable[[], object]) -> float:
-    """Return the total seconds of CALLS calls."""
-    start = perf_counter()
-    for _ in range(CALLS):
-        run()
-    return perf_counter() - start

@@ -32,7 +32,13 @@ def prune_structured(model: Weights, fraction: float, ctx: ShrinkContext) -> Shr
         return _without_blocks(model, fraction, groups, importance(model, groups, ctx))
     groups = matching(groups, ctx.options["structured_layers"])
     multiple = ctx.options["multiple_of"]
-    _require_multiples(groups, multiple)
+    smallest = min(groups, key=lambda group: group.size)
+    if smallest.size < multiple:
+        raise UsageError(
+            f"--multiple-of {multiple}: {smallest.name} has {counted(smallest.size, 'unit')}, so "
+            f"no multiple of {multiple} can be left; take {smallest.size} or a divisor of it, or "
+            "name larger layers by --structured-layers"
+        )
     kept = []
     for scores in importance(model, groups, ctx):
         most_important_first = np.argsort(-scores, kind="stable")
@@ -63,17 +69,6 @@ def _remaining(count: int, fraction: float, multiple: int = 1) -> int:
     target = round((1 - fraction) * count)
     multiples = max(1, ceil_div(target, multiple))
     return min(multiples, count // multiple) * multiple
-
-
-def _require_multiples(groups: list[UnitGroup], multiple: int) -> None:
-    """Raise UsageError if a layer has fewer units than --multiple-of."""
-    smallest = min(groups, key=lambda group: group.size)
-    if smallest.size < multiple:
-        raise UsageError(
-            f"--multiple-of {multiple}: {smallest.name} has {counted(smallest.size, 'unit')}, so "
-            f"no multiple of {multiple} can be left; take {smallest.size} or a divisor of it, or "
-            "name larger layers by --structured-layers"
-        )
 
 
 def _without_blocks(

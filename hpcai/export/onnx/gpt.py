@@ -48,11 +48,12 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
     """
     nodes = _Gpt(graph, weights)
     tokens = graph.input("input_ids", np.int64, "batch", "length")
-    empty_past = empty_cache(weights, 1) if cached else {}
-    past = []
-    for name, empty in empty_past.items():
-        _, heads, _, head_width = empty.shape
-        past.append(graph.input(name, np.float32, "batch", heads, "past", head_width))
+    heads = nodes.model.heads
+    head_width = nodes.model.head_width
+    past_names = empty_cache(weights, 1) if cached else {}
+    past = [
+        graph.input(name, np.float32, "batch", heads, "past", head_width) for name in past_names
+    ]
 
     window = _window(graph, tokens, past[0] if cached else None)
     x = nodes.embedding(window)
@@ -69,8 +70,7 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
     logits = graph.add("Reshape", logits, shape)
 
     graph.output("logits", logits, np.float32, "batch", "length", nodes.model.tokens)
-    for (name, empty), tensor in zip(empty_past.items(), present, strict=False):
-        _, heads, _, head_width = empty.shape
+    for name, tensor in zip(past, present, strict=False):
         output_name = name.replace("past_key_values", "present")
         graph.output(output_name, tensor, np.float32, "batch", heads, "total", head_width)
 
