@@ -50,7 +50,7 @@ PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
 .PHONY: train doctor test check test-all ci-install uv-install compile-torch compile-tests \
     ci-mpi ci-open-mpi ci-slow lint format types structure slow-test mpi-test openmpi-test torch-test cupy-test cupy-wheel \
-    openmpi-install docs slurm-scripts bench bench-mpis gpu-check gpu-wheels lock clean help
+    openmpi-install docs slurm-scripts figures bench bench-mpis gpu-check gpu-wheels lock clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train

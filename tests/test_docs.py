@@ -277,18 +277,22 @@ def test_the_reference_names_the_members_that_it_shows():
         assert not re.search(r":members: *$", path.read_text(), re.MULTILINE), path.name
 
 
-def test_the_figures_of_speed_are_in_the_files_that_the_page_names():
-    headline, *_ = (pages.DOCS / "speed.md").read_text().split("\n## ")
-    lines = headline.splitlines()
-    rows = [line for line in lines if line.startswith("| ") and "/bench/results/" in line]
+def test_the_further_gains_are_in_the_files_that_speed_names():
+    section = (pages.DOCS / "speed.md").read_text().split("## Further gains")[1].split("\n## ")[0]
+    rows = [line for line in section.splitlines() if "/bench/results/" in line]
     assert len(rows) >= 5
     for row in rows:
         figures = re.findall(r"([0-9.]+)x\b", row.split("|")[3])
-        name = re.search(r"\]\(([^)]*)\)", row)[1]
+        name = re.search(r"\]\(([^)#]*)", row)[1]
         results = (pages.DOCS / name).read_text()
         assert figures, row
         for figure in figures:
             assert re.search(rf"(?<![0-9.]){re.escape(figure)}", results), f"{figure}: {name}"
+
+
+def test_each_result_names_its_version():
+    for path in (pages.ROOT / "bench/results").glob("*.md"):
+        assert re.search(r"hpcai \d\.\d", path.read_text()), path.name
 
 
 def test_code_on_pages_is_not_wider_than_they_are():

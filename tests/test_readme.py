@@ -1,9 +1,13 @@
 """README: short, and with measured figures. test_pages.py runs its programs."""
 
+import dataclasses
 import re
 
 import pytest
 
+import hpcai
+from bench.headline import pages as figures
+from bench.headline.record import BUCKET_MIB, FAST_TCP, Record
 from tests.support import pages
 
 README = pages.ROOT / "README.md"
@@ -17,9 +21,30 @@ def test_it_is_short():
         assert len(block.text.splitlines()) <= 16
 
 
-def test_its_figures_are_in_the_files_that_it_names():
-    rows = re.findall(r"\((bench/results/.*?)\)(.*)", README.read_text())
-    assert rows
-    for name, row in rows:
-        measured = re.findall(r"\d+\.\d+", (pages.ROOT / name).read_text())
-        assert set(re.findall(r"([\d.]+)x", row)) <= set(measured), name
+@pytest.mark.parametrize("path", figures.PAGES, ids=lambda path: path.name)
+def test_the_figures_are_those_of_the_stored_run(path):
+    page = path.read_text()
+    record = Record.load()
+    assert figures.with_figures(page, record) == page, "run python -m bench.headline --redraw"
+    assert record.origin() in page
+
+
+def test_it_has_no_other_speed_ups():
+    assert not re.findall(r"\d\.\d+x", figures.REQUEST.sub("", README.read_text()))
+
+
+def test_the_figures_are_of_this_version():
+    assert Record.load().version == hpcai.__version__, "run make figures"
+
+
+def test_a_link_is_named_by_its_rate_and_each_size_has_its_fastest_rival():
+    record = dataclasses.replace(
+        Record.load(),
+        allreduce={
+            FAST_TCP: {"one": {"4 B": 2.0, "1 MiB": 8.0}, "two": {"4 B": 0.5, "1 MiB": 9.0}}
+        },
+        gradients={FAST_TCP: {BUCKET_MIB: {"mpi_gbit": 6.04}}},
+    )
+    work, _, speedup = figures.allreduce_row(record, FAST_TCP)
+    assert work == "all-reduce on TCP at 6 Gbit/s"
+    assert speedup == "2.00x; worst size **0.50x**"
