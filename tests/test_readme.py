@@ -25,12 +25,22 @@ def test_it_is_short():
 def test_the_figures_are_those_of_the_stored_run(path):
     page = path.read_text()
     record = Record.load()
-    assert figures.with_figures(page, record) == page, "run python -m bench.headline --redraw"
+    assert figures.with_figures(path, record) == page, "run python -m bench.headline --redraw"
     assert record.origin() in page
 
 
+@pytest.mark.parametrize("lost", ["<!-- figures: overview -->", figures.END])
+def test_a_page_that_lost_a_comment_is_refused(lost, tmp_path, monkeypatch):
+    speed = pages.DOCS / "speed.md"
+    damaged = tmp_path / "speed.md"
+    damaged.write_text(speed.read_text().replace(lost, "", 1))
+    monkeypatch.setitem(figures.PAGES, damaged, figures.PAGES[speed])
+    with pytest.raises(ValueError, match="expected both comments"):
+        figures.with_figures(damaged, Record.load())
+
+
 def test_it_has_no_other_speed_ups():
-    assert not re.findall(r"\d\.\d+x", figures.REQUEST.sub("", README.read_text()))
+    assert not re.findall(r"\dx\b", figures.REQUEST.sub("", README.read_text()))
 
 
 def test_the_figures_are_of_this_version():

@@ -26,9 +26,13 @@ def main() -> None:
         if missing := measure.missing_rivals():
             parser.error(f"expected all rivals, got no {', '.join(missing)}; run make figures")
         measure.everything().save()
-    record = Record.load()
-    for path in pages.PAGES:
-        path.write_text(pages.with_figures(path.read_text(), record))
+    try:
+        record = Record.load()
+        texts = {path: pages.with_figures(path, record) for path in pages.PAGES}
+    except ValueError as error:
+        parser.error(str(error))
+    for path, text in texts.items():
+        path.write_text(text)
     picture.draw(record)
     print(pages.readme(record))
 

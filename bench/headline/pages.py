@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 
 from bench.harness.output import table_header, table_row
 from bench.harness.processes import ROOT
@@ -23,26 +24,45 @@ from bench.headline.record import (
     gbit,
 )
 
-PAGES = [ROOT / name for name in ("README.md", "docs/speed.md", "bench/results/headline.md")]
-REQUEST = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- end of figures -->)", re.DOTALL)
+PAGES = {
+    ROOT / "README.md": ["readme"],
+    ROOT / "docs/speed.md": ["overview", "break_even", "gradient_losses"],
+    ROOT / "bench/results/headline.md": ["run", "allreduce", "gradients", "deepspeed", "steps"],
+}
+"""The tables of each page, in their order."""
+
+WRAPPERS = ("DDP", "FSDP2")
+END = "<!-- end of figures -->"
+REQUEST = re.compile(rf"(<!-- figures: (\w+) -->\n)(?:(?!<!--).)*{END}", re.DOTALL)
 
 
-def with_figures(page: str, record: Record) -> str:
-    """Return the page with the tables that it asks for."""
-    return REQUEST.sub(lambda match: f"{match[1]}{TABLES[match[2]](record)}\n{match[3]}", page)
+def with_figures(path: Path, record: Record) -> str:
+    """Return a page's text with the tables of this record.
+
+    Raises: ValueError if the comments around a table are damaged.
+    """
+    page = path.read_text()
+    found = [name for _, name in REQUEST.findall(page)]
+    if found != PAGES[path]:
+        raise ValueError(f"{path}: expected both comments around {PAGES[path]}, got {found}")
+    return REQUEST.sub(lambda match: f"{match[1]}{TABLES[match[2]](record)}\n{END}", page)
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([table_header(*header), *(table_row(*row) for row in rows)])
 
 
-def times(*speedups: float) -> str:
-    """List speed-ups, with the losses in bold.
+def times(speedup: float) -> str:
+    """Describe a speed-up, in bold if it is a loss.
 
-    >>> times(1.5, 0.904)
-    '1.50x, **0.90x**'
+    >>> times(1.5), times(0.904)
+    ('1.50x', '**0.90x**')
     """
-    return ", ".join(f"{x:.2f}x" if round(x, 2) >= 1 else f"**{x:.2f}x**" for x in speedups)
+    return f"{speedup:.2f}x" if round(speedup, 2) >= 1 else f"**{speedup:.2f}x**"
+
+
+def labeled(speedups: Mapping[str, float]) -> str:
+    return ", ".join(f"{label} {times(speedup)}" for label, speedup in speedups.items())
 
 
 def mean_and_worst(curve: Curve) -> str:
@@ -51,14 +71,15 @@ def mean_and_worst(curve: Curve) -> str:
 
 
 def allreduce_row(record: Record, link: str) -> tuple[str, str, str]:
-    rival = "the fastest of three MPIs" + (", tuned" if link == NODE else "")
+    rival = f"the fastest of three {'tuned ' if link == NODE else ''}MPIs"
     work = f"all-reduce on {record.link_name(link)}"
     return work, rival, mean_and_worst(record.against_fastest(link))
 
 
 def fp8_row(record: Record, link: str) -> tuple[str, str, str]:
     speedup = record.gradients[link][BUCKET_MIB]["speedup"]["fp8"]
-    return f"fp8 gradients on {record.link_name(link)}", "the fastest MPI", times(speedup)
+    work = f"{BUCKET_MIB} MiB in fp8 on {record.link_name(link)}"
+    return work, "the fastest MPI", times(speedup)
 
 
 def deepspeed_row(record: Record) -> tuple[str, str, str]:
@@ -67,13 +88,14 @@ def deepspeed_row(record: Record) -> tuple[str, str, str]:
 
 
 def gloo_row(record: Record, model: str, name: str) -> tuple[str, str, str]:
-    speedups = [record.steps[f"{kind}, {model}"]["speedup"]["Gloo"] for kind in ("DDP", "FSDP2")]
-    return f"a step of {name} under DDP, FSDP2", "Gloo", times(*speedups)
+    speedups = {kind: record.steps[f"{kind}, {model}"]["speedup"]["Gloo"] for kind in WRAPPERS}
+    return f"PyTorch's step of {name} on one node", "Gloo", labeled(speedups)
 
 
 def own_step_row(record: Record) -> tuple[str, str, str]:
-    speedups = record.steps["own GPT-2"]["speedup"].values()
-    return "a step of GPT-2 124M in hpcai's layers", "PyTorch eager, compiled", times(*speedups)
+    eager, compiled = record.steps["own GPT-2"]["speedup"].values()
+    speedups = labeled({"eager": eager, "compiled": compiled})
+    return "`hpcai train`'s step of GPT-2 124M", "PyTorch", speedups
 
 
 def readme(record: Record) -> str:
@@ -115,6 +137,15 @@ def break_even(record: Record) -> str:
     return table((record.origin(), *rates), [("break-even per core", *map(gbit, rates.values()))])
 
 
+def gradient_losses(record: Record) -> str:
+    """Return the range of the reducer's speed on the fabric, over the sizes of gradients."""
+    rows = []
+    for name, codec in (("without compression", "none"), ("in bf16", "bf16")):
+        speedups = [result["speedup"][codec] for result in record.gradients[FABRIC].values()]
+        rows.append((f"`GradientReducer` {name}", f"{min(speedups):.2f}x to {max(speedups):.2f}x"))
+    return table((f"on {record.link_name(FABRIC)}", "against one flat `MPI_Allreduce`"), rows)
+
+
 def run(record: Record) -> str:
     return f"{record.origin()}, in {record.minutes} minutes.\n{', '.join(record.libraries)}."
 
@@ -153,7 +184,15 @@ def steps(record: Record) -> str:
     return table(("step", "hpcai's time"), rows)
 
 
-TABLES = {
-    write.__name__: write
-    for write in (readme, overview, break_even, run, allreduce, gradients, deepspeed, steps)
-}
+WRITERS = (
+    readme,
+    overview,
+    break_even,
+    gradient_losses,
+    run,
+    allreduce,
+    gradients,
+    deepspeed,
+    steps,
+)
+TABLES = {write.__name__: write for write in WRITERS}

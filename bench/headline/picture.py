@@ -12,7 +12,7 @@ from bench.headline.record import BUCKET_MIB, Record
 
 PATH = ROOT / "docs/speed.png"
 COLORS = ("#2a6fb0", "#e0902f", "gray")
-CODECS = ("fp8", "int8", "none")
+CODEC_COLORS = {"fp8": "#3b8f5a", "int8": "#8a5fb0", "none": "lightgray"}
 BAR_WIDTH = 0.29
 
 
@@ -25,20 +25,20 @@ def draw_allreduce(axes: Any, record: Record) -> None:
         )
     axes.set_xticks(axes.get_xticks()[::2])
     axes.set_ylabel("speed-up over the fastest of three MPIs")
-    axes.set_title("All-reduce")
+    axes.set_title("All-reduce; on one node the MPIs are tuned")
 
 
 def draw_gradients(axes: Any, record: Record) -> None:
     """Draw the speed-up of `GradientReducer` on each link, with and without compression."""
     positions = np.arange(len(record.gradients))
-    for series, (codec, color) in enumerate(zip(CODECS, COLORS, strict=True)):
+    for series, (codec, color) in enumerate(CODEC_COLORS.items()):
         speedups = [by_mib[BUCKET_MIB]["speedup"][codec] for by_mib in record.gradients.values()]
         shifted = positions + BAR_WIDTH * (series - 1)
         bars = axes.bar(shifted, speedups, BAR_WIDTH, color=color, label=codec)
         axes.bar_label(bars, fmt="%.1f", padding=2)
     names = [record.link_name(link).replace(" at ", "\nat ") for link in record.gradients]
     axes.set_xticks(positions, names)
-    axes.set_title(f"A compressed gradient of {BUCKET_MIB} MiB")
+    axes.set_title(f"The mean of {BUCKET_MIB} MiB of gradients, by codec")
 
 
 def draw(record: Record) -> None:

@@ -48,8 +48,11 @@ class Record:
 
     @classmethod
     def load(cls) -> Record:
-        """Read the stored record."""
-        return cls(**json.loads(PATH.read_text()))
+        """Read the stored record. Raises: ValueError if it is missing or damaged."""
+        try:
+            return cls(**json.loads(PATH.read_text()))
+        except (OSError, TypeError, ValueError) as error:
+            raise ValueError(f"{PATH}: expected a record ({error}); run make figures") from None
 
     def save(self) -> None:
         """Store the record."""
