@@ -6,6 +6,7 @@ import importlib.metadata
 import importlib.util
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -43,7 +44,7 @@ def everything() -> Record:
     allreduce = {link: against_defaults(link, libraries) for link in (NODE, FABRIC, FAST_TCP)}
     allreduce[NODE][TUNED], symmetric = against_best_settings()
     gradients = {link: gradients_on(link) for link in (SLOW_TCP, FAST_TCP, FABRIC)}
-    deepspeed = on_two_ranks("deepspeed", Path(sys.prefix), NODE)
+    deepspeed = against_deepspeed()
     steps = on_two_ranks("gloo", Path(sys.prefix), NODE)
     steps |= result_of(python_module("bench.headline.on_ranks", "pytorch"), dict(os.environ))
     libraries += [f"{name} {importlib.metadata.version(name)}" for name in PACKAGES]
@@ -84,6 +85,15 @@ def against_best_settings() -> list[Curve]:
         records = json.loads(path.read_text())["records"]
     ratios = {format_size(record["size"]): record["ratio"] for record in records}
     return [{size: ratio[kind] for size, ratio in ratios.items()} for kind in rivals.KINDS]
+
+
+def against_deepspeed() -> dict[str, Curve]:
+    """Return each call's curve, as the median of several jobs."""
+    runs = [on_two_ranks("deepspeed", Path(sys.prefix), NODE) for _ in range(RUNS)]
+    return {
+        call: {size: statistics.median(run[call][size] for run in runs) for size in curve}
+        for call, curve in runs[0].items()
+    }
 
 
 def gradients_on(link: str) -> dict[str, dict]:
