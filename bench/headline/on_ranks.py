@@ -8,7 +8,6 @@ Each part imports its own libraries, since the environments of the MPIs lack PyT
 from __future__ import annotations
 
 import copy
-import json
 import statistics
 from argparse import Namespace
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
 from bench.headline.record import BUCKET_MIB, Curve
 from hpcai.comm.communicator import Communicator
+from hpcai.core import strict_json
 
 CODECS = ["none", "bf16", "fp8", "int8", "int4", "sign"]
 GRADIENT_MIB = ("4", BUCKET_MIB)
@@ -165,7 +165,7 @@ def main() -> None:
     comm = hpcai.init()
     result = PARTS[options.part](comm)
     if comm.rank == 0:
-        options.json.write_text(json.dumps(result))
+        options.json.write_text(strict_json.dumps(result))
 
 
 if __name__ == "__main__":

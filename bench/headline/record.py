@@ -7,6 +7,7 @@ import json
 from dataclasses import dataclass
 
 from bench.harness.processes import ROOT
+from hpcai.core import strict_json
 
 PATH = ROOT / "bench/results/headline.json"
 
@@ -56,7 +57,7 @@ class Record:
 
     def save(self) -> None:
         """Store the record."""
-        PATH.write_text(json.dumps(dataclasses.asdict(self), indent=1) + "\n")
+        PATH.write_text(strict_json.dumps(dataclasses.asdict(self), indent=1) + "\n")
 
     def origin(self) -> str:
         """Name the version and the processor."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -117,7 +116,11 @@ def _parse_record(record: dict[str, Any]) -> dict[str, Any]:
 
 def _as_json(value: Any) -> Any:
     """Return a value as JSON can hold it: NaN and infinity as text."""
-    return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
+    if not isinstance(value, float) or math.isfinite(value):
+        return value
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
 class Evaluation(NamedTuple):
