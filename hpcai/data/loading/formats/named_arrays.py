@@ -426,12 +426,11 @@ class NamedArrays(FileFormat):
         parts.pop(None, None)
         with _lock:
             variable = self._variables(array.file)[array.path]
-            values = variable.read(
-                tuple(parts.get(i, slice(None)) for i in range(variable.array.ndim))
-            )
+            lengths = variable.array.shape
+            values = variable.read(tuple(parts.get(i, slice(None)) for i in range(len(lengths))))
         if isinstance(values, list):
             return values
-        shape = [length for i, length in enumerate(variable.array.shape) if i not in parts]
+        shape = [length for i, length in enumerate(lengths) if i not in parts]
         values = np.moveaxis(values, [*parts], range(len(parts))).reshape(len(rows), *shape)
         if not array.turn:
             return values
