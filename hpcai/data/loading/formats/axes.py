@@ -1,4 +1,4 @@
-"""Axes by name: finds the samples' dim, turns arrays to one layout, and joins files along time.
+"""Axes by name: turns arrays to one layout, and joins files along time.
 
 A run records the layout of its first file as the "axes" of its encoding:
 
@@ -22,14 +22,12 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, kind_of, kinds_of
+from hpcai.data.encoding.channels import kind_of
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn
+from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, doubts
 from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError
-
-SNAPSHOTS = "file"
-"""The samples' dim if each file is one sample, and states no time."""
 
 EPOCH = "seconds since 1970-01-01"
 
@@ -85,73 +83,6 @@ class NamedArray(NamedTuple):
         return tuple(self.members[dim][1][position] for dim, position in self.member.items())
 
 
-def sample_dims(
-    dims: list[str], others: Sequence[list[str]], coordinates: Coordinates, axes: Mapping[str, Any]
-) -> list[str]:
-    """Return the dims along which an array has its samples, unless an option or a checkpoint tells.
-
-    That is the first dim, unless it is a grid's; and before a time, an ensemble's members. A user's
-    own model keeps the members in each sample.
-
-    others: the dims of all arrays in use.
-    """
-    kinds = kinds_of(dims, coordinates)
-    times = _times(dims, coordinates)
-    rest = [dim for dim in dims if kinds[dim] not in ("level", *GRID_KINDS)]
-    dim = dims[0]
-    has_grid = len(dims) - len(rest) > 1 or {*times} & {*dims}
-    is_labeled = [dim] in others and kinds[dim] != "map"
-    if dims[1:] and ((has_grid and dim not in rest and not is_labeled) or (axes["lead"] and times)):
-        dim = [*times, *rest, SNAPSHOTS][0]
-    if axes.get("own_model"):
-        return [dim]
-    shared = [other for other in dims if all(other in own or own == [dim] for own in others)]
-    if re.match("mem|num|ens|rea", dim) and times and all(times[0] in own for own in others):
-        dim = times[0]
-    return [*(other for other in shared if kinds[other] == "member" and dim in times), dim]
-
-
-def stored_sample_dims(dims: list[str], known: list[str], coordinates: Coordinates) -> list[str]:
-    """Return the dims that a sample of the run does not have, with the time last."""
-    rest = [dim for dim in dims if dim not in known]
-    times = [dim for dim in _times(rest, coordinates) if dim not in known]
-    is_snapshot = all(kind_of(dim, coordinates) == "member" for dim in rest)
-    if times and (times[0] in rest or is_snapshot):
-        return [*(dim for dim in rest if dim != times[0]), times[0]]
-    return rest or [SNAPSHOTS]
-
-
-def _times(dims: list[str], coordinates: Coordinates) -> list[str]:
-    """Return the dims and then the file's coordinates that count time."""
-    names = *dims, *sorted(coordinates, key=lambda name: name != "valid_time")
-    return [dim for dim in names if kind_of(dim, coordinates) == "time"]
-
-
-def _doubts(array: NamedArray, is_chosen: bool) -> dict[str, str]:
-    """Return a warning for a dim of a sample that may rather hold samples.
-
-    is_chosen: whether the user named the samples' dims.
-    """
-    along = ",".join([*array.members, array.sample_dim])
-    kinds = kinds_of(array.dims, array.coordinates)
-    for position, (dim, kind) in enumerate(kinds.items()):
-        is_first = not position and bool(array.axis or array.sample_dim == SNAPSHOTS)
-        if is_first and not is_chosen and kind in ("space", "level"):
-            instead = dim
-        elif kind == "member" or (is_first and not kind and 0 < (array.axis or 0) < len(kinds)):
-            instead = f"{dim},{along}"
-        elif kind == "time" and not is_chosen:
-            instead = f"{along},{dim}"
-        else:
-            continue
-        if array.column.shape[position] > 1:
-            return {
-                "samples": f"{array.file.path}: took the samples of {array.path} along {along}; if "
-                f"{dim} counts samples, give --sample-dim {instead}"
-            }
-    return {}
-
-
 def by_member(arrays: Sequence[NamedArray]) -> list[NamedArray]:
     """Return an array for each member of each file, those of one member together."""
     groups: dict[tuple[Any, ...], list[NamedArray]] = {}
@@ -165,15 +96,6 @@ def by_member(arrays: Sequence[NamedArray]) -> list[NamedArray]:
             one = array._replace(member=dict(zip(array.members, positions, strict=True)))
             groups.setdefault(one.labels, []).append(one)
     return [array for group in groups.values() for array in group]
-
-
-def map_axis(name: str, dims: list[str]) -> int | None:
-    """Return the axis along which a curvilinear grid's latitude or longitude tells a flip."""
-    kind = re.search("lat|lon", name.lower())
-    if not kind or {*kinds_of(dims, {}).values()} - {*GRID_KINDS}:
-        return None
-    northward = bool(NORTHWARD.match(dims[1].lower()))
-    return int(northward == (kind[0] == "lat"))
 
 
 def since_epoch(times: Array, attributes: dict[str, str]) -> Array:
@@ -209,7 +131,7 @@ def turned(
     """
     where = f"{array.file.path}: {array.path}"
     if array.column.name not in axes["variables"] and not axes.get("predicts"):
-        warnings.update(_doubts(array, is_chosen=bool(axes["sample_dim"])) | warnings)
+        warnings.update(doubts(array, is_chosen=bool(axes["sample_dim"])) | warnings)
     known = axes["variables"].setdefault(
         array.column.name, {"dims": array.dims, "attributes": array.attributes}
     )

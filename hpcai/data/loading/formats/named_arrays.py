@@ -1,20 +1,15 @@
 """HDF5, NetCDF and Zarr: each array is a column, with the samples along its first axis.
 
 Training and predictions go by the names of the axes instead, if files have any (axes.py).
-h5py reads HDF5 and NetCDF-4, netCDF4 reads NetCDF-3, and zarr reads Zarr.
 """
 
 from __future__ import annotations
 
-import base64
 import collections
 import contextlib
-import importlib
-import io
 import itertools
 import math
 import re
-import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -22,130 +17,23 @@ import numpy as np
 
 from hpcai.core.text import name_list
 from hpcai.data.encoding.spec import NEXT
-from hpcai.data.loading.columns import FileColumn, MissingValues, common_column
+from hpcai.data.loading.columns import FileColumn, common_column
 from hpcai.data.loading.formats import axes as named
+from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, opened
 from hpcai.data.loading.formats.axes import NamedArray
+from hpcai.data.loading.formats.coordinates import coordinate_paths, read_coordinates
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, even_blocks
+from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, sample_dims
 from hpcai.data.loading.order import run_bounds
 from hpcai.data.loading.partitions import folder_values
 from hpcai.data.loading.splits import NAMED, SPLITS
 from hpcai.data.loading.storage import ZARR, DataFile
-from hpcai.data.loading.xarray_storage import XarrayStorage
 from hpcai.errors import DataError, UsageError
 
 _SPLIT_MARK = re.compile(r"^(train|test|val|validation)[/_]|_(train|test|val|validation)$")
 
-_NETCDF_FILLS = {
-    "i1": -127,
-    "u1": 255,
-    "i2": -32767,
-    "u2": 65535,
-    "i4": -2147483647,
-    "u4": 4294967295,
-    "i8": -9223372036854775806,
-    "u8": 18446744073709551614,
-    "f4": np.float32(9.969209968386869e36),
-    "f8": 9.969209968386869e36,
-}
-"""NetCDF's default fill values. Most integers have one, so it does not make them floats."""
-
-_LACKS_FILTER = "\0filter"
-
 MAX_REREADS = 4
 """Chunks that make an epoch unpack a file more often get a warning."""
-
-_lock = threading.Lock()
-"""Guards `_latest` and all calls of the libraries, since netCDF4 is not thread-safe."""
-
-_latest: dict[Any, dict[str, FileVariable]] = {}
-"""The arrays of the one file that stays open, since opening costs as much as reading a block."""
-
-_closing = contextlib.ExitStack()
-"""Closes that file."""
-
-
-class FileVariable(NamedTuple):
-    """An array of an open file.
-
-    Attributes:
-        array: the library's object, whose slices have the stored values.
-        dimensions: the names of its axes, if the file has any.
-        fill: the value of cells that were never written.
-    """
-
-    array: Any
-    attributes: Any
-    dimensions: Sequence[Any] | None
-    fill: Any
-    chunks: Sequence[int] | None = None
-
-    def is_along(self, other: FileVariable) -> bool:
-        """Return whether both have a first axis of one length and, if both name it, one name."""
-        names = {item.dimensions[0] for item in (self, other) if item.dimensions} - {None}
-        return len(names) < 2 and self.array.shape[0] == other.array.shape[0]
-
-    def column(self, name: str, axes: Collection[int | None]) -> FileColumn:
-        """Return the column of its decoded values, with the samples along these axes."""
-        shape = [length for i, length in enumerate(self.array.shape) if i not in axes]
-        if self.array.dtype.kind not in "buifc":
-            return FileColumn(name, "text")
-        return FileColumn(
-            name, "numbers", self.read((slice(0),) * self.array.ndim).dtype, tuple(shape)
-        )
-
-    @property
-    def dims(self) -> list[str]:
-        """The names of its axes, such as dim_1 for one that has none."""
-        return [
-            dim or f"dim_{i}" for i, dim in enumerate(self.dimensions or [""] * self.array.ndim)
-        ]
-
-    @property
-    def description(self) -> dict[str, str]:
-        """The attributes that predictions keep."""
-        keys = "units", "calendar", "long_name", "standard_name"
-        return {key: _text(self.attributes[key]) for key in keys if key in self.attributes}
-
-    def read(self, where: Any) -> Any:
-        """Return a part, decoded by the CF conventions. Raises: MissingValues."""
-        stored = np.atleast_1d(self.array[where])
-        if stored.dtype.kind not in "buifc":
-            return [cell.decode() if isinstance(cell, bytes) else cell for cell in stored.tolist()]
-        attributes = self.attributes
-        code = stored.dtype.str[1:]
-        unsigned = code.replace("i", "u")
-        values = stored.astype(code, copy=False)  # in the machine's byte order
-        if attributes.get("_Unsigned") in ("true", b"true"):
-            values = values.view(unsigned)
-
-        fills = [attributes[key] for key in ("_FillValue", "missing_value") if key in attributes]
-        packing = [attributes[key] for key in ("scale_factor", "add_offset") if key in attributes]
-        has_names = any(self.dimensions or ())  # then, as in xarray, attributes say what is missing
-        if self.fill != _NETCDF_FILLS.get(code):
-            fills += [self.fill] if self.fill and not has_names else []
-        elif self.fill and stored.itemsize > 1:  # as in NetCDF's tools, bytes have no default
-            if stored.dtype.kind == "f" or ((fills or packing) and not has_names):
-                fills.append(self.fill)
-            elif not (fills or packing) and self.fill in stored:
-                raise MissingValues(
-                    f"expected integers in {self.array.name}, got NetCDF's fill value {self.fill}; "
-                    "state it as the attribute missing_value"
-                )
-        if fills or packing:
-            values = values.astype(
-                np.result_type(values, "f4", *map(np.ravel, packing)), copy=False
-            )
-        for fill in fills:
-            for number in np.ravel(fill):
-                if isinstance(number, np.number) and number == number:  # not a text, or NaN
-                    # Integers are cast only between signed and unsigned: 1e20 marks no short.
-                    is_cast = stored.dtype.kind == "f" or number.dtype.str[1:] in (code, unsigned)
-                    values[stored == (number.astype(code) if is_cast else number)] = np.nan
-        if packing:
-            values *= attributes.get("scale_factor", 1)
-            values += attributes.get("add_offset", 0)
-        return values
-
 
 Pieces = list[tuple[NamedArray, range]]
 
@@ -175,36 +63,13 @@ class NamedArrays(FileFormat):
     streams_blocks = True
     uses_arrow = False
 
-    def _variables(self, file: DataFile) -> dict[str, FileVariable]:
-        """Return a file's arrays by name. The caller holds `_lock`. Raises: UsageError."""
-        key = (self.storage, file.path)
-        if key not in _latest:
-            _latest.clear()
-            _closing.close()  # first, or HDF5 would reuse what it knows of a rewritten file
-            if isinstance(self.storage, XarrayStorage):
-                variables = _open_hdf5(io.BytesIO(self.storage.content))
-            elif file.is_remote:
-                raise UsageError(f"{file.path}: expected a local file, got a URL; download it")
-            elif file.path.endswith(ZARR):
-                variables = _open_zarr(file)
-            elif self.storage.read(file, 0, 3) == b"CDF":
-                variables = _open_netcdf3(file)
-            else:
-                variables = _open_hdf5(file.path)
-            try:
-                _latest[key] = dict(sorted(variables))
-            except ImportError as error:
-                raise UsageError(
-                    f"{file.path} needs the package {error.name}: pip install {error.name}"
-                ) from None
-        return _latest[key]
-
     def with_inner_splits(self, files: list[DataFile]) -> list[DataFile]:
         """Return each file once for each split that the names of its arrays mark."""
         found = {}
         for file in files:
-            with _lock, contextlib.suppress(Exception):  # the scan reports it
-                found[file] = _by_split(self._variables(file)).keys()
+            # The scan reports a failure.
+            with contextlib.suppress(Exception), opened(self.storage, file) as variables:
+                found[file] = _by_split(variables).keys()
         of_any_file = set[str]().union(*found.values())
         marked = []
         for file in files:
@@ -217,11 +82,10 @@ class NamedArrays(FileFormat):
         """See FileFormat."""
         (file,) = shard.files
         wants = self.options.wants
-        with _lock:
-            variables = self._variables(file)
+        with opened(self.storage, file) as variables:
             splits = _by_split(variables)
             paths = splits.pop(file.split, None) or splits.pop("")
-            coordinates = _coordinates(variables).difference(self.options.columns or ())
+            coordinates = coordinate_paths(variables).difference(self.options.columns or ())
             if self.options.axes:  # not every file links its bounds
                 coordinates |= {path for path in variables if path.endswith(("_bnds", "_bounds"))}
             candidates = {
@@ -256,7 +120,7 @@ class NamedArrays(FileFormat):
         file: DataFile,
         paths: dict[str, str],
         variables: dict[str, FileVariable],
-        coordinate_paths: set[str],
+        declared: set[str],
         used: dict[str, FileVariable],
     ) -> dict[str, NamedArray]:
         """Return by column the arrays that have the main array's samples. Raises: UsageError."""
@@ -267,11 +131,11 @@ class NamedArrays(FileFormat):
         times: Any = range(main.array.shape[0])
         coordinates = {}
         if axes and (axes["lead"] or axes["sample_dim"] or any((main.dimensions or [])[1:])):
-            coordinates = _read_coordinates(variables, coordinate_paths)
-            *further, dim = _sample_dims(main, used, coordinates, axes)
-            if dim not in (*main.dims, *variables, named.SNAPSHOTS) or {*further} - {*main.dims}:
+            coordinates = read_coordinates(variables, declared)
+            *further, dim = sample_dims(main, used, coordinates, axes)
+            if dim not in (*main.dims, *variables, SNAPSHOTS) or {*further} - {*main.dims}:
                 raise UsageError(
-                    f"{file.path}: expected one of {name_list([*main.dims, named.SNAPSHOTS])} as "
+                    f"{file.path}: expected one of {name_list([*main.dims, SNAPSHOTS])} as "
                     f"--sample-dim, got {axes['sample_dim']}"
                 )
             for member in further:
@@ -296,11 +160,11 @@ class NamedArrays(FileFormat):
                 belongs &= dim in ("", main.dims[0])
             else:
                 belongs = _has_rows(variable.array) and variable.array.shape[axis] == len(times)
-            if not belongs or path in coordinate_paths:
+            if not belongs or path in declared:
                 continue
-            if _LACKS_FILTER in variable.attributes and self.options.wants(name):
+            if LACKS_FILTER in variable.attributes and self.options.wants(name):
                 raise UsageError(
-                    f"{file.path}: {path} needs HDF5's filter {variable.attributes[_LACKS_FILTER]}"
+                    f"{file.path}: {path} needs HDF5's filter {variable.attributes[LACKS_FILTER]}"
                     ": pip install hdf5plugin, or set HDF5_PLUGIN_PATH"
                 )
             chunk = variable.chunks[axis] if variable.chunks and axis is not None else 1
@@ -331,7 +195,7 @@ class NamedArrays(FileFormat):
         in_time = [
             shard
             for shard in shards
-            if any(array.sample_dim != named.SNAPSHOTS for array in shard.layout.values())
+            if any(array.sample_dim != SNAPSHOTS for array in shard.layout.values())
         ]
         static = _names(shards) - _names(in_time or shards)  # as in CMIP's file of orography
         shards = [shard for shard in shards if shard.layout.keys() - static]
@@ -424,8 +288,8 @@ class NamedArrays(FileFormat):
         for dim, position in array.member.items():
             parts[array.members[dim][0]] = slice(position, position + 1)
         parts.pop(None, None)
-        with _lock:
-            variable = self._variables(array.file)[array.path]
+        with opened(self.storage, array.file) as variables:
+            variable = variables[array.path]
             lengths = variable.array.shape
             values = variable.read(tuple(parts.get(i, slice(None)) for i in range(len(lengths))))
         if isinstance(values, list):
@@ -437,20 +301,6 @@ class NamedArrays(FileFormat):
         for axis, cells in array.turn:
             values = values[:, *[slice(None)] * axis, cells]
         return np.ascontiguousarray(values.transpose(0, *(1 + axis for axis, _ in array.turn)))
-
-
-def _sample_dims(
-    main: FileVariable, used: dict[str, FileVariable], coordinates: Any, axes: dict[str, Any]
-) -> list[str]:
-    """Return the samples' dims: by the option, else as the run has them, else by their names."""
-    name = next(name for name, variable in used.items() if variable is main)
-    known = axes["variables"].get(name, {}).get("dims")
-    has_known_dims = bool(known) and {*known} <= {*main.dims} and "dim_" not in "".join(known)
-    if axes["sample_dim"] and not (has_known_dims and axes.get("predicts")):
-        return [*axes["sample_dim"].split(",")]
-    if has_known_dims:
-        return named.stored_sample_dims(main.dims, known, coordinates)
-    return named.sample_dims(main.dims, [each.dims for each in used.values()], coordinates, axes)
 
 
 def _names(shards: list[FileShard]) -> set[str]:
@@ -513,34 +363,6 @@ def _slice_of(pieces: Pieces, start: int, stop: int) -> Pieces:
     return chosen
 
 
-def _read_coordinates(variables: dict[str, FileVariable], paths: set[str]) -> dict[str, Any]:
-    """Return the coordinates of dims, and the scalar ones, as the run's "axes" have them."""
-    coordinates = {}
-    for path in sorted(paths, key=lambda path: (len(path), path)):  # time before reference_time
-        variable = variables[path]
-        name = path.rpartition("/")[2]
-        with contextlib.suppress(MissingValues):
-            is_clock = variable.array.ndim == 1 and " since " in str(variable.description)
-            if is_clock and variable.dims[0] not in variables:  # as WRF's XTIME is for Time
-                (name,) = variable.dims
-            if variable.dims in ([], [name]):
-                values = np.array(variable.read(...))
-                if values.size and values.dtype.kind in "iufU" and (values == values).all():
-                    coordinates[name] = {
-                        "values": values.tolist(),
-                        "attributes": variable.description,
-                    }
-            elif (
-                variable.array.ndim == 2
-                and (axis := named.map_axis(name, variable.dims)) is not None
-            ):
-                means = variable.read(...).mean(1 - axis, float)
-                if len(np.unique(means[np.isfinite(means)])) == len(means):
-                    derived = {"values": means.tolist(), "attributes": {}, "is_derived": True}
-                    coordinates.setdefault(variable.dims[axis], derived)
-    return coordinates
-
-
 def _by_split(paths: Iterable[str]) -> dict[str, dict[str, str]]:
     """Return the arrays' names by split and column; those of no split are under "".
 
@@ -561,23 +383,6 @@ def _by_split(paths: Iterable[str]) -> dict[str, dict[str, str]]:
     return splits
 
 
-def _coordinates(variables: dict[str, FileVariable]) -> set[str]:
-    """Return the arrays that the file declares as coordinates, or as their bounds."""
-    names: set[str] = set()
-    for variable in variables.values():
-        names.update(variable.dimensions or ())
-        for key in ("coordinates", "bounds", "climatology", "grid_mapping"):
-            names.update(_text(variable.attributes.get(key, "")).split())
-    return {path for path in variables if path.rpartition("/")[2] in names}
-
-
-def _text(attribute: Any) -> str:
-    texts = (text for text in np.ravel(attribute).tolist() if isinstance(text, str | bytes))
-    return " ".join(
-        text if isinstance(text, str) else text.decode(errors="replace") for text in texts
-    )
-
-
 def _has_rows(array: Any) -> bool:
     """Return whether an array has rows of numbers, or one text in each row."""
     return bool(array.shape) and array.dtype.kind in ("buifc" if array.ndim > 1 else "buifcOSTU")
@@ -589,87 +394,3 @@ def _main_variable(variables: dict[str, FileVariable]) -> FileVariable:
     x = variables.get("x", largest)
     is_grid = {*x.array.shape} <= {*largest.array.shape[1:]}
     return largest if is_grid else x
-
-
-def _open_hdf5(file: str | io.BytesIO) -> Iterator[tuple[str, FileVariable]]:
-    import h5py
-
-    # Many shared file systems have no locks. With the default driver, HDF5 would refuse to open
-    # a file both with and without locks, so the user's program could not open it too.
-    driver = "stdio" if isinstance(file, str) else "fileobj"
-    root = _closing.enter_context(
-        h5py.File(file, driver=driver, locking=False, rdcc_nbytes=1 << 20)
-    )
-    paths: list[str] = []
-    root.visit_links(paths.append)
-    for path in paths:
-        array = root.get(path)
-        if array is None:  # a link whose target is absent; as a scalar it is named and left out
-            yield path, FileVariable(np.empty((), object), {}, None, None)
-        if isinstance(array, h5py.Dataset):
-            attributes = dict(array.attrs)
-            if "not a netCDF variable" in str(attributes.get("NAME")):
-                continue  # a dimension without values
-            filters = array.id.get_create_plist()
-            for number in (filters.get_filter(i)[0] for i in range(filters.get_nfilters())):
-                if not h5py.h5z.filter_avail(number):
-                    with contextlib.suppress(ImportError):  # only reading this array needs it
-                        importlib.import_module("hdf5plugin")
-                    if not h5py.h5z.filter_avail(number):
-                        attributes[_LACKS_FILTER] = number
-            scales = [[array]] if array.is_scale else array.dims
-            try:
-                dimensions = [axis[0].name.rpartition("/")[2] if axis else None for axis in scales]
-            except (RuntimeError, KeyError, ValueError, AttributeError):
-                dimensions = None  # the array was copied without the dims that it links to
-            yield path, FileVariable(array, attributes, dimensions, array.fillvalue, array.chunks)
-
-
-def _open_netcdf3(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
-    import netCDF4
-
-    try:
-        root = _closing.enter_context(netCDF4.Dataset(file.path))
-    except OSError as error:  # its errno would pass for a failure of storage
-        raise ValueError(error.strerror) from None
-    root.set_auto_maskandscale(False)
-    size = 0
-    for name, array in root.variables.items():
-        size += array.size * array.dtype.itemsize
-        yield name, FileVariable(array, vars(array), array.dimensions, array.get_fill_value())
-    if file.size < size:  # the library would read zeros
-        raise ValueError(f"expected more than {size:,} bytes, got {file.size:,}")
-
-
-def _open_zarr(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
-    import zarr
-
-    class BloscStore(zarr.storage.LocalStore):
-        """Checks the length that a chunk states, since Blosc would read beyond a cut one."""
-
-        async def get(self, key: str, *arguments: Any, **options: Any) -> Any:
-            chunk = await super().get(key, *arguments, **options)
-            if chunk and key[-1].isdigit():
-                size = max(16, int.from_bytes(chunk[12:16].to_bytes(), "little"))
-                if len(chunk) < size:
-                    raise ValueError(f"expected {size:,} bytes in {key}, got {len(chunk):,}")
-            return chunk
-
-    root = zarr.open(file.path, mode="r")
-    members = root.members(max_depth=None) if isinstance(root, zarr.Group) else [("x", root)]
-    for path, array in members:
-        if isinstance(array, zarr.Array):
-            if "Blosc" in str(array.compressors[-1:]) and not array.shards:
-                array = zarr.open_array(
-                    BloscStore(file.path, read_only=True), path=array.path, mode="r"
-                )
-            attributes = dict(array.attrs)
-            fill = attributes.get("_FillValue")
-            if isinstance(fill, str) and array.dtype.kind == "f":  # as xarray writes it
-                attributes["_FillValue"] = np.frombuffer(base64.b64decode(fill), "<f8")
-            if (
-                "_ARRAY_DIMENSIONS" in attributes and array.fill_value is not None
-            ):  # xarray's, in Zarr 2
-                attributes["_FillValue"] = array.fill_value
-            names = getattr(array.metadata, "dimension_names", attributes.get("_ARRAY_DIMENSIONS"))
-            yield path, FileVariable(array, attributes, names, array.fill_value, array.chunks)
