@@ -21,7 +21,7 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
 
-FORMAT = 8
+FORMAT = 9
 """The format that this version writes."""
 
 OLDEST_FORMAT = 2
@@ -81,9 +81,20 @@ def decode(raw: bytes, name: str) -> Manifest:
         rank_shards.check(fields)
         kind = rank_shards.kind_of(fields)
         shards = [rank_shards.shard_of(entry) for entry in fields["shards"]]
+    if fields["format"] < 9:
+        _add_fill_rule(fields["meta"], "0.5" if fields["format"] == 8 else "0.4")
     manifest = Manifest(kind, fields["step"], fields["meta"], layouts, shards)
     consistency.check_shards(manifest)
     return manifest
+
+
+def _add_fill_rule(meta: dict[str, Any], release: str) -> None:
+    """Add to an older checkpoint the release whose rule finds the missing values of arrays."""
+    files = (meta.get("encoding") or {}).get("files", {})
+    if files.get("sorted"):  # only HDF5, NetCDF and Zarr have this entry
+        files.setdefault("fills", release)
+    if "state" in meta:
+        meta["state"].setdefault("fills", release)
 
 
 def _encode_shard(shard: Shard) -> dict[str, Any]:

@@ -74,6 +74,7 @@ def find_rows(
     options = ReadOptions(
         memory // 2, as_table=True, listing=rule, is_ordered=True, unread_npy=unread
     )
+    options = options._replace(fills=record.get("fills", options.fills))
     if "axes" in encoding:
         axes = (
             axes_to_predict(encoding, labeled)

@@ -38,9 +38,9 @@ def of_nodes(tmp_path_factory):
     return mutations.good(tmp_path_factory.mktemp("good"))
 
 
-@pytest.fixture(params=["format 8", "format 2"])
+@pytest.fixture(params=["format 9", "format 2"])
 def good(request, of_nodes):
-    return of_nodes if request.param == "format 8" else OF_RANKS
+    return of_nodes if request.param == "format 9" else OF_RANKS
 
 
 @pytest.fixture
@@ -167,7 +167,7 @@ def kinds_of_fields(fields):
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("format 8-missing", "format 8-null", "format 8--1", "format 2-1.5")
+@pytest.mark.long_except("format 9-missing", "format 9-null", "format 9--1", "format 2-1.5")
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: value[:8])
 def test_every_field_with_an_invalid_value_is_refused_by_name(any_text, value):
     text = any_text
@@ -548,7 +548,7 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         raw[:-1]: "does not end with a checksum",
         raw + b"\n": "does not end with a checksum",
         raw.replace(b'"step": 2', b'"step": 3'): "differs from its checksum",
-        raw.replace(b'"format": 2', b'"format": 9'): "differs from its checksum",
+        raw.replace(b'"format": 2', b'"format": 10'): "differs from its checksum",
         sealed("[1"): "is not JSON",
         sealed('{"format": 2' + "," * 10): "is not JSON",
         sealed(text + ', "more": ' + "9" * 5000): "has a number of thousands of digits",
@@ -557,16 +557,16 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         ): "meta.progress.loss_sum is inf; expected number",
         sealed(text + ', "step": 2'): "has the field 'step' twice",
         sealed(text + ', "more": 2'): "has the unknown field 'more'",
-        sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 to 8 but 1",
+        sealed(text.replace('"format": 2', '"format": 1')): "does not say format 2 to 9 but 1",
         sealed(
-            text.replace('"format": 2', '"format": 9')
-        ): "has format 9; this version reads formats up to 8",
+            text.replace('"format": 2', '"format": 10')
+        ): "has format 10; this version reads formats up to 9",
         text.replace(
-            '"format": 2', '"format": 9'
-        ).encode(): "has format 9; this version reads formats up to 8",
+            '"format": 2', '"format": 10'
+        ).encode(): "has format 10; this version reads formats up to 9",
         sealed(
             text.replace('"format": 2', '"format": true')
-        ): "does not say format 2 to 8 but true",
+        ): "does not say format 2 to 9 but true",
         sealed(text.replace('"format": 2', '"format": 2.0')): "format is 2.0; expected 2",
         sealed(
             text.replace('"compress"', '"deep": ' + "[" * 40 + "]" * 40 + ', "compress"')
@@ -676,7 +676,7 @@ def test_a_shard_whose_header_says_something_else_is_refused(good, tmp_path):
             pytest.fail(how)
 
 
-@pytest.mark.long_except("format 8")
+@pytest.mark.long_except("format 9")
 @pytest.mark.slow
 @pytest.mark.skipif(
     not Path("/proc/self/statm").exists(), reason="knows by /proc how much memory a process has"

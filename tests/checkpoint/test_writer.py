@@ -364,7 +364,7 @@ def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_anoth
     for kind in ("training", *fields):
         folder = tmp_path / kind
         stored = json.loads(next(folder.rglob("manifest.json")).read_text())
-        assert (stored["format"], stored["kind"]) == (8, kind)
+        assert (stored["format"], stored["kind"]) == (9, kind)
         assert kind == "training" or stored["meta"].keys() - {"encoding"} == fields[kind]
         assert ("hidden" in stored["meta"]["identity"]) == (kind in ("training", "model"))
         assert hpcai.load(folder).parameters

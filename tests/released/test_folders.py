@@ -49,7 +49,7 @@ def test_a_state_keeps_its_files(tmp_path, rule, kind, files, fingerprint):
         loader, tracked = (hpcai.data.loader(source, 4, comm) for _ in range(2))
         state = {"format": 1, "seed": 0, "epoch": 0, "position": 0, "window": 0}
         state["samples"] = 4 * len(files)
-        state["files"] = fingerprint or loader.listed(rule, WorkGroup()).fingerprint
+        state["files"] = fingerprint or loader.index_by(WorkGroup(), listing=rule).fingerprint
         tracked.go_to(loader_position(tracked, loader.from_state(state).state()))
         assert order(loader) == order(tracked) == files
 

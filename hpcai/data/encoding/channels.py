@@ -12,40 +12,98 @@ import numpy as np
 from hpcai.core.xp import Array
 from hpcai.errors import DataError, UsageError
 
-DIM_KINDS = {
-    "time": r"(t|(\w+_)?time\w*) .*|.* since .*",
-    "member": r"(members?|number|ens\w*|reali[sz]ation|runs?|cases?|traj\w*|sim\w*)(_id)? .*",
-    "level": r"(\w*lev(els?)?|\w*(depth|height)\w*|isobaric\w*|bottom_\w+|s_rho|layers?) .*"
-    r"|.* (h?Pa|m(illi)?bars?)",
-    "channel": r"(channels?|bands?|comp\w*|var\w*|fields?|features?) .*",
-    "map": r"[nr]?(lat(itude)?|lon(gitude)?) .*|(eta|xi|south|west)_.*"
-    r"|.* degrees?_?(n|north|e|east)",
-    "space": r"[nrp]?[xyzj] .*",
+_LATITUDE = r"[nr]?lat(itude)?s?|south_north(_stag)?|eta_(rho|psi|u|v)"
+_LONGITUDE = r"[nr]?lon(gitude)?s?"
+
+DIM_NAMES = {
+    "time": r"t|times?|time\d+|time_?(steps?|stamps?|index|counter|centered|instant)"
+    r"|(valid|ocean|init|initial|start|reference|forecast_reference|forecast|lead|date)_time",
+    "member": r"members?|mem|number|ens|ensembles?|reali[sz]ations?|(ens|ensemble)_?members?"
+    r"|(member|ens|ensemble|reali[sz]ation)_id",
+    "run": r"(runs?|cases?|traj|trajector(y|ies)|sims?|simulations?)(_id)?",
+    "level": r"[a-z]?lev(els?)?|(pressure|model|sigma|hybrid)_?lev(els?)?|plev\d+|layers?"
+    r"|depth[tuvw]?|height|isobaric(\d*|inhpa)|bottom_top(_stag)?|s_rho",
+    "channel": r"channels?|bands?|comp|components?|vars?|variables?|fields?|features?",
+    "map": rf"{_LATITUDE}|{_LONGITUDE}|west_east(_stag)?|xi_(rho|psi|u|v)",
+    "space": r"[nrp]?[xyzj]",
 }
-"""The first pattern that matches a dim's name, a space and its units gives the dim's kind."""
+"""The well-known names of each kind of dim. A name must match as a whole, in any case."""
+
+CF_ATTRIBUTES = (
+    ("time", "units", r".* since .*"),
+    ("time", "axis", "T"),
+    ("time", "standard_name", "time"),
+    ("member", "standard_name", "realization"),
+    ("level", "units", r"h?Pa|m(illi)?bars?"),
+    ("level", "positive", "up|down"),
+    ("map", "units", r"degrees?_?(n|north|e|east)"),
+    ("map", "standard_name", r"(grid_)?(latitude|longitude)"),
+    ("space", "axis", "[XYZ]"),
+)
+"""(kind, attribute, its values): what a coordinate states by the CF conventions."""
 
 GRID_KINDS = ("map", "space")
+
+_PARTNERS = {"i": "j", "height": "width", "width": "height"}
+"""These dims are space beside their partner."""
 
 NORTHWARD = re.compile("n?[yj]|eta|south|[rn]?lat")
 """Matches the beginning of a dim's name in lower case."""
 
 
-def kind_of(dim: str, coordinates: Mapping[str, Any]) -> str:
-    """Return one of DIM_KINDS; "" if neither the name nor the units say anything.
+def _states(dim: str, coordinates: Mapping[str, Any], attribute: str, values: str) -> bool:
+    text = coordinates.get(dim, {}).get("attributes", {}).get(attribute, "")
+    return bool(re.fullmatch(values, text, re.IGNORECASE))
 
-    >>> kind_of("plev", {}), kind_of("south_north", {}), kind_of("dim_1", {})
+
+def kind_of(dim: str, coordinates: Mapping[str, Any]) -> str:
+    """Return a key of DIM_NAMES; "" if neither the dim's name nor its coordinate says anything.
+
+    >>> kind_of("plev", {}), kind_of("south_north", {}), kind_of("num_samples", {})
     ('level', 'map', '')
     """
-    text = f"{dim} {coordinates.get(dim, {}).get('attributes', {}).get('units')}"
-    return next((kind for kind, words in DIM_KINDS.items() if re.fullmatch(words, text, re.I)), "")
+    stated = {kind for kind, *statement in CF_ATTRIBUTES if _states(dim, coordinates, *statement)}
+    for kind, names in DIM_NAMES.items():
+        if kind in stated or re.fullmatch(names, dim, re.IGNORECASE):
+            return kind
+    return ""
 
 
 def kinds_of(dims: Sequence[str], coordinates: Mapping[str, Any]) -> dict[str, str]:
-    """Return the kind of each of an array's dims. With j, i is space; with x and y, z a level."""
-    kinds = {dim: kind_of("j" if dim == "i" and "j" in dims else dim, coordinates) for dim in dims}
+    """Return the kind of each of an array's dims. Beside two dims of a grid, z is a level."""
+    kinds = {dim: kind_of(dim, coordinates) for dim in dims}
+    kinds |= {dim: "space" for dim in dims if _PARTNERS.get(dim) in dims}
+    angles = [
+        dim for dim in dims if not kinds[dim] and _states(dim, coordinates, "units", "degrees?")
+    ]
+    if len(angles) > 1:
+        kinds |= dict.fromkeys(angles, "space")
     if sum(kind in GRID_KINDS for kind in kinds.values()) > 2:
-        kinds |= {dim: "level" for dim in dims if dim[-1] in "zZ"}
+        kinds |= {dim: "level" for dim in dims if _is_vertical(dim, coordinates)}
     return kinds
+
+
+def _is_vertical(dim: str, coordinates: Mapping[str, Any]) -> bool:
+    return dim.lower() in ("z", "nz", "rz", "pz") or _states(dim, coordinates, "axis", "Z")
+
+
+def is_northward(dim: str, coordinates: Mapping[str, Any]) -> bool:
+    """Return whether a dim is a latitude, or the y of a grid."""
+    return (
+        bool(re.fullmatch(rf"{_LATITUDE}|n?[yj]", dim, re.IGNORECASE))
+        or _states(dim, coordinates, "units", r"degrees?_?(n|north)")
+        or _states(dim, coordinates, "standard_name", r"(grid_)?latitude")
+        or _states(dim, coordinates, "axis", "Y")
+    )
+
+
+def is_longitude(dim: str, coordinates: Mapping[str, Any]) -> bool:
+    """Return whether a coordinate's values repeat after 360 degrees."""
+    return (
+        bool(re.fullmatch(_LONGITUDE, dim, re.IGNORECASE))
+        or _states(dim, coordinates, "units", r"degrees?_?(e|east)")
+        or _states(dim, coordinates, "standard_name", r"(grid_)?longitude")
+    )
 
 
 class Channels(NamedTuple):
@@ -94,6 +152,11 @@ class Channels(NamedTuple):
                         f"{length}, which others lack; choose some with --input-columns"
                     )
         return cls(shared, [lengths[dim] for dim in shared], variables)
+
+    def has(self, variables: list[list[Any]]) -> bool:
+        """Return whether it consists of variables with these names and shapes, in this order."""
+        own, other = ([(name, shape) for name, _, shape in v] for v in (self.variables, variables))
+        return own == other
 
     @property
     def names(self) -> list[str]:

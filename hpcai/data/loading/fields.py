@@ -9,7 +9,7 @@ from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.cell_sums import CellSums
-from hpcai.data.encoding.channels import GRID_KINDS, Channels, kinds_of
+from hpcai.data.encoding.channels import Channels, kinds_of
 from hpcai.data.encoding.preprocessing import array_scale, require_finite
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import Rows
@@ -19,11 +19,17 @@ from hpcai.data.loading.survey import survey
 
 
 def channels_of(
-    batch: Columns, names: Sequence[str], axes: Mapping[str, Any], like: str = ""
+    batch: Columns,
+    names: Sequence[str],
+    axes: Mapping[str, Any],
+    like: str = "",
+    earlier: Channels | None = None,
 ) -> Channels | None:
     """Return the layout of these columns; None unless they are several arrays, or a named one.
 
-    like: the column whose order of dims a model gets. Raises: UsageError.
+    like: the column whose order of dims a model gets.
+    earlier: a checkpoint's layout, which stays if it has these columns.
+    Raises: UsageError.
     """
 
     def dims(name: str) -> list[str]:
@@ -35,22 +41,33 @@ def channels_of(
         cells.dtype.kind not in "buif" for cells in columns
     ):
         return None
+    variables = [[name, dims(name), [*batch[name].shape[1:]]] for name in names]
+    if earlier and earlier.has(variables):
+        return earlier
     order = dims(like) if like else []
     kinds = kinds_of(order, axes["coordinates"])
     if [*kinds.values()] == ["map", "level", "map"] and not axes["own_model"]:
         order = [order[1], order[0], order[2]]  # an fcn needs the map's dims adjacent
-    variables = [[name, dims(name), [*batch[name].shape[1:]]] for name in names]
     return Channels.of(variables, axes["coordinates"], order)
 
 
 def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[int, ...]:
     """Return the axes of samples along which a scale is shared.
 
-    Lengths and values decide only about dims whose names say nothing, for each variable alone.
+    The cells of a grid share one, and each channel has its own. So has each level above a grid.
+    About other dims lengths and values decide, for each variable alone, as in arrays without names.
     """
-    kinds = kinds_of(channels.dims, axes["coordinates"]).values()
-    shared = {axis for axis, kind in enumerate(kinds, 1) if kind in ("", "time", *GRID_KINDS)}
-    on_grid = {axis for axis, kind in enumerate(kinds, 1) if kind in GRID_KINDS}
+    kinds = dict(enumerate(kinds_of(channels.dims, axes["coordinates"]).values(), 1))
+    on_grid = {
+        axis
+        for axis, kind in kinds.items()
+        if kind == "map" or (kind == "space" and x.shape[axis] >= array_scales.MIN_GRID)
+    }
+    unknown = {axis for axis, kind in kinds.items() if not kind}
+    has_grid = len(on_grid | (unknown & {*array_scales.grid_axes(x.shape[1:])})) > 1
+    # In a vertical section the levels are the rows of the grid, across which an fcn convolves.
+    undecided = ("", "time", "space") if has_grid else ("", "time", "space", "level")
+    shared = on_grid | {axis for axis, kind in kinds.items() if kind in undecided}
     if shared != on_grid:
         parts = [x[..., [i, i]] for i in range(x.shape[-1])] if channels.variables[1:] else [x]
         shared.intersection_update(*map(array_scales.shared_axes, parts))

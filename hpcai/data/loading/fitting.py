@@ -14,7 +14,7 @@ from hpcai.core import log
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data.encoding import array_scales
-from hpcai.data.encoding.channels import Channels, outputs_in, rearranged
+from hpcai.data.encoding.channels import Channels, channels_in, outputs_in, rearranged
 from hpcai.data.encoding.preprocessing import (
     MAX_REQUESTED_CLASSES,
     UNSCALED,
@@ -203,11 +203,17 @@ class TrainingRows:
         return len(self.ids) == len(self.source)
 
     def channels(
-        self, names: Sequence[str], label: Sequence[str], model: DataSpec, for_model: bool = True
+        self,
+        names: Sequence[str],
+        label: Sequence[str],
+        model: DataSpec,
+        earlier: Channels | None,
+        for_model: bool = True,
     ) -> Channels | None:
         """Return the layout of these columns, unless the checkpoint's model goes by positions.
 
         label: its columns.
+        earlier: the checkpoint's layout, which stays if it has these columns.
         for_model: whether the dims have the order of the first input's.
         """
         if not self.axes or (model.shape and "channels" not in {*model.encoding, *model.label}):
@@ -215,7 +221,7 @@ class TrainingRows:
         arrays = [name for name, cells in self.first.items() if cells.ndim > 1]
         inputs = [name for name in arrays if name not in label]
         first = "x" if "x" in inputs else next(iter(inputs), "")
-        return fields.channels_of(self.first, names, self.axes, first if for_model else "")
+        return fields.channels_of(self.first, names, self.axes, first if for_model else "", earlier)
 
     def stacked(
         self,
@@ -391,7 +397,7 @@ def _target_layouts(rows: TrainingRows, names: list[str], options: FileOptions) 
     A built-in model has the variables sorted, so that their order in the options does not matter.
     """
     model = options.model
-    stored = rows.channels(names, names, model, for_model=False)
+    stored = rows.channels(names, names, model, channels_in(model.label), for_model=False)
     if not stored or any({*stored.dims} - {*dims} for _, dims, _ in stored.variables):
         return {}  # a single number beside fields is predicted for each cell
     earlier = outputs_in(model.label)
@@ -399,7 +405,8 @@ def _target_layouts(rows: TrainingRows, names: list[str], options: FileOptions) 
         names = earlier.names
     elif not options.for_own_model:
         names = sorted(names)
-    outputs = rows.channels(names, names, model, for_model=not options.for_own_model) or stored
+    for_model = not options.for_own_model
+    outputs = rows.channels(names, names, model, earlier, for_model) or stored
     layouts = {"channels": stored._asdict()}
     return layouts if outputs == stored else layouts | {"outputs": outputs._asdict()}
 
@@ -626,7 +633,8 @@ def fit_inputs(
         names += [name for name in numbers if rows.first[name].dtype.kind == "f"]
     options = options._replace(reading=options.reading._replace(convolves=convolves))
     follows_model = has_models_columns or not model.inputs or has_arrays
-    channels = rows.channels(names, unused, model) if has_arrays else None
+    earlier = channels_in(model.encoding)
+    channels = rows.channels(names, unused, model, earlier) if has_arrays else None
     inputs = _array_inputs(rows, names, has_arrays, options, follows_model, channels, bool(field))
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
 

@@ -23,7 +23,8 @@ from hpcai.data.loading import listing, splits
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.columns import label_classes
 from hpcai.data.loading.feed import Feed
-from hpcai.data.loading.formats.format import LISTINGS, ReadOptions
+from hpcai.data.loading.formats.format import FILL_RULES, LISTINGS, ReadOptions
+from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
 from hpcai.data.loading.storage import Storage
@@ -452,7 +453,9 @@ class Loader:
 
         It is the same on all ranks. Not collective.
         """
-        return {
+        reader = self.feed.index.format
+        fills = {"fills": reader.options.fills} if isinstance(reader, NamedArrays) else {}
+        return fills | {
             "format": STATE_FORMAT,
             "seed": self.seed,
             "epoch": self.epoch,
@@ -473,33 +476,41 @@ class Loader:
             for the state of other files.
         """
         ranks = self.feed.ranks
-        files = str(state.get("files", "")) if isinstance(state, Mapping) else ""
-        self.find_files(ranks.broadcast_object(files), ranks)
+        given = state if isinstance(state, Mapping) else {}
+        rules = {key: str(given.get(key, "")) for key in ("files", "fills")}
+        self.read_like(ranks.broadcast_object(rules), ranks)
         position = ranks.on_all(lambda: self.position_in(state))
         same_values.require(ranks, {"state": position})
         self.go_to(position)
         return self
 
-    def listed(self, rule: str, ranks: WorkGroup) -> indexing.SourceIndex:
-        """Return the source's index by one of LISTINGS. Collective over `ranks`."""
+    def index_by(self, ranks: WorkGroup, **rules: str) -> indexing.SourceIndex:
+        """Return the source's index with these fields of ReadOptions. Collective over `ranks`."""
         index = self.feed.index
-        if rule == index.format.options.listing:
+        options = index.format.options._replace(**rules)
+        if options == index.format.options:
             return index
-        options = index.format.options._replace(listing=rule)
         return indexing.build(index.places, options, index.format.storage, ranks)
 
-    def find_files(self, fingerprint: str, ranks: WorkGroup) -> None:
-        """Take the files and order of a state, if a release lists them so. As `listed`."""
+    def read_like(self, state: Mapping[str, Any], ranks: WorkGroup) -> None:
+        """Read the files by the rules of the release that saved a state. As `index_by`."""
+        if "fills" in self.state() and state.get("fills") in FILL_RULES:
+            self._take(self.index_by(ranks, fills=state["fills"]))
+        fingerprint = str(state.get("files", ""))
         for rule in LISTINGS:
             if fingerprint in ("", self.feed.index.fingerprint):
                 return
             with contextlib.suppress(DataError, UsageError):
-                index = self.listed(rule, ranks)
+                index = self.index_by(ranks, listing=rule)
                 if index.fingerprint == fingerprint:
-                    self._close()
-                    self.feed = self.feed.replace(index, self.feed.ranks)
-                    self.decoder = Decoder(index, self.decoder.steps)
-                    self._broken_samples = {}
+                    self._take(index)
+
+    def _take(self, index: indexing.SourceIndex) -> None:
+        if index is not self.feed.index:
+            self._close()
+            self.feed = self.feed.replace(index, self.feed.ranks)
+            self.decoder = Decoder(index, self.decoder.steps)
+            self._broken_samples = {}
 
     def go_to(self, position: dict[str, int]) -> None:
         """Continue from a result of `position_in`, the same on all ranks. Not collective."""
@@ -523,7 +534,7 @@ class Loader:
         Raises: as `from_state`.
         """
         current = self.state()
-        required_keys = current.keys() - {"digest"}
+        required_keys = current.keys() - {"digest", "fills"}
         has_format = isinstance(state, Mapping) and state.get("format") == STATE_FORMAT
         if not (has_format and state.keys() >= required_keys):
             raise UsageError(

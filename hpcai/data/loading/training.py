@@ -74,6 +74,7 @@ def dataset_of(
         }
         if isinstance(index.format, NamedArrays):
             record["sorted"] = True  # its columns, by name
+            record["fills"] = index.format.options.fills
         if isinstance(index.format, Npy) and index.format.options.ignore:
             record["unread_npy"] = [*index.format.options.ignore]
         encoding = dataset.encoding or {"label": None}
@@ -154,7 +155,12 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
     if not label.outputs:
         by_split = [fitting.classes_in(source, label) for source in sources]
         label = fitting.with_classes(label, by_split, len(sources[0]), options)
-    _fit_cells(sources[0], inputs, label, options.model)
+    model = options.model
+    _fit_cells(sources[0], inputs, label, model)
+    layouts = channels_in(inputs.encoding), outputs_in(label.encoding or {})
+    earlier_layouts = channels_in(model.encoding), outputs_in(model.label)
+    if "grid" in model.encoding and layouts == earlier_layouts:
+        inputs.encoding["grid"] = model.encoding["grid"]  # an fcn's weights are made for it
     dataset = _dataset_without_samples(inputs, label, options.name)
 
     spec = DataSpec.of(dataset)

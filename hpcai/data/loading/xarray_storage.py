@@ -13,7 +13,7 @@ PLACE = "xarray://data.nc"
 
 _ATTRIBUTES = (
     "units calendar long_name standard_name bounds coordinates "
-    "_FillValue missing_value scale_factor add_offset _Unsigned"
+    "_FillValue missing_value scale_factor add_offset _Unsigned axis positive"
 )
 """Those that the reader uses. Others may be of types that NetCDF does not have."""
 

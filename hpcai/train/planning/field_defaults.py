@@ -97,13 +97,13 @@ def _grid(dataset: Dataset) -> Grid | None:
 
 
 def with_grid(dataset: Dataset) -> Dataset:
-    """Return a data set of named variables with the grid of an fcn in its encoding."""
+    """Return a data set of named variables with the grid of an fcn, unless it has one."""
     from hpcai.nn.fields import Grid, grids
 
     spec = DataSpec.of(dataset)
     inputs = channels_in(spec.encoding)
     targets = outputs_in(spec.label)
-    if spec.classes or not (inputs or targets):
+    if spec.classes or not (inputs or targets) or "grid" in spec.encoding:
         return dataset
     axes = spec.encoding.get("axes", {})
     input_sides = inputs.lengths if inputs else dataset.shape
@@ -111,7 +111,7 @@ def with_grid(dataset: Dataset) -> Dataset:
 
     def rank(grid: Grid) -> tuple[int, int]:
         """Prefer a map to dims without meaning, and those to levels."""
-        points = {"level": 1, "channel": -9, "member": -9} | dict.fromkeys(GRID_KINDS, 3)
+        points = {"level": 1, "channel": -9, "member": -9, "run": -9} | dict.fromkeys(GRID_KINDS, 3)
         score = 0
         for channels, first in ((inputs, grid.in_inputs), (targets, grid.in_targets)):
             kinds = kinds_of(channels.dims if channels else (), axes.get("coordinates", {}))

@@ -1,17 +1,20 @@
 """Whether a user's own model gets its targets standardized.
 
-Version 0.3 gave it those of files as they are, and 0.4 scaled. Models for both must learn, so this
-is an exception to the rule that no guess decides a result: the untrained model is asked.
+It does, unless it is built to predict in their units, as `x + net(x)` or `mean + net(x)` is. That
+is asked of the model with all parameters at 0, so that its random start cannot decide. Parameters
+that a user has set or trained count only if they already come near each target.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.comm import Communicator
+from hpcai.core import log
 from hpcai.core.xp import Array, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.channels import channels_in, outputs_in
@@ -19,6 +22,7 @@ from hpcai.data.encoding.preprocessing import UNSCALED, array_scale, label_colum
 from hpcai.data.encoding.spec import DataSpec, scale_fields
 from hpcai.nn import models
 from hpcai.nn.external import is_external
+from hpcai.nn.models import Model
 from hpcai.parallel.predictor import Predictor
 from hpcai.train.builders import device, parts
 from hpcai.train.settings import TrainingSettings
@@ -29,8 +33,27 @@ SAMPLES = 8
 MAX_PARAMETERS = 1 << 24
 """A larger model of hpcai's layers is not asked, since no rank may have to hold all of it."""
 
-LOSS_RATIO = 0.8
-"""A model predicts targets if its loss is below this fraction of that on their negatives."""
+BUILT_IN_RATIO = 0.8
+"""Outputs follow the targets if their loss is below this fraction of that on the negatives."""
+
+TRAINED_RATIO = 0.1
+"""The same for a model with its initial parameters, which may follow them by chance."""
+
+DEVIATIONS = 5
+"""Outputs are near the targets within this many of their standard deviations."""
+
+
+class _Trial(NamedTuple):
+    """How an untrained model's outputs compare with some targets. Less is better.
+
+    Attributes:
+        ratio: the loss, divided by that on the negative targets.
+        miss: the loss, divided by that on targets that are moved by DEVIATIONS. For squared errors
+            it is 0.5 if the outputs are that far off.
+    """
+
+    ratio: float = np.nan
+    miss: float = np.nan
 
 
 def _is_scaled(spec: DataSpec) -> bool:
@@ -38,12 +61,29 @@ def _is_scaled(spec: DataSpec) -> bool:
     return any(scale != UNSCALED for scale in scales)
 
 
-def _loss(predictor: Predictor, x: Array, like: Array, target: Array) -> float:
-    """Return the loss of samples with these targets, in the shape and dtype of `like`."""
+def _trials(model: Model, flat: Array, dataset: Dataset) -> tuple[_Trial, _Trial]:
+    """Return the trials of some parameters on the raw and on the standardized targets."""
+    spec = DataSpec.of(dataset)
+    count = min(SAMPLES, dataset.train_samples, evaluation_batch(dataset))
+    x, scaled = dataset.source().gather(np.arange(count), flat.dtype.type)
+    restore = array_scale(spec.label).restore
+    predictor = Predictor.local(model, flat)
     xp = predictor.pipeline.xp
-    y = target.reshape(like.shape).astype(like.dtype)
-    loss, _ = predictor.forward([(to_library(x.copy(), xp), to_library(y, xp))])
-    return float(loss)
+
+    def loss(target: Array) -> Any:
+        y = target.reshape(scaled.shape).astype(scaled.dtype)
+        total, _ = predictor.forward([(to_library(x.copy(), xp), to_library(y, xp))])
+        return np.float64(float(total))
+
+    def trial(convert: Callable[[Array], Array]) -> _Trial:
+        z = scaled.reshape(count, *spec.label["shape"])
+        own = loss(convert(z))
+        moved = (loss(convert(z + DEVIATIONS)) + loss(convert(z - DEVIATIONS))) / 2
+        return _Trial(own / loss(-convert(z)), own / moved)
+
+    with contextlib.suppress(Exception):  # later checks report the model's errors
+        return trial(restore), trial(np.asarray)
+    return _Trial(), _Trial()
 
 
 def are_predicted_raw(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> bool:
@@ -57,7 +97,7 @@ def are_predicted_raw(settings: TrainingSettings, dataset: Dataset, comm: Commun
         lambda: bool(origins.readable_resumed_meta() or origins.readable_parent_meta())
     ):
         return False
-    is_raw = False
+    is_raw = is_doubtful = False
     # All ranks ask, since the model may call collectives. Later checks report its errors.
     with contextlib.suppress(Exception), np.errstate(all="ignore"):
         model = parts.build_model(settings, dataset)
@@ -65,12 +105,19 @@ def are_predicted_raw(settings: TrainingSettings, dataset: Dataset, comm: Commun
             dtype = np.float64 if settings.dtype == "f64" else np.float32
             xp = device.library_of("cuda" if settings.device == "cuda" else "cpu")
             flat = to_library(models.initialize(model, settings.seed, dtype), xp)
-            count = min(SAMPLES, dataset.train_samples, evaluation_batch(dataset))
-            x, scaled = dataset.source().gather(np.arange(count), dtype)
-            raw = array_scale(spec.label).restore(scaled.reshape(count, *spec.label["shape"]))
-            loss = functools.partial(_loss, Predictor.local(model, flat), x, scaled)
-            ratio = loss(raw) / loss(-raw)
-            is_raw = ratio < LOSS_RATIO and ratio < loss(scaled) / loss(-scaled)
+            raw, scaled = _trials(model, flat, dataset)
+            is_trained = raw.ratio < min(TRAINED_RATIO, scaled.ratio) and raw.miss < 0.5
+            is_doubtful = raw.ratio < min(BUILT_IN_RATIO, scaled.ratio)
+            flat[...] = 0
+            raw, scaled = _trials(model, flat, dataset)
+            follows = raw.ratio < min(BUILT_IN_RATIO, scaled.ratio)
+            is_raw = is_trained or (follows and raw.miss < max(0.5, scaled.miss))
+    if is_doubtful and not is_raw and comm.rank == 0:
+        log.warn(
+            "your model gets standardized targets, although its first outputs resemble them in "
+            "their own units. If it predicts in those, give --target-scale none; else "
+            "--target-scale standard"
+        )
     return bool(comm.broadcast_object(is_raw))
 
 

@@ -149,9 +149,9 @@ def _load_unscaled(
 ) -> tuple[Dataset, dict[str, Any]]:
     """As `_load`, with --target-scale none."""
     if comm.rank == 0:
-        log.notice(
+        log.warn(
             "your model predicts in the targets' units before it is trained, so it gets them "
-            "unscaled; --target-scale standard scales them"
+            "unscaled; give --target-scale none to confirm that, or --target-scale standard"
         )
     dataset, chosen = _load(settings.replace(target_scale="none"), comm)
     return dataset, chosen | {"target_scale": "none"}

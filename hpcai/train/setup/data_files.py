@@ -109,7 +109,7 @@ def dataset(
     """
     # Imported here, since other runs need none of these modules.
     from hpcai.data.loading import fitting, listing, training
-    from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
+    from hpcai.data.loading.formats.format import ALPHABETICAL, NEWEST_FILLS, UNFILTERED
     from hpcai.data.loading.formats.named_arrays import NamedArrays
     from hpcai.train.setup import sample_times
 
@@ -126,13 +126,13 @@ def dataset(
     def open_splits(rule: str) -> list[FileSource]:
         warnings.clear()
         if loaders:
-            return _sources_of_loaders(loaders, settings, comm, rule, warnings)
-        return _open(
-            settings, comm, vocabulary, rule, warnings, _axes(settings, like, bool(resumed))
-        )
+            return _sources_of_loaders(loaders, settings, comm, rule, fills, warnings)
+        axes = _axes(settings, like, bool(resumed))
+        return _open(settings, comm, vocabulary, rule, fills, warnings, axes)
 
     like = old_checkpoints.encoding_of(resumed or parent)
     stored = resumed.get("data") or {}
+    fills = (resumed.get("encoding") or {}).get("files", {}).get("fills", NEWEST_FILLS)
     rule = loaders[0].feed.index.format.options.listing if loaders else listing.listing_like(like)
     if parent and not resumed and rule == UNFILTERED:  # a new run takes no stale files
         rule = ALPHABETICAL
@@ -181,6 +181,8 @@ def _axes(
 
     Raises: UsageError if a resumed run gets other samples.
     """
+    from hpcai.data.loading.formats.sample_dims import RULE
+
     earlier = copy.deepcopy((like or {}).get("axes", {}))
     reading = settings.reading
     targets = reading.label.split(",") if isinstance(reading.label, str) else reading.label
@@ -203,6 +205,7 @@ def _axes(
         return None  # the model knows its cells by their positions
     return chosen | {
         "targets": targets and [*targets],
+        "rule": earlier.get("rule", 0) if earlier else RULE,
         "own_model": earlier.get("own_model", settings.own_model),
         "ignored": [*reading.ignore],
         "variables": earlier.get("variables", {}),
@@ -255,6 +258,7 @@ def _open(
     comm: Communicator,
     vocabulary: int,
     rule: str,
+    fills: str,
     warnings: list[str],
     axes: dict[str, Any] | None,
 ) -> list[FileSource]:
@@ -263,6 +267,7 @@ def _open(
     Args:
         vocabulary: for token files, the size of the tokenizer; else 0.
         rule: how files are listed; one of LISTINGS.
+        fills: which numbers of arrays are missing; one of FILL_RULES.
         warnings: the warnings about skipped files are appended to it.
     Returns: the sources for training, testing and maybe validation.
     """
@@ -289,6 +294,7 @@ def _open(
         ignore=ignored,
         as_table=True,
         listing=rule,
+        fills=fills,
         axes=axes,
     )
     if vocabulary:
@@ -306,7 +312,7 @@ def _open(
     if axes and axes["variables"] and is_one_snapshot and not (axes["sample_dim"] or axes["lead"]):
         dims = max((variable["dims"] for variable in axes["variables"].values()), key=len)
         warnings.append(f"the data are one field of {name_list(dims)}; its rows become the samples")
-        return _open(settings, comm, vocabulary, rule, warnings, axes=None)
+        return _open(settings, comm, vocabulary, rule, fills, warnings, axes=None)
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.validation is not None or not held_out.has_test_files(indexes)
@@ -326,6 +332,7 @@ def _sources_of_loaders(
     settings: TrainingSettings,
     comm: Communicator,
     rule: str,
+    fills: str,
     warnings: list[str],
 ) -> list[FileSource]:
     """Return the sources of a user's loaders, as `_open` does for files."""
@@ -346,7 +353,7 @@ def _sources_of_loaders(
     parts = []
     for loader in loaders:
         listed = loader.feed
-        index = loader.listed(rule, listed.ranks)
+        index = loader.index_by(listed.ranks, listing=rule, fills=fills)
         if index is not listed.index:
             listed = listed.replace(index, listed.ranks)
         intact = survey.drop_broken(listed, warnings)

@@ -16,23 +16,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.data.loading.columns import FileColumn, MissingValues
+from hpcai.data.loading.formats.fills import PACKING, Fills
+from hpcai.data.loading.formats.format import NEWEST_FILLS
 from hpcai.data.loading.storage import ZARR, DataFile, Storage
 from hpcai.data.loading.xarray_storage import XarrayStorage
 from hpcai.errors import UsageError
-
-_NETCDF_FILLS = {
-    "i1": -127,
-    "u1": 255,
-    "i2": -32767,
-    "u2": 65535,
-    "i4": -2147483647,
-    "u4": 4294967295,
-    "i8": -9223372036854775806,
-    "u8": 18446744073709551614,
-    "f4": np.float32(9.969209968386869e36),
-    "f8": 9.969209968386869e36,
-}
-"""NetCDF's default fill values. Most integers have one, so it does not make them floats."""
 
 LACKS_FILTER = "\0filter"
 
@@ -53,6 +41,7 @@ class FileVariable(NamedTuple):
         array: the library's object, whose slices have the stored values.
         dimensions: the names of its axes, if the file has any.
         fill: the value of cells that were never written.
+        fill_rule: one of FILL_RULES.
     """
 
     array: Any
@@ -60,6 +49,7 @@ class FileVariable(NamedTuple):
     dimensions: Sequence[Any] | None
     fill: Any
     chunks: Sequence[int] | None = None
+    fill_rule: str = NEWEST_FILLS
 
     def is_along(self, other: FileVariable) -> bool:
         """Return whether both have a first axis of one length and, if both name it, one name."""
@@ -85,8 +75,17 @@ class FileVariable(NamedTuple):
     @property
     def description(self) -> dict[str, str]:
         """The attributes that predictions keep."""
-        keys = "units", "calendar", "long_name", "standard_name"
+        keys = "units", "calendar", "long_name", "standard_name", "axis", "positive"
         return {key: attribute_text(self.attributes[key]) for key in keys if key in self.attributes}
+
+    @property
+    def _fills(self) -> Fills:
+        has_dims = any(self.dimensions or ())
+        return Fills(self.array.dtype, self.attributes, self.fill, has_dims, self.fill_rule)
+
+    def fill_warning(self, where: str) -> str:
+        """Return a warning if its fill value may mean something else; else ""."""
+        return self._fills.warning(where)
 
     def read(self, where: Any) -> Any:
         """Return a part, decoded by the CF conventions. Raises: MissingValues."""
@@ -95,34 +94,26 @@ class FileVariable(NamedTuple):
             return [cell.decode() if isinstance(cell, bytes) else cell for cell in stored.tolist()]
         attributes = self.attributes
         code = stored.dtype.str[1:]
-        unsigned = code.replace("i", "u")
         values = stored.astype(code, copy=False)  # in the machine's byte order
         if attributes.get("_Unsigned") in ("true", b"true"):
-            values = values.view(unsigned)
+            values = values.view(code.replace("i", "u"))
 
-        fills = [attributes[key] for key in ("_FillValue", "missing_value") if key in attributes]
-        packing = [attributes[key] for key in ("scale_factor", "add_offset") if key in attributes]
-        has_names = any(self.dimensions or ())  # then, as in xarray, attributes say what is missing
-        if self.fill != _NETCDF_FILLS.get(code):
-            fills += [self.fill] if self.fill and not has_names else []
-        elif self.fill and stored.itemsize > 1:  # as in NetCDF's tools, bytes have no default
-            if stored.dtype.kind == "f" or ((fills or packing) and not has_names):
-                fills.append(self.fill)
-            elif not (fills or packing) and self.fill in stored:
-                raise MissingValues(
-                    f"expected integers in {self.array.name}, got NetCDF's fill value {self.fill}; "
-                    "state it as the attribute missing_value"
-                )
-        if fills or packing:
+        fills = self._fills
+        if fills.is_refused and self.fill in stored:
+            raise MissingValues(
+                f"expected integers in {self.array.name}, got NetCDF's fill value {self.fill}; "
+                "state it as the attribute missing_value"
+            )
+        marks = fills.marks()
+        packing = [attributes[key] for key in PACKING if key in attributes]
+        if marks or packing:
             values = values.astype(
                 np.result_type(values, "f4", *map(np.ravel, packing)), copy=False
             )
-        for fill in fills:
-            for number in np.ravel(fill):
+        for mark in marks:
+            for number in np.ravel(mark):
                 if isinstance(number, np.number) and number == number:  # not a text, or NaN
-                    # Integers are cast only between signed and unsigned: 1e20 marks no short.
-                    is_cast = stored.dtype.kind == "f" or number.dtype.str[1:] in (code, unsigned)
-                    values[stored == (number.astype(code) if is_cast else number)] = np.nan
+                    values[fills.are_missing(stored, number)] = np.nan
         if packing:
             values *= attributes.get("scale_factor", 1)
             values += attributes.get("add_offset", 0)
@@ -138,18 +129,19 @@ def attribute_text(attribute: Any) -> str:
 
 
 @contextlib.contextmanager
-def opened(storage: Storage, file: DataFile) -> Iterator[dict[str, FileVariable]]:
+def opened(storage: Storage, file: DataFile, fill_rule: str) -> Iterator[dict[str, FileVariable]]:
     """Lend a file's arrays by name. Afterwards another thread may close them.
 
     Raises: UsageError.
     """
-    key = (storage, file.path)
+    key = (storage, file.path, fill_rule)
     with _lock:
         if key not in _latest:
             _latest.clear()
             _closing.close()  # first, or HDF5 would reuse what it knows of a rewritten file
             try:
-                _latest[key] = dict(sorted(_open(storage, file)))
+                variables = sorted(_open(storage, file))
+                _latest[key] = {path: v._replace(fill_rule=fill_rule) for path, v in variables}
             except ImportError as error:
                 raise UsageError(
                     f"{file.path} needs the package {error.name}: pip install {error.name}"
@@ -245,9 +237,5 @@ def _open_zarr(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
             fill = attributes.get("_FillValue")
             if isinstance(fill, str) and array.dtype.kind == "f":  # as xarray writes it
                 attributes["_FillValue"] = np.frombuffer(base64.b64decode(fill), "<f8")
-            if (
-                "_ARRAY_DIMENSIONS" in attributes and array.fill_value is not None
-            ):  # xarray's, in Zarr 2
-                attributes["_FillValue"] = array.fill_value
             names = getattr(array.metadata, "dimension_names", attributes.get("_ARRAY_DIMENSIONS"))
             yield path, FileVariable(array, attributes, names, array.fill_value, array.chunks)

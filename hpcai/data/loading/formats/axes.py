@@ -4,6 +4,7 @@ A run records the layout of its first file as the "axes" of its encoding:
 
     sample_dim, lead, targets    from the options; `targets` come from `lead` steps later
     inputs, ignored              the variables that the options choose, and leave out
+    rule                         of the release that began the run; see sample_dims.py
     own_model                    whether a user's model gets the samples
     step, clock                  the time between two samples, and its units
     variables                    by name: the "dims" of a sample, and its "attributes"
@@ -22,10 +23,9 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
-from hpcai.data.encoding.channels import kind_of
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn
-from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, doubts
+from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, counts_time, doubts
 from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError
 
@@ -60,6 +60,7 @@ class NamedArray(NamedTuple):
         members: by further dim of samples, the stored axis (None if the array lacks it) and the
             coordinate's values.
         member: by such a dim, the position of this array's samples.
+        fill_warning: says that its fill value may mean something else.
         turn: for each dim of the run, the stored axis of a sample and its cells in the run's order.
     """
 
@@ -75,6 +76,7 @@ class NamedArray(NamedTuple):
     coordinates: Coordinates
     members: Mapping[str, tuple[int | None, Sequence[Any]]] = {}
     member: Mapping[str, int] = {}
+    fill_warning: str = ""
     turn: Sequence[tuple[int, Any]] = ()
 
     @property
@@ -131,7 +133,7 @@ def turned(
     """
     where = f"{array.file.path}: {array.path}"
     if array.column.name not in axes["variables"] and not axes.get("predicts"):
-        warnings.update(doubts(array, is_chosen=bool(axes["sample_dim"])) | warnings)
+        warnings.update(doubts(array, axes) | warnings)
     known = axes["variables"].setdefault(
         array.column.name, {"dims": array.dims, "attributes": array.attributes}
     )
@@ -218,7 +220,7 @@ def joined(
     (first, *_) = firsts = next(iter(by_column.values()))
     clocks = {_clock(array) for arrays in by_column.values() for array in arrays}
     has_clock = len(clocks) == 1 and None not in clocks
-    is_time = kind_of(first.sample_dim, first.coordinates) == "time"
+    is_time = counts_time(first.sample_dim, first.coordinates, axes)
     if len(clocks - {None}) > 1:
         listed = " and ".join(sorted(filter(None, clocks))[:2])
         warnings["clocks"] = f"{first.sample_dim} has {listed}, so the files' order counts"

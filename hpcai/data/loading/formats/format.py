@@ -40,6 +40,10 @@ Version 0.2 put x_10 before x_2. So did 0.1, which also took every file with the
 """
 
 
+FILL_RULES = FILLS_OF_0_4, FILLS_OF_0_5, NEWEST_FILLS = "0.4", "0.5", "0.6"
+"""The releases whose rules for the missing values of arrays differ. A stored run keeps its own."""
+
+
 class ReadOptions(NamedTuple):
     """How files are read. See `loader` for the other fields.
 
@@ -48,6 +52,7 @@ class ReadOptions(NamedTuple):
         verify: whether to also run the checks that read entire files at the start.
         as_table: whether times are read as for tables; see `columns.times_as_in_tables`.
         listing: one of LISTINGS.
+        fills: one of FILL_RULES.
         is_ordered: whether the user sees the samples in the order of the files.
         unread_npy: columns to ignore if they are .npy files. They need not exist.
         axes: the run's layout of named arrays (axes.py); None reads arrays as they are stored.
@@ -67,6 +72,7 @@ class ReadOptions(NamedTuple):
     is_ordered: bool = False
     unread_npy: Sequence[str] = ()
     axes: dict[str, Any] | None = None
+    fills: str = NEWEST_FILLS
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""

@@ -11,6 +11,7 @@ import itertools
 import math
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,7 +24,7 @@ from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, o
 from hpcai.data.loading.formats.axes import NamedArray
 from hpcai.data.loading.formats.coordinates import coordinate_paths, read_coordinates
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, even_blocks
-from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, sample_dims
+from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, sample_dims, without_members
 from hpcai.data.loading.order import run_bounds
 from hpcai.data.loading.partitions import folder_values
 from hpcai.data.loading.splits import NAMED, SPLITS
@@ -63,12 +64,15 @@ class NamedArrays(FileFormat):
     streams_blocks = True
     uses_arrow = False
 
+    def _opened(self, file: DataFile) -> AbstractContextManager[dict[str, FileVariable]]:
+        return opened(self.storage, file, self.options.fills)
+
     def with_inner_splits(self, files: list[DataFile]) -> list[DataFile]:
         """Return each file once for each split that the names of its arrays mark."""
         found = {}
         for file in files:
             # The scan reports a failure.
-            with contextlib.suppress(Exception), opened(self.storage, file) as variables:
+            with contextlib.suppress(Exception), self._opened(file) as variables:
                 found[file] = _by_split(variables).keys()
         of_any_file = set[str]().union(*found.values())
         marked = []
@@ -82,7 +86,7 @@ class NamedArrays(FileFormat):
         """See FileFormat."""
         (file,) = shard.files
         wants = self.options.wants
-        with opened(self.storage, file) as variables:
+        with self._opened(file) as variables:
             splits = _by_split(variables)
             paths = splits.pop(file.split, None) or splits.pop("")
             coordinates = coordinate_paths(variables).difference(self.options.columns or ())
@@ -132,7 +136,9 @@ class NamedArrays(FileFormat):
         coordinates = {}
         if axes and (axes["lead"] or axes["sample_dim"] or any((main.dimensions or [])[1:])):
             coordinates = read_coordinates(variables, declared)
-            *further, dim = sample_dims(main, used, coordinates, axes)
+            main_name = next(name for name, variable in used.items() if variable is main)
+            used_dims = {name: variable.dims for name, variable in used.items()}
+            *further, dim = sample_dims(main_name, used_dims, coordinates, axes)
             if dim not in (*main.dims, *variables, SNAPSHOTS) or {*further} - {*main.dims}:
                 raise UsageError(
                     f"{file.path}: expected one of {name_list([*main.dims, SNAPSHOTS])} as "
@@ -185,6 +191,7 @@ class NamedArrays(FileFormat):
                 times,
                 coordinates,
                 own,
+                fill_warning=variable.fill_warning(f"{file.path}: {path}"),
             )
         return arrays
 
@@ -209,6 +216,8 @@ class NamedArrays(FileFormat):
             if self.options.wants(name)
         }
         firsts = [arrays[0] for arrays in by_column.values()]
+        if doubtful := [array.fill_warning for array in firsts if array.fill_warning]:
+            warnings["fills"] = doubtful[0]
         width = max(1, sum(array.column.width for array in firsts))
         at_once = min(shards[0].rows[0], math.ceil(self.part_bytes(()) / width))
         unpacked = sum(array.column.width * min(array.chunk, len(array.times)) for array in firsts)
@@ -225,6 +234,8 @@ class NamedArrays(FileFormat):
         columns = {column.name: column for shard in shards for column in shard.columns}
         columns = dict(sorted(columns.items()))
         grid: dict[str, Any] = {}
+        if not all(array.members for array in firsts):  # as with observations in their own file
+            by_column = {name: [*map(without_members, each)] for name, each in by_column.items()}
         for name, arrays in by_column.items():
             arrays[:] = [named.turned(array, axes, grid, warnings) for array in arrays]
             columns[name] = arrays[0].column
@@ -288,7 +299,7 @@ class NamedArrays(FileFormat):
         for dim, position in array.member.items():
             parts[array.members[dim][0]] = slice(position, position + 1)
         parts.pop(None, None)
-        with opened(self.storage, array.file) as variables:
+        with self._opened(array.file) as variables:
             variable = variables[array.path]
             lengths = variable.array.shape
             values = variable.read(tuple(parts.get(i, slice(None)) for i in range(len(lengths))))

@@ -1,4 +1,8 @@
-"""The dims of a file's arrays along which the samples lie."""
+"""The dims of a file's arrays along which the samples lie.
+
+They follow from --sample-dim, else from the checkpoint, else from what the file states: the
+target's dims, CF's attributes and whole well-known names. A part of a name only earns a warning.
+"""
 
 from __future__ import annotations
 
@@ -7,91 +11,158 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of, kinds_of
+from hpcai.data.encoding.spec import LABELS
 
 if TYPE_CHECKING:
-    from hpcai.data.loading.formats.array_files import FileVariable
     from hpcai.data.loading.formats.axes import Coordinates, NamedArray
 
 SNAPSHOTS = "file"
 """The samples' dim if each file is one sample, and states no time."""
 
+RULE = 3
+"""The "rule" of a new run's axes. Those of versions 0.4 and 0.5 have none."""
+
+_TRAJECTORIES = ("member", "run")
+
+_LIKE_TIME = re.compile(r"(\w+_)?time\w*", re.IGNORECASE)
+_LIKE_GRID = re.compile(r"lev|depth|height|isobaric|^(eta|xi|south|west|bottom)_", re.IGNORECASE)
+_LIKE_TRAJECTORIES = re.compile(r"sampl|batch|memb|ens|reali|run|case|traj|sim", re.IGNORECASE)
+
 
 def sample_dims(
-    main: FileVariable, used: dict[str, FileVariable], coordinates: Any, axes: dict[str, Any]
+    main: str, dims: Mapping[str, list[str]], coordinates: Coordinates, axes: Mapping[str, Any]
 ) -> list[str]:
-    """Return the samples' dims: by the option, else as the run has them, else by their names."""
-    name = next(name for name, variable in used.items() if variable is main)
-    known = axes["variables"].get(name, {}).get("dims")
-    has_known_dims = bool(known) and {*known} <= {*main.dims} and "dim_" not in "".join(known)
-    if axes["sample_dim"] and not (has_known_dims and axes.get("predicts")):
-        return [*axes["sample_dim"].split(",")]
-    if has_known_dims:
-        return _as_stored(main.dims, known, coordinates)
-    return _by_names(main.dims, [each.dims for each in used.values()], coordinates, axes)
+    """Return the dims of the samples, with the time last.
 
-
-def _by_names(
-    dims: list[str], others: Sequence[list[str]], coordinates: Coordinates, axes: Mapping[str, Any]
-) -> list[str]:
-    """Return the dims along which an array has its samples, unless an option or a checkpoint tells.
-
-    That is the first dim, unless it is a grid's; and before a time, an ensemble's members. A user's
-    own model keeps the members in each sample.
-
-    others: the dims of all arrays in use.
+    main: the array that decides.
+    dims: those of each array that the run uses.
     """
-    kinds = kinds_of(dims, coordinates)
-    times = _times(dims, coordinates)
-    rest = [dim for dim in dims if kinds[dim] not in ("level", *GRID_KINDS)]
-    dim = dims[0]
-    has_grid = len(dims) - len(rest) > 1 or {*times} & {*dims}
-    is_labeled = [dim] in others and kinds[dim] != "map"
-    if dims[1:] and ((has_grid and dim not in rest and not is_labeled) or (axes["lead"] and times)):
+    known = axes["variables"].get(main, {}).get("dims")
+    has_known_dims = bool(known) and {*known} <= {*dims[main]}
+    is_by_position = "dim_" in "".join(known or ())
+    if axes["sample_dim"] and not (has_known_dims and axes.get("predicts") and not is_by_position):
+        return [*axes["sample_dim"].split(",")]
+    if has_known_dims and "dim_0" not in known:
+        return _as_stored(dims[main], known, coordinates, axes)
+    return _as_stated(main, dims, coordinates, axes)
+
+
+def _as_stated(
+    main: str, dims: Mapping[str, list[str]], coordinates: Coordinates, axes: Mapping[str, Any]
+) -> list[str]:
+    """Return the first dim, unless it is a grid's, the targets lack it, or --lead needs the time.
+
+    An ensemble's members are samples too in a forecast, and in a series of maps.
+    """
+    own = dims[main]
+    kinds = kinds_of(own, coordinates)
+    times = _times(own, coordinates, axes)
+    targets = [dims[name] for name in dims if is_target(name, axes)]
+    rest = [dim for dim in own if kinds[dim] not in ("level", *GRID_KINDS)]
+    has_grid = len(own) - len(rest) > 1 or {*times} & {*own}
+    has_map = [*kinds.values()].count("map") > 1
+    splits_members = (axes["lead"] or has_map) and not axes.get("own_model")
+
+    dim = own[0]
+    is_labeled = [dim] in dims.values() and kinds[dim] != "map"
+    if own[1:] and ((has_grid and dim not in rest and not is_labeled) or (axes["lead"] and times)):
         dim = [*times, *rest, SNAPSHOTS][0]
-    if axes.get("own_model"):
+    elif times and all(times[0] in each for each in dims.values()):
+        is_unlabeled = any(dim not in target for target in targets)
+        if is_unlabeled or (kinds[dim] == "member" and splits_members):
+            dim = times[0]
+    if not (splits_members and dim in times):
         return [dim]
-    shared = [other for other in dims if all(other in own or own == [dim] for own in others)]
-    if re.match("mem|num|ens|rea", dim) and times and all(times[0] in own for own in others):
-        dim = times[0]
-    return [*(other for other in shared if kinds[other] == "member" and dim in times), dim]
+    members = [
+        member
+        for member in own
+        if kinds[member] in _TRAJECTORIES
+        and all(member in each for each in targets)
+        and all(member in each or each == [dim] for each in dims.values())
+    ]
+    return [*members, dim]
 
 
-def _as_stored(dims: list[str], known: list[str], coordinates: Coordinates) -> list[str]:
+def is_target(name: str, axes: Mapping[str, Any]) -> bool:
+    """Return whether the options, or else its usual name, make an array a target."""
+    targets = axes["targets"] or (() if axes["lead"] else LABELS)
+    return name.lower() in map(str.lower, targets)
+
+
+def _as_stored(
+    dims: list[str], known: list[str], coordinates: Coordinates, axes: Mapping[str, Any]
+) -> list[str]:
     """Return the dims that a sample of the run does not have, with the time last."""
     rest = [dim for dim in dims if dim not in known]
-    times = [dim for dim in _times(rest, coordinates) if dim not in known]
-    is_snapshot = all(kind_of(dim, coordinates) == "member" for dim in rest)
+    times = [dim for dim in _times(rest, coordinates, axes) if dim not in known]
+    is_snapshot = all(kind_of(dim, coordinates) in _TRAJECTORIES for dim in rest)
     if times and (times[0] in rest or is_snapshot):
         return [*(dim for dim in rest if dim != times[0]), times[0]]
     return rest or [SNAPSHOTS]
 
 
-def _times(dims: list[str], coordinates: Coordinates) -> list[str]:
+def counts_time(dim: str, coordinates: Coordinates, axes: Mapping[str, Any]) -> bool:
+    """Return whether a dim counts time for this run, so that it orders the samples."""
+    if axes.get("rule", 0) >= RULE:
+        return kind_of(dim, coordinates) == "time"
+    units = coordinates.get(dim, {}).get("attributes", {}).get("units", "")
+    return dim.lower() == "t" or bool(_LIKE_TIME.fullmatch(dim)) or " since " in units.lower()
+
+
+def _times(dims: list[str], coordinates: Coordinates, axes: Mapping[str, Any]) -> list[str]:
     """Return the dims and then the file's coordinates that count time."""
     names = *dims, *sorted(coordinates, key=lambda name: name != "valid_time")
-    return [dim for dim in names if kind_of(dim, coordinates) == "time"]
+    return [dim for dim in names if counts_time(dim, coordinates, axes)]
 
 
-def doubts(array: NamedArray, is_chosen: bool) -> dict[str, str]:
-    """Return a warning for a dim of a sample that may rather hold samples.
+def without_members(array: NamedArray) -> NamedArray:
+    """Return an array whose samples each have all of its members."""
+    dims = [*array.dims]
+    shape = [*array.column.shape]
+    stored = [
+        (axis, dim, len(ids)) for dim, (axis, ids) in array.members.items() if axis is not None
+    ]
+    for axis, dim, length in sorted(stored):
+        position = axis - (array.axis is not None and array.axis < axis)
+        dims.insert(position, dim)
+        shape.insert(position, length)
+    return array._replace(column=array.column._replace(shape=(*shape,)), dims=dims, members={})
 
-    is_chosen: whether the user named the samples' dims.
-    """
+
+def doubts(array: NamedArray, axes: Mapping[str, Any]) -> dict[str, str]:
+    """Return a warning for each dim of a sample that may rather hold samples."""
     along = ",".join([*array.members, array.sample_dim])
-    kinds = kinds_of(array.dims, array.coordinates)
-    for position, (dim, kind) in enumerate(kinds.items()):
-        is_first = not position and bool(array.axis or array.sample_dim == SNAPSHOTS)
-        if is_first and not is_chosen and kind in ("space", "level"):
-            instead = dim
-        elif kind == "member" or (is_first and not kind and 0 < (array.axis or 0) < len(kinds)):
-            instead = f"{dim},{along}"
-        elif kind == "time" and not is_chosen:
-            instead = f"{along},{dim}"
-        else:
-            continue
-        if array.column.shape[position] > 1:
-            return {
-                "samples": f"{array.file.path}: took the samples of {array.path} along {along}; if "
-                f"{dim} counts samples, give --sample-dim {instead}"
-            }
-    return {}
+    start = f"{array.file.path}: took the samples of {array.path} along {along}"
+    warnings = {}
+    for position, dim in enumerate(array.dims):
+        options = _instead(array, position, along, axes)
+        if options and array.column.shape[position] > 1:
+            advice = " or ".join(f"--sample-dim {option}" for option in options)
+            warnings[f"samples {dim}"] = f"{start}; if {dim} counts samples, give {advice}"
+    if not (warnings or axes["sample_dim"]) and _LIKE_GRID.search(array.sample_dim) and array.dims:
+        warnings["samples"] = f"{start}; if each file is one sample, give --sample-dim {SNAPSHOTS}"
+    if array.members and not (axes["sample_dim"] or axes["lead"]):
+        warnings["members"] = (
+            f"{start}, so a sample has one {', '.join(array.members)} at one {array.sample_dim}; "
+            f"for all members at once give --sample-dim {array.sample_dim}, and for whole series "
+            f"--sample-dim {','.join(array.members)}"
+        )
+    return warnings
+
+
+def _instead(
+    array: NamedArray, position: int, along: str, axes: Mapping[str, Any]
+) -> Sequence[str]:
+    """Return the values of --sample-dim that would take one of a sample's dims for samples."""
+    dim = array.dims[position]
+    kind = kinds_of(array.dims, array.coordinates)[dim]
+    was_first = not position and bool(array.axis or array.sample_dim == SNAPSHOTS)
+    if kind in _TRAJECTORIES or (was_first and not kind and array.axis):
+        return [f"{dim},{along}"] if axes["lead"] or not was_first else [f"{dim},{along}", dim]
+    if axes["sample_dim"]:
+        return ()
+    if kind == "time" or (not kind and _LIKE_TIME.fullmatch(dim)):
+        return f"{along},{dim}", dim
+    if was_first and kind in ("space", "level"):
+        return [dim]
+    return [f"{dim},{along}"] if not kind and _LIKE_TRAJECTORIES.search(dim) else ()

@@ -1,0 +1,119 @@
+"""Which stored numbers of an HDF5, NetCDF or Zarr array are missing values.
+
+Attributes state them. An array also has a *fill value*, which the library gives to cells that were
+never written, and which may or may not mark a gap. Releases differed on that, so a run records its
+rule, one of FILL_RULES.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.data.loading.formats.format import FILLS_OF_0_4, FILLS_OF_0_5, NEWEST_FILLS
+
+NETCDF_FILLS = {
+    "i1": -127,
+    "u1": 255,
+    "i2": -32767,
+    "u2": 65535,
+    "i4": -2147483647,
+    "u4": 4294967295,
+    "i8": -9223372036854775806,
+    "u8": 18446744073709551614,
+    "f4": np.float32(9.969209968386869e36),
+    "f8": 9.969209968386869e36,
+}
+"""NetCDF's default fill values. Most integers have one, so it does not make them floats."""
+
+PACKING = "scale_factor", "add_offset"
+
+_STATED = "_FillValue", "missing_value"
+
+
+class Fills(NamedTuple):
+    """What an array says about its missing values.
+
+    Attributes:
+        value: its fill value.
+        has_dims: whether any of its dims has a name.
+        rule: one of FILL_RULES.
+    """
+
+    dtype: np.dtype[Any]
+    attributes: Mapping[str, Any]
+    value: Any
+    has_dims: bool
+    rule: str
+
+    @property
+    def _is_default(self) -> bool:
+        return self.value is not None and bool(self.value == NETCDF_FILLS.get(self.dtype.str[1:]))
+
+    @property
+    def _is_in_zarr_2(self) -> bool:
+        """Whether the array has the form in which xarray stores _FillValue as the fill value."""
+        return "_ARRAY_DIMENSIONS" in self.attributes and self.value is not None
+
+    @property
+    def _is_decoded(self) -> bool:
+        return any(key in self.attributes for key in (*_STATED, *PACKING))
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the fill value is an error, since it lies in integers that stay integers."""
+        has_default = self._is_default and self.dtype.itemsize > 1
+        return has_default and not (self._is_decoded or self._marks_gaps())
+
+    def _marks_gaps(self) -> bool:
+        """Return whether cells with the fill value are missing."""
+        if self._is_in_zarr_2 and not self.value:
+            # 0 is also zarr's default. Only packing keeps the lowest number free for gaps.
+            is_reserved = self.dtype.kind == "u" and bool(self.attributes.get("add_offset"))
+            return self.rule == FILLS_OF_0_5 or (self.rule == NEWEST_FILLS and is_reserved)
+        if self._is_in_zarr_2 or (self._is_default and self.dtype.kind == "f"):
+            return True
+        if not self.value or (self.has_dims and self.rule == FILLS_OF_0_5):
+            return False
+        is_number = "_FillValue" in self.attributes or self.value == 1  # as in zarr.ones
+        if is_number and self.has_dims and self.rule == NEWEST_FILLS:
+            return False
+        # As in NetCDF's tools, bytes have no default.
+        return not self._is_default or (self._is_decoded and self.dtype.itemsize > 1)
+
+    def marks(self) -> list[Any]:
+        """Return the stored values that stand for a missing one, as numbers or arrays."""
+        stated = {key: self.attributes[key] for key in _STATED if key in self.attributes}
+        if self._marks_gaps():
+            stated["_FillValue" if self._is_in_zarr_2 else "fill value"] = self.value
+        return [*stated.values()]
+
+    def are_missing(self, stored: Any, mark: np.number[Any]) -> Any:
+        """Return where stored numbers equal a mark."""
+        code = self.dtype.str[1:]
+        # Integers are cast only between signed and unsigned: 1e20 marks no short.
+        is_cast = self.dtype.kind == "f" or mark.dtype.str[1:] in (code, code.replace("i", "u"))
+        return stored == (mark.astype(code) if is_cast or self.rule == FILLS_OF_0_4 else mark)
+
+    def warning(self, where: str) -> str:
+        """Return a warning if the fill value may mean something else; else ""."""
+        if self.dtype.kind not in "uif" or self.value is None or np.isnan(self.value):
+            return ""
+        is_masked = self._marks_gaps()
+        meaning = "missing" if is_masked else "numbers"
+        start = f"{where}: cells with the fill value {self.value} count as {meaning}"
+        if is_masked != self._replace(rule=NEWEST_FILLS)._marks_gaps():
+            return f"{start}, as in version {self.rule}. If that is wrong, train a new run"
+        if self.rule != NEWEST_FILLS or any(key in self.attributes for key in _STATED):
+            return ""
+        if self._is_in_zarr_2 and not is_masked:
+            return (
+                f"{start}, although xarray masks them. If they are missing, give the array the "
+                "attribute missing_value = 0; else write it with fill_value=None"
+            )
+        is_usual_mark = "999" in str(self.value) or abs(float(self.value)) >= 32767
+        if is_masked and self.has_dims and not (self._is_in_zarr_2 or is_usual_mark):
+            return f"{start}. If they are numbers, give the array the attribute _FillValue = -9999"
+        return ""
