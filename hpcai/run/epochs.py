@@ -18,6 +18,7 @@ from hpcai.run.job import Job
 from hpcai.run.loops import LoopRecord
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import arrays, generators
+from hpcai.run.tracked.recovering import loader_within
 
 COMPARED_BATCHES = 8
 
@@ -45,6 +46,7 @@ class Epochs:
         self.outer_epoch: int | None = None  # that of `Run.epochs`, unless a loop counts its own
         self.plans: dict[str, list[Any]] = {}  # by a loop's place, as in a checkpoint
         self._saved_plans: dict[str, list[Any]] = {}
+        self.fills: str | None = None
         self._epoch = 0
         self._job = job
         self._feed: Any = None
@@ -58,10 +60,18 @@ class Epochs:
         """As `Run.epoch`."""
         return self._epoch if self.outer_epoch is None else self.outer_epoch
 
-    def resume(self, plans: dict[str, list[Any]]) -> None:
-        """Take the plans of a checkpoint."""
+    def resume(self, plans: dict[str, list[Any]], fills: str | None) -> None:
+        """Take the plans of a checkpoint, and its rule for missing values if that is an old one."""
         self.plans = dict(plans)
         self._saved_plans = dict(plans)
+        self.fills = fills
+
+    def keep_fill_rule(self, *values: Any) -> None:
+        """Let the loaders among these values read as in the release that began the run."""
+        if self.fills:
+            for loader in map(loader_within, values):
+                for warning in () if loader is None else loader.take_fill_rule(self.fills):
+                    self._job.events.warn_once(warning)
 
     def begin(
         self,
@@ -253,6 +263,7 @@ class Epochs:
                 raise UsageError(
                     "evaluate expected a loader of its own with drop_last=False; make another one"
                 )
+            self.keep_fill_rule(loader)
             epoch = self._feed.state()["epoch"] if self._feed else 0  # they may share a data set
             feed = feed_of(loader, job, data, (0, epoch))
         totals: dict[Any, Any] = {}  # each name's sum and count

@@ -181,6 +181,7 @@ class LoopProgram:
         saved, site = self._record(loop, caller, loader)
         outer = self.outer[-1] if self.outer else None
         kept = self._note_state(loop, is_finished=loops.is_catching_up)
+        self._epochs.keep_fill_rule(loader, *self.tracked.values.values())
         self._latest = loop
         self._epochs.outer_epoch = None if outer is None else outer.done
         total = loop.total
@@ -422,7 +423,7 @@ class LoopProgram:
         if saved is None:
             return None
         records = saved.about.get("loops", [])
-        self._epochs.resume(saved.about.get("plans", {}))
+        self._epochs.resume(saved.about.get("plans", {}), saved.about.get("fills"))
         self.loops.resume(records, job.step, is_branch=bool(job.source.origin))
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
             # Only its summary tells that a run of version 0.3 has ended in order.
@@ -437,7 +438,8 @@ class LoopProgram:
         for outer in reversed(self.outer):
             outer.write_record()
         loops = [vars(loop).copy() for loop in self.loops.records]
-        return {"origin": self._job.origin, "loops": loops, "plans": dict(self._epochs.plans)}
+        about = {"origin": self._job.origin, "loops": loops, "plans": dict(self._epochs.plans)}
+        return about | ({"fills": self._epochs.fills} if self._epochs.fills else {})
 
     def _after_step(self, made: int, is_last: bool) -> None:
         """Note the end of a loop. After its first steps, find faults now and not minutes later."""

@@ -1,9 +1,13 @@
 """Small data sets of fields, which xarray writes, and runs on them in the working folder."""
 
+import json
+from pathlib import Path
+
 import numpy as np
 import pytest
 
 import hpcai
+from hpcai.checkpoint import manifest
 from hpcai.comm import threads
 
 xr = pytest.importorskip("xarray")
@@ -52,3 +56,15 @@ def predict(data, run="run", **options):
 def predicted_file(data, run="run", **options):
     predict(data, run, output="out.nc", **options)
     return xr.load_dataset("out.nc")
+
+
+def as_written_by(version, run):
+    """Give a run's checkpoints the format of version 0.4 or 0.5, which recorded no rules."""
+    for path in Path(run).glob("checkpoints/step-*/manifest.json"):
+        fields = json.loads(path.read_text())
+        del fields["checksum"]
+        fields["format"] = {"0.4": 7, "0.5": 8}[version]
+        encoding = fields["meta"].get("encoding", {})
+        encoding.get("files", {}).pop("fills", None)
+        encoding.get("axes", {}).pop("rule", None)
+        path.write_bytes(manifest.write(fields))

@@ -8,7 +8,6 @@ import pytest
 
 import hpcai
 from hpcai import nn
-from hpcai.comm import threads
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.reporting import field_plot
 from tests.support import command
@@ -474,24 +473,3 @@ def test_files_without_a_suffix_and_arrays_without_their_dims_train(engine):
     with h5py.File("a.nc") as source, h5py.File("copied.h5", "w") as copy:
         source.copy("air", copy)
     assert fit("copied.h5", lead=1).data.shape == (8, 10)
-
-
-@pytest.mark.filterwarnings("ignore")
-def test_named_arrays_lack_the_values_that_xarray_masks():
-    netcdf, zarr = map(pytest.importorskip, ("netCDF4", "zarr"))
-    stored = np.arange(-20, 20).reshape(10, 4)
-    with netcdf.Dataset("packed.nc", "w") as file:
-        for dim, length in zip(("time", "cell"), stored.shape, strict=True):
-            file.createDimension(dim, length)
-        x = file.createVariable("x", "i2", ("time", "cell"))
-        x[:] = np.where(stored == 3, -32767, stored)
-        x.setncatts({"scale_factor": 0.5, "add_offset": 280.0, "missing_value": np.float32(1e20)})
-    group = zarr.open_group("ones.zarr", mode="w")
-    group.ones(name="x", shape=(10, 4), dtype="f4", dimension_names=("case", "cell"))[:5] = 0.3
-    gaps = xr.Dataset({"x": (("time", "cell"), np.where(stored % 7, 280.0 + stored, np.nan))})
-    packing = {"dtype": "u2", "scale_factor": 0.01, "add_offset": 200.0, "_FillValue": 0}
-    gaps.to_zarr("gaps.zarr", zarr_format=2, encoding={"x": packing})
-    for path in "packed.nc", "ones.zarr", "gaps.zarr":
-        (batch,) = hpcai.data.loader(path, batch=10, shuffle=False, comm=threads.alone())
-        expected = xr.load_dataset(path, engine="zarr" if "zarr" in path else None).x
-        np.testing.assert_allclose(batch["x"], expected, err_msg=path)

@@ -17,7 +17,8 @@ _LONGITUDE = r"[nr]?lon(gitude)?s?"
 
 DIM_NAMES = {
     "time": r"t|times?|time\d+|time_?(steps?|stamps?|index|counter|centered|instant)"
-    r"|(valid|ocean|init|initial|start|reference|forecast_reference|forecast|lead|date)_time",
+    r"|(valid|ocean|init|initial|start|reference|forecast_reference|forecast|lead|date)_time"
+    r"|(sim|simulation|solution|model|physical|obs)_time",
     "member": r"members?|mem|number|ens|ensembles?|reali[sz]ations?|(ens|ensemble)_?members?"
     r"|(member|ens|ensemble|reali[sz]ation)_id",
     "run": r"(runs?|cases?|traj|trajector(y|ies)|sims?|simulations?)(_id)?",

@@ -23,7 +23,7 @@ from hpcai.data.loading import listing, splits
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.columns import label_classes
 from hpcai.data.loading.feed import Feed
-from hpcai.data.loading.formats.format import FILL_RULES, LISTINGS, ReadOptions
+from hpcai.data.loading.formats.format import LISTINGS, ReadOptions
 from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
@@ -453,9 +453,7 @@ class Loader:
 
         It is the same on all ranks. Not collective.
         """
-        reader = self.feed.index.format
-        fills = {"fills": reader.options.fills} if isinstance(reader, NamedArrays) else {}
-        return fills | {
+        return {
             "format": STATE_FORMAT,
             "seed": self.seed,
             "epoch": self.epoch,
@@ -476,9 +474,8 @@ class Loader:
             for the state of other files.
         """
         ranks = self.feed.ranks
-        given = state if isinstance(state, Mapping) else {}
-        rules = {key: str(given.get(key, "")) for key in ("files", "fills")}
-        self.read_like(ranks.broadcast_object(rules), ranks)
+        files = str(state.get("files", "")) if isinstance(state, Mapping) else ""
+        self.find_files(ranks.broadcast_object(files), ranks)
         position = ranks.on_all(lambda: self.position_in(state))
         same_values.require(ranks, {"state": position})
         self.go_to(position)
@@ -492,11 +489,8 @@ class Loader:
             return index
         return indexing.build(index.places, options, index.format.storage, ranks)
 
-    def read_like(self, state: Mapping[str, Any], ranks: WorkGroup) -> None:
-        """Read the files by the rules of the release that saved a state. As `index_by`."""
-        if "fills" in self.state() and state.get("fills") in FILL_RULES:
-            self._take(self.index_by(ranks, fills=state["fills"]))
-        fingerprint = str(state.get("files", ""))
+    def find_files(self, fingerprint: str, ranks: WorkGroup) -> None:
+        """Take the files and order of a state, if a release lists them so. As `index_by`."""
         for rule in LISTINGS:
             if fingerprint in ("", self.feed.index.fingerprint):
                 return
@@ -504,6 +498,13 @@ class Loader:
                 index = self.index_by(ranks, listing=rule)
                 if index.fingerprint == fingerprint:
                     self._take(index)
+
+    def take_fill_rule(self, rule: str) -> list[str]:
+        """Find missing values by one of FILL_RULES, and return the new warnings. Collective."""
+        before = self.feed.index
+        if isinstance(before.format, NamedArrays):
+            self._take(self.index_by(self.feed.ranks, fills=rule))
+        return [text for text in self.feed.index.warnings if text not in before.warnings]
 
     def _take(self, index: indexing.SourceIndex) -> None:
         if index is not self.feed.index:
@@ -534,7 +535,7 @@ class Loader:
         Raises: as `from_state`.
         """
         current = self.state()
-        required_keys = current.keys() - {"digest", "fills"}
+        required_keys = current.keys() - {"digest"}
         has_format = isinstance(state, Mapping) and state.get("format") == STATE_FORMAT
         if not (has_format and state.keys() >= required_keys):
             raise UsageError(

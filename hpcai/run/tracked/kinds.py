@@ -255,7 +255,7 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
 
 def loader_position(loader: Any, state: Members) -> dict[str, int]:
     """Give a loader the files of a state, and return the position in them. Not collective."""
-    loader.read_like(state, WorkGroup())
+    loader.find_files(state.get("files", ""), WorkGroup())
     return loader.position_in(state)
 
 

@@ -34,8 +34,7 @@ from hpcai.run.tracked.encoding import (
     RecordLocation,
 )
 from hpcai.run.tracked.group import StateRanks
-from hpcai.run.tracked.kinds import LOADER
-from hpcai.run.tracked.tree import PLAIN, StateNode
+from hpcai.run.tracked.tree import StateNode
 
 ByteRange = tuple[int, int]
 
@@ -162,14 +161,6 @@ class SavedTree(NamedTuple):
     common: Sequence[Array] = ()
 
 
-def _with_fill_rule(tree: StateNode, rule: str) -> StateNode:
-    """Return an older checkpoint's tree, with its release's rule in the state of each loader."""
-    if tree.kind == LOADER:
-        return tree._replace(members={"fills": StateNode(PLAIN, rule), **tree.members})
-    members = {key: _with_fill_rule(member, rule) for key, member in tree.members.items()}
-    return tree._replace(members=members)
-
-
 class SavedState:
     """A checkpoint in the memory of the ranks. All methods are collective, and raise on all ranks.
 
@@ -217,10 +208,7 @@ class SavedState:
             return address
 
         with self._decoding():
-            tree = encoding.decode(entry["tree"], content_at)
-            if "fills" in self.about:
-                tree = _with_fill_rule(tree, self.about["fills"])
-            return SavedTree(tree, entry["beginnings"])
+            return SavedTree(encoding.decode(entry["tree"], content_at), entry["beginnings"])
 
     def parts(self, ranges: Sequence[ByteRange]) -> list[Array]:
         """Return the bytes of sharded arrays in these ranges, which differ between the ranks."""

@@ -141,6 +141,9 @@ def doubts(array: NamedArray, axes: Mapping[str, Any]) -> dict[str, str]:
             warnings[f"samples {dim}"] = f"{start}; if {dim} counts samples, give {advice}"
     if not (warnings or axes["sample_dim"]) and _LIKE_GRID.search(array.sample_dim) and array.dims:
         warnings["samples"] = f"{start}; if each file is one sample, give --sample-dim {SNAPSHOTS}"
+    if array.sample_dim == SNAPSHOTS and not axes["sample_dim"]:
+        for name in filter(_LIKE_TIME.fullmatch, array.coordinates.keys() - {*array.dims}):
+            warnings["time"] = f"{start}; to order them by {name}, give --sample-dim {name}"
     if array.members and not (axes["sample_dim"] or axes["lead"]):
         warnings["members"] = (
             f"{start}, so a sample has one {', '.join(array.members)} at one {array.sample_dim}; "

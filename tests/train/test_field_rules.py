@@ -1,0 +1,243 @@
+"""The samples' dims and the scales follow from what a file states, never from a resemblance."""
+
+import re
+
+import numpy as np
+import pytest
+
+from hpcai import nn
+from hpcai.data.encoding.channels import kind_of
+from tests.support.fields import as_written_by, fit, predict, write, xr
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("in_folder")]
+
+LENGTHS = 12, 10, 9, 8
+
+
+@pytest.fixture
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def noise(dims):
+    dims = dims.split()
+    return xr.DataArray(np.random.default_rng(0).normal(size=LENGTHS[: len(dims)]), dims=dims)
+
+
+def sample_shape(data, model="softmax", **options):
+    return fit(data, model, epochs=1, **options).data.shape
+
+
+def advice_in(text):
+    warnings = "\n".join(line for line in text.splitlines() if "warning" in line)
+    return re.findall(r"--sample-dim ([\w,]*\w)", warnings)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "num_samples",
+        "reactor",
+        "memory",
+        "ensign",
+        "timer",
+        "time_series",
+        "lifetime",
+        "simplex",
+        "variant",
+        "compound",
+        "depth_bins",
+        "eleven_level",
+        "latent",
+        "long_axis",
+        "x_feature",
+        "eta_samples",
+        "west_sites",
+    ],
+)
+def test_a_part_of_a_name_says_nothing(name):
+    assert kind_of(name, {}) == ""
+
+
+@pytest.mark.parametrize(
+    "attributes, kind",
+    [
+        ({"units": "days since 2000-01-01"}, "time"),
+        ({"axis": "T"}, "time"),
+        ({"standard_name": "realization"}, "member"),
+        ({"positive": "down", "axis": "Z"}, "level"),
+        ({"units": "hPa"}, "level"),
+        ({"standard_name": "latitude", "axis": "Y"}, "map"),
+        ({"axis": "X"}, "space"),
+    ],
+)
+def test_attributes_say_what_a_dim_is(attributes, kind):
+    assert kind_of("k", {"k": {"attributes": attributes}}) == kind
+
+
+@pytest.mark.parametrize(
+    "dims, lead, shape, cure, cured",
+    [
+        ("num_samples time", None, (10,), "time", (12,)),
+        ("reactor time", None, (10,), "reactor,time", (1,)),
+        ("realization time", None, (10,), "realization,time", (1,)),
+        ("member time y x", None, (10, 9, 8), "member,time", (9, 8)),
+        ("time number y x", None, (10, 9, 8), "number,time", (9, 8)),
+        ("case time lat lon", None, (10, 9, 8), "case,time", (9, 8)),
+        ("member time lat lon", None, (9, 8), "member", (10, 9, 8)),
+        ("time member lat lon", None, (9, 8), "time", (10, 9, 8)),
+        ("sample x y t", 1, (12, 10, 9), "sample,t", (10, 9)),
+        ("time ens_index y x", 1, (10, 9, 8), "ens_index,time", (9, 8)),
+        ("x_index probe_time", 1, (10,), "probe_time", (12,)),
+    ],
+)
+@pytest.mark.long_except(
+    "num_samples time-None-shape0-time-cured0", "sample x y t-1-shape8-sample,t-cured8"
+)
+def test_of_two_meanings_one_is_taken_and_the_other_is_advised(
+    capsys, dims, lead, shape, cure, cured
+):
+    data = xr.Dataset({"a": noise(dims)} | ({} if lead else {"b": 2 * noise(dims)}))
+    options = {"lead": lead} if lead else {"label_column": "b"}
+    assert sample_shape(data, **options) == shape
+    assert cure in advice_in(capsys.readouterr().err)
+    assert sample_shape(data, sample_dim=cure, **options) == cured
+
+
+@pytest.mark.parametrize("dim", ["num_samples", "reactor", "realization"])
+def test_time_series_are_learned_whatever_their_first_dim_is_called(dim):
+    forcing = np.random.default_rng(0).normal(size=(300, 24))
+    data = xr.Dataset({"x": ((dim, "time"), forcing), "y": ((dim, "time"), forcing.cumsum(1) / 3)})
+    assert fit(data, "mlp", epochs=10, lr=0.003).summary["test_r2"] > 0.9
+
+
+@pytest.mark.parametrize(
+    "dims, shape",
+    [
+        ("time member", (10,)),
+        ("member time", (12,)),
+        ("models time", (12,)),
+        ("time member lat lon", (10, 9, 8)),
+        ("member time lat lon", (12, 9, 8)),
+    ],
+)
+def test_members_stay_in_one_sample_if_the_target_has_none(tmp_path, dims, shape):
+    forecast = noise(dims)
+    observed = forecast.mean({*dims.split()} & {"member", "models"})
+    data = xr.Dataset({"forecast": forecast, "observed": observed})
+    data.coords["time"] = range(data.sizes["time"])
+    assert sample_shape(data, label_column="observed") == shape
+    if "lat" in dims:
+        apart = write(tmp_path / "apart", [data[[name]] for name in data])
+        assert sample_shape(apart, label_column="observed") == shape
+        assert predict(apart).rows == data.sizes["time"]
+
+
+def test_snapshots_whose_first_dim_resembles_a_level_get_advice(tmp_path, capsys):
+    field = noise("half_level lat lon")
+    folder = write(tmp_path / "data", [xr.Dataset({"x": field + i, "y": field}) for i in range(5)])
+    assert sample_shape(folder) == (10, 9)
+    assert advice_in(capsys.readouterr().err) == ["file"]
+    assert sample_shape(folder, sample_dim="file") == (12, 10, 9)
+
+
+def test_a_stored_run_keeps_a_time_that_only_its_release_recognized(monkeypatch):
+    values = np.random.default_rng(0).normal(size=(30, 4))
+    dims = "probe_time", "cell"
+    data = xr.Dataset({"x": (dims, values), "y": (dims, -values)}, {dims[0]: np.arange(30)[::-1]})
+    options = {"lr_schedule": "constant", "batch": 4}
+    with monkeypatch.context() as as_version_0_5:
+        as_version_0_5.setattr("hpcai.train.setup.data_files._axes", without_rule())
+        expected = fit(data, run_dir="whole", **options).summary["test_loss"]
+        fit(data, epochs=1, **options)
+    as_written_by("0.5", "run")
+    assert fit(data, resume="auto", **options).summary["test_loss"] == expected
+    assert fit(data, run_dir="new", **options).summary["test_loss"] != expected
+
+
+def without_rule():
+    from hpcai.train.setup.data_files import _axes
+
+    return lambda *arguments: _axes(*arguments) | {"rule": 0}
+
+
+def test_a_stored_fcn_keeps_its_layout_and_its_grid(monkeypatch):
+    field = noise("time lat half_level lon")
+    data = xr.Dataset({"x": field, "y": 2 * field})
+    options = {"lr_schedule": "constant"}
+    with monkeypatch.context() as as_version_0_5:
+        names = "hpcai.data.encoding.channels.DIM_NAMES"
+        as_version_0_5.setattr(names, {"time": "time", "level": r"\w*level", "map": "lat|lon"})
+        expected = fit(data, run_dir="whole", **options).summary["test_loss"]
+        stored = fit(data, epochs=1, **options).data
+    resumed = fit(data, resume="auto", **options)
+    assert resumed.summary["test_loss"] == expected
+    assert stored.shape == resumed.data.shape != fit(data, run_dir="new").data.shape
+
+
+def plumes(*dims):
+    cells = np.arange(16)
+    row, column = np.random.default_rng(0).normal(8, 1.5, size=(2, 60, 1, 1))
+    sharp = np.exp(-((cells[:, None] - row) ** 2 + (cells - column) ** 2) / 4)
+    blurred = (np.roll(sharp, 1, 1) + 2 * sharp + np.roll(sharp, -1, 1)) / 4
+    return xr.Dataset({"a": (("sample", *dims), sharp), "b": (("sample", *dims), blurred)})
+
+
+@pytest.mark.parametrize("dims", ["height width", "depth x", "level lat", "row layer"])
+def test_the_rows_of_a_section_share_a_scale_under_any_name(dims):
+    expected, actual = (
+        fit(plumes(*names.split()), label_column="b").summary["test_rmse"]
+        for names in ("y x", dims)
+    )
+    assert actual == pytest.approx(expected, 1e-3)
+
+
+def test_a_few_features_along_a_dim_called_x_have_their_own_scales():
+    features = np.random.default_rng(0).normal(size=(200, 3)) * [1e4, 1, 1e-4]
+    data = xr.Dataset({"a": (("case", "x"), features), "b": ("case", 1e4 * features[:, 2])})
+    assert fit(data, "softmax", label_column="b", epochs=30, lr=0.05).summary["test_r2"] > 0.9
+
+
+def dense(data):
+    layers = nn.linear("hidden", outputs=16), nn.gelu(), nn.linear("out", outputs=data.outputs)
+    return nn.sequential("dense", *layers, inputs=data.shape, loss=nn.mean_squared_error())
+
+
+@pytest.mark.parametrize("mean, deviation", [(1, 0.01), (0.3, 0.1), (0, 5), (300, 5)])
+def test_no_seed_costs_an_ordinary_model_its_standardized_targets(capsys, mean, deviation):
+    x = np.random.default_rng(0).normal(size=(100, 4))
+    for seed in range(6):
+        fit((x, mean + deviation * x[:, :2]), dense, epochs=1, seed=seed)
+        assert "y: standardized" in capsys.readouterr().err
+
+
+def test_an_ordinary_model_learns_targets_near_1():
+    x = np.random.default_rng(0).normal(size=(600, 4))
+    assert fit((x, 1 + 0.01 * x[:, :2]), dense, lr=0.01, epochs=10).summary["test_r2"] > 0.9
+
+
+@pytest.mark.parametrize("kind", ["residual", "restoring", "bias", "gain"])
+def test_a_module_that_is_made_for_the_targets_units_gets_them(capsys, kind):
+    torch = pytest.importorskip("torch")
+    x = np.random.default_rng(0).normal(size=(50, 3))
+
+    class Module(torch.nn.Linear):
+        def forward(self, x):
+            y = super().forward(x)
+            return {"residual": x + y, "restoring": 1 + 0.01 * y}.get(kind, y)
+
+    module = Module(3, 3)
+    if kind == "bias":
+        torch.nn.init.constant_(module.bias, 290)
+    if kind == "gain":
+        torch.nn.init.eye_(module.weight)
+    data = {
+        "residual": (1 + 0.01 * x, 1 + 0.011 * x),
+        "restoring": (x, 1 + 0.01 * x),
+        "bias": (x, 290 + x),
+        "gain": (50 * x, 55 * x),
+    }
+    before = module.weight.detach().clone()
+    trained = fit(data[kind], module, epochs=1, lr=1e-12)
+    assert "gets them unscaled" in capsys.readouterr().err
+    np.testing.assert_allclose(trained.parameters["module.weight"], before, atol=1e-6)
