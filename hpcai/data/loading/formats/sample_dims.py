@@ -40,8 +40,11 @@ def sample_dims(
     known = axes["variables"].get(main, {}).get("dims")
     has_known_dims = bool(known) and {*known} <= {*dims[main]}
     is_by_position = "dim_" in "".join(known or ())
-    if axes["sample_dim"] and not (has_known_dims and axes.get("predicts") and not is_by_position):
-        return [*axes["sample_dim"].split(",")]
+    chosen = axes["sample_dim"].split(",") if axes["sample_dim"] else []
+    keeps_order = axes["lead"] or axes.get("rule", 0) >= RULE  # 0.5 predicted with the time last
+    fits = keeps_order and {*chosen, *(known or ())} == {*dims[main]}
+    if chosen and (fits or is_by_position or not (has_known_dims and axes.get("predicts"))):
+        return chosen
     if has_known_dims and "dim_0" not in known:
         return _as_stored(dims[main], known, coordinates, axes)
     return _as_stated(main, dims, coordinates, axes)
