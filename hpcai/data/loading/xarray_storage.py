@@ -6,6 +6,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from hpcai.data.loading.storage import DataFile, FoundFile, Storage
 from hpcai.errors import DataError
 
@@ -13,24 +15,34 @@ PLACE = "xarray://data.nc"
 
 _ATTRIBUTES = (
     "units calendar long_name standard_name bounds coordinates "
-    "_FillValue missing_value scale_factor add_offset _Unsigned axis positive"
+    "_FillValue missing_value scale_factor add_offset _Unsigned"
 )
 """Those that the reader uses. Others may be of types that NetCDF does not have."""
 
+_LATER_ATTRIBUTES = "axis", "positive"
+"""Version 0.5 did not write these, and a stored run knows its file by the bytes."""
+
+_UNWRITABLE = TypeError, ValueError, NotImplementedError, RuntimeError
+
 
 class XarrayStorage(Storage):
-    """Has one file, at PLACE."""
+    """Has one file, at PLACE. attributes: by variable, those that are not in the file."""
 
-    def __init__(self, content: bytes):
+    def __init__(self, content: bytes, attributes: dict[str, dict[str, Any]]):
         super().__init__()
         self.content = content
+        self.attributes = attributes
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return XarrayStorage, (self.content,)
+        return XarrayStorage, (self.content, self.attributes)
 
     @classmethod
     def of(cls, dataset: Any) -> XarrayStorage:
         """Return the storage of a Dataset's file. Raises: DataError."""
+        later = {
+            name: {key: variable.attrs[key] for key in _LATER_ATTRIBUTES if key in variable.attrs}
+            for name, variable in dataset.variables.items()
+        }
         plain = dataset.drop_encoding().copy()
         plain.attrs = {}
         for variable in plain.variables.values():
@@ -38,10 +50,13 @@ class XarrayStorage(Storage):
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, "data.nc")
             try:
-                plain.to_netcdf(path, engine="netcdf4")
-            except (TypeError, ValueError, NotImplementedError, RuntimeError, ImportError) as error:
+                try:
+                    plain.to_netcdf(path, engine="netcdf4")
+                except _UNWRITABLE:  # only then, so that other files keep their bytes
+                    _write_converted(plain, path)
+            except (*_UNWRITABLE, ImportError) as error:
                 raise DataError(f"expected a Dataset that to_netcdf can write: {error}") from None
-            return cls(path.read_bytes())
+            return cls(path.read_bytes(), later)
 
     def find(self, place: str) -> list[FoundFile]:
         """See Storage."""
@@ -53,3 +68,25 @@ class XarrayStorage(Storage):
 
     def if_modified(self, file: DataFile, force: bool) -> None:
         """See Storage."""
+
+
+def _write_converted(dataset: Any, path: Path) -> None:
+    """Write what NetCDF has no type for as numbers or texts, and names with slashes as groups."""
+    stacked = [dim for dim in dataset.dims if getattr(dataset.indexes.get(dim), "nlevels", 1) > 1]
+    dataset = dataset.reset_index(stacked)
+    for name, variable in [*dataset.variables.items()]:
+        has_zone = hasattr(variable.dtype, "tz")
+        values = np.asarray(variable.to_index().tz_convert(None) if has_zone else variable)
+        attributes = {key: value for key, value in variable.attrs.items() if value is not None}
+        if values.dtype == object and not hasattr(next(values.flat, None), "calendar"):
+            values = np.array(values.tolist())
+            values = values.astype(str) if values.dtype == object else values
+        if values.dtype.kind in "MmO":  # xarray chooses their units
+            attributes = {k: v for k, v in attributes.items() if k not in ("units", "calendar")}
+        values = values.astype("f4") if values.dtype == "f2" else values
+        dataset[name] = variable.dims, values, attributes
+    in_groups = [name for name in dataset if "/" in str(name)]
+    dataset.drop_vars(in_groups).to_netcdf(path, engine="netcdf4")
+    for name in in_groups:
+        group, _, inner = name.rpartition("/")
+        dataset[name].rename(inner).to_netcdf(path, "a", group=group, engine="netcdf4")

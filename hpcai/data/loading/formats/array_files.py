@@ -151,7 +151,10 @@ def opened(storage: Storage, file: DataFile, fill_rule: str) -> Iterator[dict[st
 
 def _open(storage: Storage, file: DataFile) -> Iterator[tuple[str, FileVariable]]:
     if isinstance(storage, XarrayStorage):
-        return _open_hdf5(io.BytesIO(storage.content))
+        return (
+            (path, own._replace(attributes=own.attributes | storage.attributes.get(path, {})))
+            for path, own in _open_hdf5(io.BytesIO(storage.content))
+        )
     if file.is_remote:
         raise UsageError(f"{file.path}: expected a local file, got a URL; download it")
     if file.path.endswith(ZARR):
