@@ -79,7 +79,7 @@ class FileSource(SampleSource):
 
     @property
     def grid(self) -> dict[str, Any]:
-        """The coordinates of the cells by dim, if the files name their dims."""
+        """The coordinates of each variable's cells, if the files name their dims."""
         return getattr(self.feed.index.shards[0].layout, "grid", {})
 
     def values(self, index: Array) -> dict[str, Array]:

@@ -210,6 +210,7 @@ def _axes(
         "ignored": [*reading.ignore],
         "variables": earlier.get("variables", {}),
         "coordinates": earlier.get("coordinates", {}),
+        "other_coordinates": earlier.get("other_coordinates", {}),
     }
 
 
