@@ -50,6 +50,12 @@ class FileRows(NamedTuple):
     is_subset: bool
     memory: int
 
+    def grid(self, variable: str) -> dict[str, Any]:
+        """Return by name the coordinates of a named array's cells; see `cells.grids`."""
+        reader: Any = self.samples.format
+        coordinates = self.samples.shards[0].layout.grid.get(variable, {})
+        return {name: reader.whole(coordinate) for name, coordinate in coordinates.items()}
+
 
 def find_rows(
     place: str,
@@ -81,7 +87,9 @@ def find_rows(
             if subset == "all"
             else copy.deepcopy(encoding["axes"])
         )
-        axes["ignored"] = [name for name in axes["ignored"] if not _is_kept(name, keep)]
+        if storage and subset == "all":  # a program expects its rows in the order that it gave
+            axes["only_scores" if labeled and axes["lead"] else "keeps_order"] = True
+        axes["ignored"] = [name for name in axes["ignored"] if not is_kept(name, keep)]
         if axes.get("inputs"):
             axes["inputs"] += keep
         options = options._replace(axes=axes)
@@ -108,7 +116,8 @@ def find_rows(
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
 
 
-def _is_kept(name: str, keep: Sequence[str]) -> bool:
+def is_kept(name: str, keep: Sequence[str]) -> bool:
+    """Return whether a name matches one of these patterns, in any case."""
     return any(fnmatchcase(name.casefold(), part.strip().casefold()) for part in keep)
 
 
@@ -118,7 +127,7 @@ def _with_kept_files(index: SourceIndex, keep: Sequence[str], ranks: WorkGroup) 
     These files change the blocks, so the rows of training are found without them.
     """
     options = index.format.options
-    unread = [name for name in options.unread_npy if not _is_kept(name, keep)]
+    unread = [name for name in options.unread_npy if not is_kept(name, keep)]
     wider = build(index.places, options._replace(unread_npy=unread), index.format.storage, ranks)
     if index.original_starts is None:
         return wider

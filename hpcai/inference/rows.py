@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatch
 from functools import partial
@@ -18,7 +19,7 @@ from hpcai.data import sources
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, map_splits, windows
 from hpcai.data.encoding.array_scales import Scaler
 from hpcai.data.encoding.preprocessing import encoded, label_columns
-from hpcai.data.encoding.spec import DataSpec
+from hpcai.data.encoding.spec import DataSpec, column_positions
 from hpcai.data.in_memory import arrays
 from hpcai.data.in_memory.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.in_memory.sparse import CsrMatrix, SparseRows
@@ -27,7 +28,7 @@ from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.parallel.predictor import MAX_ELEMENTS
-from hpcai.train.named_inputs import as_dataset, with_all_inputs, with_all_targets
+from hpcai.train.named_inputs import as_dataset, is_xarray, with_all_inputs, with_all_targets
 
 MIN_PART_SIZE = 32
 PART_SIZE = 1 << 13
@@ -65,8 +66,8 @@ class PartedData(NamedTuple):
         kept: the columns of a table that go into the output, as Arrow arrays without rows.
         style: how a CSV file is written.
         would_read: whether a file at this resolved path would be read as samples.
-        sample_coordinates: returns by dim the "values" and "attributes" of the rows, if named.
-        grid: the coordinates of the cells by dim, if the files name their dims.
+        sample_coordinates: returns those of the rows, if named; see `sample_times`.
+        grid: returns the coordinates of a variable's cells, if the files name their dims.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
@@ -76,8 +77,8 @@ class PartedData(NamedTuple):
     kept: Mapping[str, Any] = {}
     style: CsvStyle = CsvStyle()
     would_read: Callable[[Path], bool] | None = None
-    sample_coordinates: Callable[[], dict[str, Any]] = dict
-    grid: Mapping[str, Any] | None = None
+    sample_coordinates: Callable[..., dict[str, Any]] = lambda auxiliary=False: {}
+    grid: Callable[[str], dict[str, Any]] | None = None
 
 
 class RowSelection(NamedTuple):
@@ -108,12 +109,33 @@ def open_on_all(
         spec = comm.on_root(lambda: _full_name(data, restored, selection))
         if sources.uses_loader(spec):
             return _open_files(spec, restored, selection, comm)
-    elif (dataset := as_dataset(data, restored.encoding)) is not None:
+    elif is_xarray(data, restored.encoding):
         from hpcai.data.loading import xarray_storage
 
-        storage = comm.on_root(lambda: xarray_storage.XarrayStorage.of(dataset))
+        def write() -> Any:
+            chosen = data
+            if selection.subset == "all":  # the rows of training are found only in all its data
+                chosen = _model_variables(data, restored.encoding, selection)
+            return xarray_storage.XarrayStorage.of(as_dataset(chosen, restored.encoding))
+
+        storage = comm.on_root(write)
         return _open_files(f"data-files:{xarray_storage.PLACE}", restored, selection, comm, storage)
     return comm.on_all(lambda: open_data(data, restored, selection))
+
+
+def _model_variables(data: Any, encoding: Mapping[str, Any], selection: RowSelection) -> Any:
+    """Return xarray's variables without those that a model neither takes nor predicts."""
+    from hpcai.inference.file_rows import is_kept
+
+    inputs = encoding["input_arrays"]
+    if not isinstance(data, Mapping) or -1 in column_positions(inputs, [*map(str, data)]):
+        return data
+    known = [*inputs, *(encoding["axes"]["variables"] if selection.labeled else ())]
+    names = [*map(glob.escape, known), *selection.keep]
+    others = [name for name in data if not is_kept(str(name), names)]
+    if isinstance(data, dict):
+        return {name: data[name] for name in data if name not in others}
+    return data.drop_vars(others)  # type: ignore[attr-defined]
 
 
 def _full_name(data: str, restored: Restored, selection: RowSelection) -> str:
@@ -193,7 +215,7 @@ def _open_files(
         kept=files.kept,
         would_read=partial(_is_listed, place, rows.samples.format.suffixes),
         sample_coordinates=partial(sample_coordinates, rows.samples),
-        grid=getattr(rows.samples.shards[0].layout, "grid", None),
+        grid=rows.grid if hasattr(rows.samples.shards[0].layout, "grid") else None,
     )
 
 

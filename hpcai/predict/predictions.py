@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,8 +17,8 @@ from hpcai.core.xp import Array
 from hpcai.data.dataset import empty_dataset, merged_unseen
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.in_memory.rank_rows import require_same
-from hpcai.errors import HpcaiError, UsageError
-from hpcai.inference.model import restore, with_sparse_kernels
+from hpcai.errors import DataError, HpcaiError, UsageError
+from hpcai.inference.model import Restored, restore, with_sparse_kernels
 from hpcai.inference.rows import RowSelection, Subset, data_files, open_on_all
 from hpcai.nn.external import called_with, is_module, of_object
 from hpcai.nn.models import Model
@@ -28,6 +28,7 @@ from hpcai.predict import confusion, netcdf
 from hpcai.predict.parts import FolderStore
 from hpcai.predict.tally import MemoryStore, summarize
 from hpcai.predict.work import PredictionJob
+from hpcai.train.named_inputs import is_xarray
 from hpcai.train.reporting import field_plot
 
 
@@ -73,7 +74,7 @@ def predictions(
     Args:
         checkpoint: a run's folder, a folder of checkpoints, or a checkpoint (step-N); or a URL.
         data: a name as for `hpcai.fit`, such as a table's path or "mnist"; a DataFrame; or arrays:
-            x, or a pair (x, y).
+            x, or a pair (x, y). Objects of xarray get a row for each sample, in their order.
         comm: the ranks that share the work, as for `fit`.
         output: FILE.csv, .tsv, .jsonl, .parquet, .feather, .xlsx, .npz or .nc. The file appears
             complete or not at all. An interrupted run continues when it is started again, on any
@@ -115,6 +116,21 @@ def predictions(
     else:
         keep = [str(name) for name in keep_columns]
     selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "")
+    predict = partial(_predict, restored, data, top)
+    if labels and rows == "all" and is_xarray(data, restored.encoding):
+        return _predict_every_sample(predict, restored, selection, output, plot)
+    return predict(selection, output, plot)
+
+
+def _predict(
+    restored: Restored,
+    data: Any,
+    top: int,
+    selection: RowSelection,
+    output: str | Path | None,
+    plot: str | Path | None,
+) -> Predictions:
+    comm = restored.mesh.world
     work = PredictionJob(restored, open_on_all(comm, data, restored, selection), top)
     draws_field = field_plot.is_field(DataSpec.parse(restored.encoding))
     if plot and draws_field:
@@ -122,10 +138,32 @@ def predictions(
     if output is None:
         predicted = _predict_in_memory(work)
     else:
-        predicted = _predict_into_file(work, _checked_store(work, output, data, data_dir), output)
+        store = _checked_store(work, output, data, selection.folder)
+        predicted = _predict_into_file(work, store, output)
     if plot and not draws_field:
         comm.on_root(lambda: confusion.plot(predicted.summary, Path(plot)))
     return predicted
+
+
+def _predict_every_sample(
+    predict: Callable[..., Predictions],
+    restored: Restored,
+    selection: RowSelection,
+    output: str | Path | None,
+    plot: str | Path | None,
+) -> Predictions:
+    """Predict all samples of xarray's objects. Their targets give metrics, but cost no row."""
+    unlabeled = selection._replace(labeled=False)
+    try:
+        if not restored.encoding["axes"]["lead"]:
+            return predict(selection, output, plot)
+        summary = predict(selection, None, plot).summary
+    except DataError as error:
+        predicted = predict(unlabeled, output, plot)  # raises unless the targets were the cause
+        if restored.mesh.world.rank == 0:
+            log.warn(f"computed no metrics, as with labels=False: {error}")
+        return predicted
+    return predict(unlabeled, output, None)._replace(summary=summary)
 
 
 def _checked_store(
@@ -151,7 +189,8 @@ def _plot_field(work: PredictionJob, path: Path) -> None:
         if target is None:
             raise UsageError("--plot compares a prediction with its label, but the data have none")
         spec = DataSpec.parse(restored.encoding)
-        field_plot.plot(restored.predictor, spec, x, target, path, netcdf.grid_of(spec, work.data))
+        grids = netcdf.target_grids(spec, work.data)
+        field_plot.plot(restored.predictor, spec, x, target, path, grids)
 
 
 def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:

@@ -20,25 +20,55 @@ from hpcai.errors import DataError
 from hpcai.train.reporting.field_scores import target_variables
 
 
-def as_dataset(data: Any, encoding: Mapping[str, Any], names: Sequence[str] = ()) -> Any:
-    """Return objects of xarray as a Dataset, if the model knows its inputs' dims; else None.
+def is_xarray(data: Any, encoding: Mapping[str, Any], names: Sequence[str] = ()) -> bool:
+    """Return whether data are objects of xarray, and the model knows its inputs' dims.
 
     names: of the variables, by default the model's inputs. A DataArray stands for a single one.
     """
     xarray = sys.modules.get("xarray")
     if not (xarray and {"axes", "input_arrays"} <= encoding.keys()):
-        return None
-    names = names or encoding["input_arrays"]
-    if isinstance(data, xarray.DataArray) and len(names) == 1:
-        return data.to_dataset(name=names[0])
-    if isinstance(data, dict) and all(isinstance(x, xarray.DataArray) for x in data.values()):
+        return False
+    if isinstance(data, dict):
+        return all(isinstance(x, xarray.DataArray) for x in data.values())
+    is_single = len(names or encoding["input_arrays"]) == 1
+    return isinstance(data, xarray.Dataset) or (is_single and isinstance(data, xarray.DataArray))
+
+
+def as_dataset(data: Any, encoding: Mapping[str, Any], names: Sequence[str] = ()) -> Any:
+    """Return data that `is_xarray` accepts as a Dataset. Raises: DataError."""
+    xarray = sys.modules["xarray"]
+    if isinstance(data, xarray.DataArray):
+        data = {(names or encoding["input_arrays"])[0]: data}
+    if not isinstance(data, dict):
+        return data
+    dataset = xarray.Dataset()
+    for name, array in data.items():
+        array = _in_order_of(dataset, array.rename(name))
         try:
-            return xarray.merge(
-                [x.rename(name) for name, x in data.items()], compat="override", join="exact"
-            )
+            dataset = dataset.merge(array.to_dataset(), compat="override", join="override")
         except ValueError as error:
-            raise DataError(f"expected DataArrays with equal coordinates: {error}") from None
-    return data if isinstance(data, xarray.Dataset) else None
+            raise DataError(f"expected DataArrays whose dims have equal lengths: {error}") from None
+    return dataset
+
+
+def _in_order_of(dataset: Any, array: Any) -> Any:
+    """Return a DataArray with its cells in a Dataset's order, or else warn."""
+    shared = [name for name in array.coords if name in dataset.coords and array[name].ndim]
+    ordered = set()
+    for name in sorted(shared, key=lambda name: name not in array.dims):
+        own, known = array[name].variable, dataset[name].variable
+        if own.ndim == 1 and own.sizes == known.sizes and own.dims not in ordered:
+            ours, theirs = own.to_index(), known.to_index()
+            if ours.is_unique and theirs.is_unique and ours.isin(theirs).all():
+                ordered.add(own.dims)
+                if not ours.equals(theirs):
+                    array = array.isel({own.dims[0]: ours.get_indexer(theirs)})
+    for name in shared:
+        own, known = array[name].variable, dataset[name].variable
+        if own.sizes == known.sizes and not own.broadcast_equals(known):
+            message = f"{array.name} has other values of {name} than {name_list([*dataset])}"
+            warnings.warn(f"{message}, so its cells are taken by position", stacklevel=2)
+    return array
 
 
 def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any]:
@@ -49,8 +79,8 @@ def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any
     return axes | {"predicts": True, "targets": axes["targets"] if labeled else []}
 
 
-def _read(dataset: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """Return a Dataset's variables as the model's files had them, with the samples in their order.
+def _read(data: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    """Return xarray's variables as the model's files had them, with the samples in their order.
 
     Not collective. Raises: DataError.
     """
@@ -59,9 +89,11 @@ def _read(dataset: Any, encoding: Mapping[str, Any], names: Sequence[str]) -> di
     from hpcai.data.loading.formats.format import ReadOptions
     from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
 
-    if len(dataset) > 1 or len(names) > 1:
-        dataset = dataset[match_columns(names, [*dataset], "the Dataset")]
-    dataset = dataset.rename(dict(zip(dataset, names, strict=True)))
+    if isinstance(data, Mapping):
+        given = [*data]
+        chosen = match_columns(names, given, "the Dataset") if given[1:] or names[1:] else given
+        data = {name: data[own] for name, own in zip(names, chosen, strict=True)}
+    dataset = as_dataset(data, encoding, names)
     alone = WorkGroup()
     memory = loader.memory_limit(None, alone)
     axes = axes_to_predict(encoding, labeled=False)
@@ -86,9 +118,9 @@ def with_all_targets(y: Any, encoding: Mapping[str, Any]) -> Any:
     spec = DataSpec.parse(encoding)
     channels = channels_in(spec.label)
     names = [*target_variables(spec)] if channels else []
-    if not channels or (dataset := as_dataset(y, encoding, names)) is None:
+    if not (channels and is_xarray(y, encoding, names)):
         return y
-    columns = _read(dataset, encoding, names)
+    columns = _read(y, encoding, names)
     return channels.stack([columns[name] for name in names])
 
 
@@ -97,11 +129,11 @@ def with_all_inputs(x: Any, encoding: Mapping[str, Any]) -> Any:
 
     An object of xarray is read as its file would be.
     """
-    if (dataset := as_dataset(x, encoding)) is not None:
+    if is_xarray(x, encoding):
         from hpcai.data.loading.encoders import stacked
 
         names = encoding["input_arrays"]
-        return stacked(_read(dataset, encoding, names), names, channels_in(encoding))
+        return stacked(_read(x, encoding, names), names, channels_in(encoding))
     if encoding.get("number_columns"):
         return _from_numbers(x, encoding["number_columns"], encoding)
     fields = encoding.get("input_arrays", ())

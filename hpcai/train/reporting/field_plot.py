@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcai.core import files
 from hpcai.core.xp import Array
-from hpcai.data.encoding.channels import GRID_KINDS, NORTHWARD, kind_of
+from hpcai.data.encoding.channels import GRID_KINDS, is_northward, kind_of
 from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.nn.metrics import escape_mathtext
@@ -32,15 +32,18 @@ def plot(
     x: Array,
     target: Array,
     path: Path | None,
-    coordinates: Mapping[str, Any],
+    grids: Mapping[str, Any],
 ) -> None:
-    """Draw one sample's first variable on its grid. Collective within a replica."""
+    """Draw one sample's first variable on its grid. Collective within a replica.
+
+    grids: the coordinates of each variable, by name.
+    """
     for scores in predictor.scores(x):
         if path and predictor.tp.rank == 0 and scores.size == target.size:
             both = decode_labels(np.stack([target.ravel(), scores.ravel()]), 0, spec.label)
             name, variable = next(iter(target_variables(spec).items()))
             fields = next(iter(by_variable(both, spec.label).values()))
-            _draw(fields, name, variable, coordinates, path)
+            _draw(fields, name, variable, grids.get(name, {}), path)
 
 
 def _upright(
@@ -52,12 +55,22 @@ def _upright(
         kind = kind_of(dims[axis], coordinates)
         return shape[axis] > 1, kind in GRID_KINDS, shape[axis]
 
-    def runs_north(axis: int) -> bool:
-        units = coordinates.get(dims[axis], {}).get("attributes", {}).get("units", "")
-        return bool(NORTHWARD.match(dims[axis].lower())) or "north" in units
-
     shown = sorted(sorted(range(len(shape)), key=rank)[-2:])
-    return sorted(shown, key=runs_north, reverse=True)
+    return sorted(shown, key=lambda axis: is_northward(dims[axis], coordinates), reverse=True)
+
+
+def _ticks(dim: str, length: int, coordinates: Mapping[str, Any]) -> tuple[str, Array]:
+    """Return the name and values of a coordinate that places a dim's cells; else numbers."""
+    on_map = [
+        name
+        for name, own in coordinates.items()
+        if own.get("dims") == [dim] and kind_of(name, coordinates) == "map"
+    ]
+    for name in dim, *(() if on_map[1:] else on_map):
+        values = np.asarray(coordinates.get(name, {}).get("values", ()))
+        if values.dtype.kind in "iufU" and len(np.unique(values)) == len(values) == length:
+            return name, values
+    return dim, np.arange(length)
 
 
 def _draw(
@@ -73,12 +86,14 @@ def _draw(
     shown = _upright(variable["dims"], shape, coordinates)
     both = np.moveaxis(fields, np.add(shown, 1).tolist(), range(-len(shown), 0))
     both = both.reshape(2, -1, *both.shape[-len(shown) :])[:, 0]
+    dims, ticks = [], []
+    for axis, stored in enumerate(shown, 1):
+        dim, values = _ticks(variable["dims"][stored], shape[stored], coordinates)
+        order = np.arange(len(values)) if values.dtype.kind == "U" else values.argsort()
+        both = both.take(order, axis)
+        dims.append(dim)
+        ticks.append(values[order])
     truth, predicted = both
-    dims = [variable["dims"][i] for i in shown]
-    ticks = [
-        coordinates[dim]["values"] if dim in coordinates else np.arange(length)
-        for dim, length in zip(dims, truth.shape, strict=True)
-    ]
     error = np.nanmax(np.abs(predicted - truth))
     colors = {"vmin": np.nanmin(both), "vmax": np.nanmax(both)}
     panels = (

@@ -8,21 +8,31 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.data.encoding.channels import kind_of
-from hpcai.data.loading.formats.axes import EPOCH
 from hpcai.data.loading.formats.named_arrays import JoinedBlock
+from hpcai.data.loading.formats.times import EPOCH, calendar_of
 from hpcai.data.loading.index import SourceIndex
 
 
-def sample_coordinates(index: SourceIndex) -> dict[str, dict[str, Any]]:
-    """Return by dim the "values" of all samples, and "attributes" if the files state the values."""
+def sample_coordinates(index: SourceIndex, auxiliary: bool = False) -> dict[str, dict[str, Any]]:
+    """Return by dim the "values" of all samples, and "attributes" if the files state the values.
+
+    auxiliary: return their other coordinates instead, by name. Each varies along its "dims".
+    """
     if not isinstance(index.shards[0].layout, JoinedBlock):
         return {}
-    blocks = [shard.layout for shard in index.shards]
+    blocks = [
+        shard.layout.auxiliary if auxiliary else shard.layout.samples for shard in index.shards
+    ]
     rows = index.original_numbers(np.arange(index.samples))
-    return {
-        dim: first | {"values": np.concatenate([b.samples[dim]["values"] for b in blocks])[rows]}
-        for dim, first in blocks[0].samples.items()
-    }
+    coordinates = {}
+    for name, first in blocks[0].items():
+        whole = first._replace(
+            values=np.concatenate([block[name].values for block in blocks]),
+            sources=np.concatenate([block[name].sources for block in blocks]),
+        )
+        values, attributes = whole.take(rows).on_one_clock()
+        coordinates[name] = {"dims": first.dims, "values": values, "attributes": attributes}
+    return coordinates
 
 
 def shared(train: SourceIndex, test: SourceIndex) -> list[str]:
@@ -38,6 +48,8 @@ def shared(train: SourceIndex, test: SourceIndex) -> list[str]:
     attributes = trained["attributes"]
     if attributes is None or kind_of(dim, {dim: trained}) != "time":
         return []
+    if _clock(trained) != _clock(tested):
+        return []
     times = trained["values"]
     is_absolute = attributes.get("units") == EPOCH or len(np.unique(times)) == len(times)
     count = int(np.isin(tested["values"], times).sum())
@@ -48,3 +60,8 @@ def shared(train: SourceIndex, test: SourceIndex) -> list[str]:
         "has too, so the test score may be too good; to test on other times, give --data a folder "
         "with train/ and test/"
     ]
+
+
+def _clock(coordinate: dict[str, Any]) -> tuple[str, str]:
+    attributes = coordinate["attributes"] or {}
+    return attributes.get("units", ""), calendar_of(attributes)

@@ -6,30 +6,42 @@ A run records the layout of its first file as the "axes" of its encoding:
     inputs, ignored              the variables that the options choose, and leave out
     rule                         of the release that began the run; see sample_dims.py
     own_model                    whether a user's model gets the samples
-    step, clock                  the time between two samples, and its units
-    variables                    by name: the "dims" of a sample, and its "attributes"
-    coordinates                  by dim: "values" and "attributes"
+    step, clock, anchor          the time between two samples, its units, and its place in a month
+    variables                    by name: the "dims" of a sample, their "shape", its "attributes",
+                                 and by dim and name the keys of its "coordinates"
+    coordinates                  by dim, the first that had its name: "values" and "attributes"
+    other_coordinates            the others, by key
+
+To read all samples for a trained model, a copy gets "predicts". For xarray's objects it also gets
+"keeps_order", or "only_scores" if the samples without a target are predicted afterwards.
 """
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
+from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
-from hpcai.data.encoding.spec import NEXT
+from hpcai.data.encoding.spec import LABELS, NEXT
 from hpcai.data.loading.columns import FileColumn
-from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, counts_time, doubts
+from hpcai.data.loading.formats import cells, old_cells
+from hpcai.data.loading.formats.coordinates import FileCoordinate, is_old
+from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, counts_time, doubts, is_target
+from hpcai.data.loading.formats.times import (
+    EPOCH,
+    SECONDS,
+    SampleCoordinate,
+    calendar_of,
+    in_seconds,
+    month_anchor,
+)
 from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError
-
-EPOCH = "seconds since 1970-01-01"
 
 _SYMBOLS = {
     r"(deg(rees?)?[ _]?|°)k(elvin)?|kelvins?": "K",
@@ -56,12 +68,14 @@ class NamedArray(NamedTuple):
         axis: the one along which the samples lie; None if the array is one sample.
         chunk: the samples of a chunk.
         times: the coordinate of each sample, or else its number in the file.
-        coordinates: of the file, without the samples' values.
+        coordinates: by dim, and the scalar ones; without the samples' values.
         members: by further dim of samples, the stored axis (None if the array lacks it) and the
             coordinate's values.
         member: by such a dim, the position of this array's samples.
         fill_warning: says that its fill value may mean something else.
+        own: all coordinates of its dims, but for `times`.
         turn: for each dim of the run, the stored axis of a sample and its cells in the run's order.
+        located: by dim of the run, the coordinates of those cells.
     """
 
     file: DataFile
@@ -77,7 +91,9 @@ class NamedArray(NamedTuple):
     members: Mapping[str, tuple[int | None, Sequence[Any]]] = {}
     member: Mapping[str, int] = {}
     fill_warning: str = ""
+    own: Sequence[FileCoordinate] = ()
     turn: Sequence[tuple[int, Any]] = ()
+    located: Mapping[str, cells.Labels] = {}
 
     @property
     def labels(self) -> tuple[Any, ...]:
@@ -85,31 +101,50 @@ class NamedArray(NamedTuple):
         return tuple(self.members[dim][1][position] for dim, position in self.member.items())
 
 
-def by_member(arrays: Sequence[NamedArray]) -> list[NamedArray]:
-    """Return an array for each member of each file, those of one member together."""
-    groups: dict[tuple[Any, ...], list[NamedArray]] = {}
-    for array in arrays:
-        if array.members.keys() != arrays[0].members.keys():
-            raise DataError(
-                f"{array.file.path}: expected the dims of {arrays[0].file.path}, but only one of "
-                "them has members; write the files alike"
-            )
-        for positions in itertools.product(*(range(len(v)) for _, v in array.members.values())):
-            one = array._replace(member=dict(zip(array.members, positions, strict=True)))
-            groups.setdefault(one.labels, []).append(one)
-    return [array for group in groups.values() for array in group]
+def by_member(
+    by_column: Mapping[str, Sequence[NamedArray]], warnings: dict[str, str]
+) -> dict[str, list[NamedArray]]:
+    """Return an array for each member of each file; members have the first column's order."""
+    result = {}
+    first = next(iter(by_column.values()))[0]
+    places: dict[tuple[Any, ...], int] = {}
+    for name, arrays in by_column.items():
+        split = []
+        for array in arrays:
+            if array.members.keys() != arrays[0].members.keys():
+                raise DataError(
+                    f"{array.file.path}: expected the dims of {arrays[0].file.path}, but only one "
+                    "of them has members; write the files alike"
+                )
+            for dim, (_, ids) in array.members.items():
+                differing = _differing(dim, first, array) if isinstance(ids, range) else ()
+                for coordinate, ours, theirs in differing:
+                    if np.array_equal(np.sort(ours), np.sort(theirs)):  # else other members
+                        warnings[dim] = _by_position(dim, coordinate, first, array)
+            for positions in itertools.product(*(range(len(v)) for _, v in array.members.values())):
+                one = array._replace(member=dict(zip(array.members, positions, strict=True)))
+                places.setdefault(one.labels, len(places))
+                split.append(one)
+        result[name] = sorted(split, key=lambda array: places[array.labels])
+    return result
 
 
-def since_epoch(times: Array, attributes: dict[str, str]) -> Array:
-    """Return times in EPOCH, and note that in their attributes, if they are dates."""
-    with contextlib.suppress(ImportError, KeyError, OverflowError, ValueError):
-        import cftime
+def _differing(dim: str, first: NamedArray, array: NamedArray) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the name and both values of each coordinate of a dim in which two arrays differ."""
+    known = {each.name: each.values for each in first.own if each.dims == [dim]}
+    for each in array.own:
+        ours, theirs = each.values, known.get(each.name)
+        if ours is None or theirs is None or ours is theirs:
+            continue
+        if ours.shape != theirs.shape or ((ours != theirs) & (ours == ours)).any():
+            yield each.name, ours, theirs
 
-        calendar = attributes.get("calendar", "standard")
-        dates = cftime.num2date(times, attributes["units"], calendar)
-        times = cftime.date2num(dates, EPOCH, calendar)
-        attributes["units"] = EPOCH
-    return times
+
+def _by_position(dim: str, coordinate: str, first: NamedArray, array: NamedArray) -> str:
+    return (
+        f"{array.file.path}: {array.path} has other values of {coordinate} than {first.path} in "
+        f"{first.file.path}, but {dim} is taken by position; give both the same order"
+    )
 
 
 def _unit(attributes: Mapping[str, str]) -> frozenset[tuple[str, int]]:
@@ -124,79 +159,118 @@ def _unit(attributes: Mapping[str, str]) -> frozenset[tuple[str, int]]:
 
 
 def turned(
-    array: NamedArray, axes: dict[str, Any], grid: dict[str, Any], warnings: dict[str, str]
-) -> NamedArray:
-    """Return the array in the run's layout, to which it adds what is new.
+    arrays: Sequence[NamedArray], axes: dict[str, Any], warnings: dict[str, str]
+) -> Iterator[NamedArray]:
+    """Yield a variable's arrays in the run's layout. Raises: DataError."""
+    layouts: dict[Any, NamedArray] = {}  # most files have the same, and matching takes time
+    for array in arrays:
+        key = _layout(array)
+        if key not in layouts or is_old(axes):
+            layouts[key] = _turned(array, axes, warnings)
+        like = layouts[key]
+        column = array.column._replace(shape=like.column.shape)
+        yield array._replace(column=column, turn=like.turn, located=like.located)
 
-    grid: gets the array's coordinates by dim; None for one in which arrays differ, as tiles do.
-    Raises: DataError.
-    """
+
+def _layout(array: NamedArray) -> Any:
+    """Return all that decides how an array is turned, as a key."""
+    coordinates = [
+        (each.name, *each.dims, str(each.attributes), values.dtype, values.tobytes())
+        for each in array.own
+        if {*each.dims} <= {*array.dims}
+        for values in (each.summaries.values() if each.values is None else [each.values])
+    ]
+    return *array.dims, array.column.shape, array.attributes.get("units"), *coordinates
+
+
+def _turned(array: NamedArray, axes: dict[str, Any], warnings: dict[str, str]) -> NamedArray:
+    """Return the array in the run's layout, to which it adds what is new. Raises: DataError."""
     where = f"{array.file.path}: {array.path}"
-    if array.column.name not in axes["variables"] and not axes.get("predicts"):
-        warnings.update(doubts(array, axes) | warnings)
-    known = axes["variables"].setdefault(
-        array.column.name, {"dims": array.dims, "attributes": array.attributes}
-    )
+    name = array.column.name
+    if name not in axes["variables"]:
+        if not axes.get("predicts"):
+            warnings.update(doubts(array, axes) | warnings)
+        axes["variables"][name] = {"dims": array.dims, "attributes": array.attributes}
+        if not is_old(axes):
+            cells.add_variable(array, axes, warnings)
+    known = axes["variables"][name]
     if len({_unit(known["attributes"]), _unit(array.attributes)} - {frozenset()}) > 1:
         raise DataError(
             f"{where}: expected the units {known['attributes']['units']}, as in training's first "
             f"file, got {array.attributes['units']}; convert it, or spell them alike"
         )
-    # Dims of other names pair up by their beginnings, as latitude and lat do, or else in order.
-    own_keys, keys = (
-        [(dim.lower()[:3], dim) for dim in names] for names in (array.dims, known["dims"])
-    )
-    pairs = [*zip(sorted(keys), sorted(own_keys), strict=False)]
-    order = [*range(len(array.dims))]
-    if len(keys) == len(order) and all(a[0] == b[0] for a, b in pairs):
-        order = [own_keys.index(dict(pairs)[key]) for key in keys]
-    else:
-        warnings["dims"] = f"{where}: took the dims {array.dims} for {known['dims']}, in this order"
+    rule = old_cells if is_old(axes) else cells
+    dims = known["dims"] if len(known["dims"]) == len(array.dims) else array.dims
+    pairs = rule.paired_dims(dims, array, axes)
+    unpaired = (dim for dim in array.dims if dim not in pairs.values())
+    stored = [pairs.get(dim) or next(unpaired) for dim in dims]
+    if len(pairs) < len({*dims}) or dims != known["dims"]:
+        warnings["dims"] = f"{where}: took the dims {stored} for {known['dims']}, in this order"
     turn = []
-    for axis, dim in zip(
-        order, known["dims"] if len(keys) == len(order) else array.dims, strict=True
-    ):
-        cells: Any = slice(None)
-        if own := array.coordinates.get(array.dims[axis]):
-            located = axes["coordinates"].setdefault(dim, own)
-            expected = located["values"]
-            if own["values"] != expected:
-                cells = _matching_cells(own["values"], expected, is_periodic="lon" in dim.lower())
-            if cells is None:
-                warnings[dim] = f"{where}: {dim} has other values than in training's first file"
-                rises = {values[0] < values[-1] for values in (own["values"], expected)}
-                cells = slice(None, None, -1 if len(rises) > 1 else 1)
-                located = own | {"values": own["values"][cells]}
-            if grid.setdefault(dim, located) != located:
-                grid[dim] = None
-        turn.append((axis, cells))
-    shape = tuple(array.column.shape[axis] for axis in order)
-    return array._replace(column=array.column._replace(shape=shape), turn=turn)
+    located = {}
+    order = range(len(dims)) if stored == array.dims else map(array.dims.index, stored)
+    for dim, axis in zip(dims, order, strict=True):
+        chosen, located[dim] = rule.matched(array, axis, dim, axes, warnings)
+        turn.append((axis, chosen))
+    column = array.column._replace(shape=tuple(array.column.shape[axis] for axis, _ in turn))
+    return array._replace(column=column, turn=turn, located=located)
 
 
-def _matching_cells(values: Any, expected: Any, is_periodic: bool) -> Array | None:
-    """Return where each expected value lies in a coordinate; None unless both have the same."""
-    if len(values) != len(expected):
+def _time_attributes(array: NamedArray) -> dict[str, str] | None:
+    """Return the attributes of an array's times; None if it states no times."""
+    return array.coordinates.get(array.sample_dim, {}).get("attributes")
+
+
+def _clock(array: NamedArray, axes: Mapping[str, Any]) -> str | None:
+    """Return the units and the calendar of `_times`; None if the array states no times."""
+    if (attributes := _time_attributes(array)) is None:
         return None
-    both = np.array([values, expected])
-    are_numbers = both.dtype.kind != "U"
-    if are_numbers and is_periodic and np.ptp(expected) < 360:
-        both %= 360
-    cells = both[0].argsort()[both[1].argsort().argsort()]
-    if are_numbers:  # within 1% of a cell, since some files round them
-        are_equal = np.abs(both[0, cells] - both[1]) <= 0.01 * np.ptp(expected) / len(cells)
-    else:
-        are_equal = both[0, cells] == both[1]
-    return cells if are_equal.all() else None
+    units = attributes.get("units", "")
+    if units in SECONDS and not is_old(axes):
+        units = "seconds"
+    return f"{units}, {calendar_of(attributes)} calendar"
 
 
-def _clock(array: NamedArray) -> str | None:
-    """Return the units and the calendar of an array's times; None if it states no times."""
-    if array.sample_dim not in array.coordinates:
-        return None
-    attributes = array.coordinates[array.sample_dim]["attributes"]
-    calendar = re.sub(".*gregorian", "standard", attributes.get("calendar", "standard"))
-    return f"{attributes.get('units', '')}, {calendar.replace('365_day', 'noleap')} calendar"
+def _times(arrays: Sequence[NamedArray], axes: Mapping[str, Any]) -> Array:
+    """Return the times of the arrays' samples, as they are compared."""
+    if is_old(axes):
+        return np.concatenate([array.times for array in arrays])
+    return np.concatenate([in_seconds(a.times, _time_attributes(a) or {}) for a in arrays])
+
+
+def _sample_coordinates(arrays: Sequence[NamedArray]) -> dict[str, SampleCoordinate]:
+    """Return the coordinates of the samples' dims, and then the others that all arrays have."""
+    dims = [*arrays[0].members, arrays[0].sample_dim]
+    parts: dict[str, list[tuple[Any, Any]]] = {dim: [] for dim in dims}
+    own_dims = {dim: [dim] for dim in dims}
+    for array in arrays:
+        count = len(array.times)
+        found: dict[str, tuple[Any, Any]] = {
+            dim: ([position] * count, None) for dim, position in array.member.items()
+        }
+        found[dims[-1]] = array.times, _time_attributes(array)
+        for each in array.own:
+            if each.values is not None and {*each.dims} <= {*array.member, array.sample_dim}:
+                values = each.values[*(array.member.get(dim, slice(None)) for dim in each.dims)]
+                found[each.name] = np.broadcast_to(values, count), each.attributes
+                own_dims.setdefault(each.name, each.dims)
+        for name, part in found.items():
+            parts.setdefault(name, []).append(part)
+    return {
+        name: SampleCoordinate.of(own_dims[name], each)
+        for name, each in parts.items()
+        if len(each) == len(arrays)
+    }
+
+
+def _is_valid_time(name: str, coordinate: SampleCoordinate) -> bool:
+    """Return whether an auxiliary coordinate has the dates for which the samples are valid."""
+    return all(
+        own
+        and own.get("units") == EPOCH
+        and (name == "valid_time" or own.get("standard_name") == "time")
+        for own in coordinate.attributes
+    )
 
 
 def _needs_sorting(times: Array, lead: int) -> bool:
@@ -212,64 +286,115 @@ def _needs_sorting(times: Array, lead: int) -> bool:
 
 def joined(
     by_column: Mapping[str, Sequence[NamedArray]], axes: dict[str, Any], warnings: dict[str, str]
-) -> tuple[dict[str, Array], Array]:
-    """Return by column each sample's number among its arrays' samples, and the targets' times.
+) -> tuple[dict[str, Array], dict[str, SampleCoordinate]]:
+    """Return by column each sample's number in its arrays, and the targets' coordinates.
 
     Raises: DataError.
     """
     (first, *_) = firsts = next(iter(by_column.values()))
-    clocks = {_clock(array) for arrays in by_column.values() for array in arrays}
+    dim = first.sample_dim
+    clocks = {_clock(array, axes) for arrays in by_column.values() for array in arrays}
     has_clock = len(clocks) == 1 and None not in clocks
-    is_time = counts_time(first.sample_dim, first.coordinates, axes)
+    is_time = counts_time(dim, first.coordinates, axes)
     if len(clocks - {None}) > 1:
         listed = " and ".join(sorted(filter(None, clocks))[:2])
-        warnings["clocks"] = f"{first.sample_dim} has {listed}, so the files' order counts"
+        warnings["clocks"] = f"{dim} has {listed}, so the files' order counts"
     lead = axes["lead"]
     members = [*dict.fromkeys(array.labels for array in firsts)]
-    samples = {}
+    samples: dict[str, Array] = {}
     times: Any = None
     for name, arrays in by_column.items():
-        own = np.concatenate([array.times for array in arrays])
-        samples[name] = np.arange(len(own))
+        own = _times(arrays, axes)
+        order = np.arange(len(own))
         if has_clock and is_time and "keeps_order" not in axes and _needs_sorting(own, lead):
             warnings["order"] = "took the samples in the order of their times, not of the files"
-            samples[name] = own.argsort()
-        times = own[samples[name]] if times is None else times
+            order = own.argsort()
+        times = own[order] if times is None else times
         in_same_files = [array.file for array in arrays] == [array.file for array in firsts]
         has_same_members = [*dict.fromkeys(array.labels for array in arrays)] == members
-        is_aligned = has_same_members and (has_clock or in_same_files)
-        if not (np.array_equal(own[samples[name]], times) and is_aligned):
+        if has_same_members and np.array_equal(own[order], times) and (has_clock or in_same_files):
+            for pair in zip(firsts, arrays, strict=True) if in_same_files else ():
+                for coordinate, *_ in _differing(dim, *pair):
+                    warnings[dim] = _by_position(dim, coordinate, *pair)
+        elif in_same_files and len(own) == len(times):  # as in groups
+            order = next(iter(samples.values()), order)
+            warnings[dim] = (
+                f"{first.file.path}: {name} lies at other values of "
+                f"{name_list([*first.members, dim])} than {first.path}, so their samples are "
+                "paired by position"
+            )
+        else:
             raise DataError(
                 f"expected {name} ({counted(len(own), 'sample')}) at the same values of "
-                f"{first.sample_dim} as {first.path} ({len(times):,}); merge the files, or leave "
+                f"{dim} as {first.path} ({len(times):,}); merge the files, or leave "
                 "one of the two out with --ignore-columns"
             )
+        samples[name] = order
+    target = max(by_column, key=lambda name: (is_target(name, axes), name.lower() in LABELS))
+    along = {
+        name: coordinate.take(samples[target])
+        for name, coordinate in _sample_coordinates(by_column[target]).items()
+    }
     if not has_clock and not times.any():
         times = np.arange(len(times))
-    if not lead:
-        return samples, times
+    if not (any(along[dim].attributes) or along[dim].values.astype(bool).any()):
+        along[dim] = _numbered(dim, len(times))
+    return _with_lead(firsts, samples, times, along, axes, warnings) if lead else (samples, along)
 
-    if not is_time and first.sample_dim != SNAPSHOTS and not axes["sample_dim"]:
-        warnings["time"] = (
-            f"--lead takes {first.sample_dim} for time; if it is not, give --sample-dim"
-        )
-    units = (_clock(first) or "").partition(",")[0].partition(" since")[0]
+
+def _numbered(dim: str, count: int) -> SampleCoordinate:
+    return SampleCoordinate.of([dim], [(np.arange(count), None)])
+
+
+def _with_lead(
+    firsts: Sequence[NamedArray],
+    samples: dict[str, Array],
+    times: Array,
+    along: dict[str, SampleCoordinate],
+    axes: dict[str, Any],
+    warnings: dict[str, str],
+) -> tuple[dict[str, Array], dict[str, SampleCoordinate]]:
+    """As `joined`, with the targets some steps later. firsts: the arrays of the first column."""
+    first = firsts[0]
+    dim = first.sample_dim
+    lead = axes["lead"]
+    numbers = _numbered(dim, len(times))
+    is_time = counts_time(dim, first.coordinates, axes)
+    if not is_time and dim != SNAPSHOTS and not axes["sample_dim"]:
+        warnings["time"] = f"--lead takes {dim} for time; if it is not, give --sample-dim"
+    units = (_clock(first, axes) or "").partition(",")[0].partition(" since")[0]
     if axes.setdefault("clock", units) != units:
-        raise DataError(f"expected times in {axes['clock']!r}, as in training, got {units!r}")
+        expected = f"expected times in {axes['clock']!r}, as in training, got {units!r}"
+        if axes["targets"] and len(times) > 1:
+            raise DataError(expected)
+        if _time_attributes(first) is not None:
+            warnings["clocks"] = f"{expected}, so the forecasts are numbered instead of dated"
+        return samples, {name: along[name] for name in first.members} | {dim: numbers}
     steps = np.diff(times)
     step = axes.setdefault("step", float(np.median(steps)) if len(steps) else 0.0)
-    breaks = np.append(0, np.cumsum(np.abs(steps - step) >= step / 4))  # months differ by less
+    is_gap = np.abs(steps - step) >= step / 4  # months differ by less
+    if "anchor" not in axes:
+        attributes = _time_attributes(first) or {}
+        axes["anchor"] = month_anchor(times, np.flatnonzero(~is_gap), step, attributes)
+    breaks = np.append(0, np.cumsum(is_gap))
     starts = np.flatnonzero(breaks[lead:] == breaks[:-lead])
     if not axes["targets"] or (axes.get("predicts") and not len(starts)):
-        valid_times = times + lead * step
-        valid_times[starts] = times[starts + lead]
-        return samples, valid_times
+        if along[dim].values.dtype.kind not in "iuf":
+            along[dim] = numbers
+        valid = {}
+        for name, coordinate in along.items():
+            if dim not in coordinate.dims:
+                valid[name] = coordinate
+            elif name == dim or (units in SECONDS and _is_valid_time(name, coordinate)):
+                valid[name] = coordinate.later(lead, step, units, starts, axes["anchor"])
+        return samples, valid
     if not len(starts):
         raise DataError(
             f"--lead {lead}: expected {lead + 1} evenly spaced times in a row, got at most "
             f"{np.bincount(breaks).max()}; take a smaller lead, or another --sample-dim"
         )
-    if breaks[-1] >= len(members) or axes.get("predicts"):
+    members = {array.labels for array in firsts}
+    if (breaks[-1] >= len(members) or axes.get("predicts")) and "only_scores" not in axes:
         warnings["lead"] = (
             f"left out {counted(len(times) - len(starts), 'sample')} without a target "
             f"{counted(lead, 'step')} later; hpcai predict takes them with --no-labels"
@@ -277,5 +402,5 @@ def joined(
     later = {
         name + NEXT: samples[name][starts + lead] for name in axes["targets"] if name in samples
     }
-    present = {name: numbers[starts] for name, numbers in samples.items()}
-    return present | later, times[starts + lead]
+    present = {name: rows[starts] for name, rows in samples.items()}
+    return present | later, {name: each.take(starts + lead) for name, each in along.items()}

@@ -20,11 +20,18 @@ from hpcai.core.text import name_list
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn, common_column
 from hpcai.data.loading.formats import axes as named
+from hpcai.data.loading.formats import cells
 from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, opened
 from hpcai.data.loading.formats.axes import NamedArray
-from hpcai.data.loading.formats.coordinates import coordinate_paths, read_coordinates
+from hpcai.data.loading.formats.coordinates import (
+    FileCoordinates,
+    SampleAxes,
+    coordinate_paths,
+    read_coordinate,
+)
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, even_blocks
 from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, sample_dims, without_members
+from hpcai.data.loading.formats.times import SampleCoordinate
 from hpcai.data.loading.order import run_bounds
 from hpcai.data.loading.partitions import folder_values
 from hpcai.data.loading.splits import NAMED, SPLITS
@@ -44,12 +51,14 @@ class JoinedBlock(NamedTuple):
 
     Attributes:
         pieces: by column, the arrays and their rows.
-        samples: by dim of the samples, its "values" here and its "attributes".
-        grid: the coordinates of all blocks' cells, by dim.
+        samples: the coordinate of each dim of the samples.
+        auxiliary: their other coordinates, by name.
+        grid: in the first block, the coordinates of all blocks' cells; see `cells.grids`.
     """
 
     pieces: dict[str, Pieces]
-    samples: dict[str, dict[str, Any]]
+    samples: dict[str, SampleCoordinate]
+    auxiliary: dict[str, SampleCoordinate]
     grid: dict[str, Any]
 
 
@@ -131,28 +140,24 @@ class NamedArrays(FileFormat):
         axes = self.options.axes
         main = _main_variable(used)
         dim = ""
-        members = {}
-        times: Any = range(main.array.shape[0])
-        coordinates = {}
+        samples: dict[str, int] = {}
+        of_main = SampleAxes(range(main.array.shape[0]))
+        in_file = FileCoordinates(variables, declared, axes)
         if axes and (axes["lead"] or axes["sample_dim"] or any((main.dimensions or [])[1:])):
-            coordinates = read_coordinates(variables, declared)
             main_name = next(name for name, variable in used.items() if variable is main)
+            coordinates = in_file.by_dim(paths[main_name])
             used_dims = {name: variable.dims for name, variable in used.items()}
             *further, dim = sample_dims(main_name, used_dims, coordinates, axes)
-            if dim not in (*main.dims, *variables, SNAPSHOTS) or {*further} - {*main.dims}:
+            if dim not in (*main.dims, *variables, *coordinates, SNAPSHOTS) or {*further} - {
+                *main.dims
+            }:
                 raise UsageError(
                     f"{file.path}: expected one of {name_list([*main.dims, SNAPSHOTS])} as "
                     f"--sample-dim, got {axes['sample_dim']}"
                 )
-            for member in further:
-                count = main.array.shape[main.dims.index(member)]
-                members[member] = coordinates.get(member, {}).get("values") or range(count)
-            times = range(main.array.shape[main.dims.index(dim)] if dim in main.dims else 1)
-            stated = np.array(coordinates.get(dim, {}).pop("values", ()))
-            if stated.dtype.kind in "iuf" and len(stated) == len(times):
-                times = named.since_epoch(stated, coordinates[dim]["attributes"])
-            else:
-                coordinates.pop(dim, None)
+            for each in (*further, dim):
+                samples[each] = main.array.shape[main.dims.index(each)] if each in main.dims else 1
+            of_main = in_file.along(paths[main_name], samples)
         arrays = {}
         for name, path in paths.items():
             variable = variables[path]
@@ -165,7 +170,7 @@ class NamedArrays(FileFormat):
                 belongs = _has_rows(variable.array) and variable.is_along(main)
                 belongs &= dim in ("", main.dims[0])
             else:
-                belongs = _has_rows(variable.array) and variable.array.shape[axis] == len(times)
+                belongs = _has_rows(variable.array) and variable.array.shape[axis] == samples[dim]
             if not belongs or path in declared:
                 continue
             if LACKS_FILTER in variable.attributes and self.options.wants(name):
@@ -174,11 +179,16 @@ class NamedArrays(FileFormat):
                     ": pip install hdf5plugin, or set HDF5_PLUGIN_PATH"
                 )
             chunk = variable.chunks[axis] if variable.chunks and axis is not None else 1
-            own = {
-                member: (dims.index(member) if member in dims else None, values)
-                for member, values in members.items()
+            stated = (
+                in_file.along(path, samples) if samples and self.options.wants(name) else of_main
+            )
+            members = {
+                member: (dims.index(member), ids)
+                if member in dims
+                else (None, of_main.members[member])
+                for member, ids in stated.members.items()
             }
-            of_samples = axis, *(position for position, _ in own.values())
+            of_samples = axis, *(position for position, _ in members.values())
             arrays[name] = NamedArray(
                 file,
                 path,
@@ -188,9 +198,10 @@ class NamedArrays(FileFormat):
                 chunk,
                 variable.description,
                 dim,
-                times,
-                coordinates,
-                own,
+                stated.times,
+                stated.coordinates,
+                members,
+                own=stated.own,
                 fill_warning=variable.fill_warning(f"{file.path}: {path}"),
             )
         return arrays
@@ -233,11 +244,10 @@ class NamedArrays(FileFormat):
 
         columns = {column.name: column for shard in shards for column in shard.columns}
         columns = dict(sorted(columns.items()))
-        grid: dict[str, Any] = {}
         if not all(array.members for array in firsts):  # as with observations in their own file
             by_column = {name: [*map(without_members, each)] for name, each in by_column.items()}
         for name, arrays in by_column.items():
-            arrays[:] = [named.turned(array, axes, grid, warnings) for array in arrays]
+            arrays[:] = [*named.turned(arrays, axes, warnings)]
             columns[name] = arrays[0].column
             for array in arrays:
                 common = common_column(columns[name], array.column)
@@ -250,15 +260,27 @@ class NamedArrays(FileFormat):
                 columns[name] = common
         if axes["targets"] is None:
             axes["targets"] = [name for name in by_column if columns[name].shape] or [*by_column]
-        grid = {dim: own for dim, own in (axes["coordinates"] | grid).items() if own}
-        by_column = {name: named.by_member(arrays) for name, arrays in by_column.items()}
-        samples, times = named.joined(by_column, axes, warnings)
+        grid = cells.grids(axes, by_column)
+        by_column = named.by_member(by_column, warnings)
+        samples, along = named.joined(by_column, axes, warnings)
         for name in [name for name in samples if name not in by_column]:
             present = name.removesuffix(NEXT)
             by_column[name] = by_column[present]
             columns[name] = columns[present]._replace(name=name)
             width += columns[name].width
-        return list(_joined_shards(by_column, samples, times, (*columns.values(),), width, grid))
+        return list(_joined_shards(by_column, samples, along, (*columns.values(),), width, grid))
+
+    def whole(self, coordinate: dict[str, Any]) -> dict[str, Any]:
+        """Return a coordinate of a grid with its "values", which large ones leave in their file."""
+        if "sources" not in coordinate:
+            return coordinate
+        (first, *_) = sources = coordinate["sources"]
+        with self._opened(first.file) as variables:
+            stored: Any = read_coordinate(variables[first.path], first.path)
+        values = np.transpose(stored.values, [source.axis for source in sources])
+        for axis, source in enumerate(sources):
+            values = values[*[slice(None)] * axis, source.cells]
+        return coordinate | {"values": values, "attributes": stored.attributes}
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
         """See FileFormat."""
@@ -309,8 +331,8 @@ class NamedArrays(FileFormat):
         values = np.moveaxis(values, [*parts], range(len(parts))).reshape(len(rows), *shape)
         if not array.turn:
             return values
-        for axis, cells in array.turn:
-            values = values[:, *[slice(None)] * axis, cells]
+        for axis, chosen in array.turn:
+            values = values[:, *[slice(None)] * axis, chosen]
         return np.ascontiguousarray(values.transpose(0, *(1 + axis for axis, _ in array.turn)))
 
 
@@ -327,15 +349,15 @@ def _blocks(arrays: Collection[NamedArray], samples: int) -> list[int]:
 def _joined_shards(
     by_column: dict[str, list[NamedArray]],
     samples: dict[str, Any],
-    times: Any,
+    along: dict[str, SampleCoordinate],
     columns: tuple[FileColumn, ...],
     width: int,
     grid: dict[str, Any],
 ) -> Iterator[FileShard]:
-    """Yield a shard for each block. samples, times: as `axes.joined` returns them."""
+    """Yield a shard for each block. samples, along: as `axes.joined` returns them."""
     first, *_ = firsts = [arrays[0] for arrays in by_column.values()]
-    attributes = first.coordinates.get(first.sample_dim, {}).get("attributes")
-    cuts = np.cumsum([0, *_blocks([array for array in firsts if array.dims] or firsts, len(times))])
+    count = len(along[first.sample_dim].values)
+    cuts = np.cumsum([0, *_blocks([array for array in firsts if array.dims] or firsts, count)])
     places = {}
     for name, arrays in by_column.items():
         starts = np.cumsum([0, *(len(array.times) for array in arrays)])
@@ -350,16 +372,12 @@ def _joined_shards(
             jumps = (np.diff(block, axis=0) != (0, 1)).any(1)
             for run in np.split(block, 1 + np.flatnonzero(jumps)):
                 number, row = run[0].tolist()
-                array = arrays[number]._replace(times=(), coordinates={})
+                array = arrays[number]._replace(times=(), coordinates={}, own=(), located={})
                 pieces[name].append((array, range(row, row + len(run))))
         files = dict.fromkeys(array.file for runs in pieces.values() for array, _ in runs)
-        labels = [array.labels for array, rows in next(iter(pieces.values())) for _ in rows]
-        along = {
-            dim: {"values": np.array(values), "attributes": None}
-            for dim, values in zip(first.members, zip(*labels, strict=True), strict=True)
-        }
-        along[first.sample_dim] = {"values": times[start:stop], "attributes": attributes}
-        layout = JoinedBlock(pieces, along, grid)
+        auxiliary = {name: each.take(slice(start, stop)) for name, each in along.items()}
+        of_dims = {dim: auxiliary.pop(dim) for dim in (*first.members, first.sample_dim)}
+        layout = JoinedBlock(pieces, of_dims, auxiliary, {} if start else grid)
         yield FileShard((*files,), columns, [stop - start], [(stop - start) * width], layout)
 
 
