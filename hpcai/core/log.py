@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from hpcai.core import output
 
@@ -18,6 +19,38 @@ if TYPE_CHECKING:
     import logging
 
 ROOT = "hpcai"
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def advisory(
+    fallback: Callable[[], T | None] = lambda: None,
+) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Mark a function that only serves a warning. If it raises, it returns `fallback()` instead.
+
+    It must make no collective call, since a rank that fails would leave the others waiting there.
+    Guard the local part, and let its result or the fallback enter the collective.
+
+    >>> advisory(str)(lambda: f"{1 / 0} is odd")()
+    ''
+    """
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        @functools.wraps(function)
+        def guarded(*args: P.args, **kwargs: P.kwargs) -> Any:
+            try:
+                return function(*args, **kwargs)
+            except Exception:
+                if logging := sys.modules.get("logging"):
+                    logger = logging.getLogger(f"{ROOT}.advisory")
+                    with contextlib.suppress(Exception):  # of the program's handlers
+                        logger.debug("skipped %s", function.__qualname__, exc_info=True)
+                return fallback()
+
+        return guarded
+
+    return decorate
 
 
 def warn(message: str, program: str = ROOT) -> None:
@@ -42,8 +75,8 @@ notice_once = functools.cache(notice)
 
 def _log(message: str, program: str, line: str) -> None:
     """Pass `message` to the logger `program`; if no handler takes it, write `line` to stderr."""
-    # stderr may be closed. logging writes there too, when a handler fails.
-    with contextlib.suppress(OSError, ValueError):
+    # stderr may be closed, and the program's handlers and filters may raise.
+    with contextlib.suppress(Exception):
         if not _offer_to_logging(message, program):
             output.write_stderr(line)
 

@@ -7,6 +7,7 @@ under a seed of its own, so random transforms depend neither on the workers nor 
 from __future__ import annotations
 
 import collections
+import contextlib
 import copy
 import io
 import itertools
@@ -24,11 +25,13 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.comm import Communicator, votes
 from hpcai.core.arguments import one_of, require
 from hpcai.core.integers import ceil_div
+from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.errors import DataError, UsageError
 from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, PreparedFeed, ReplayFeed
 from hpcai.run.job import Job
 from hpcai.run.tracked import arrays, generators
+from hpcai.run.tracked.forgotten import stored_members
 from hpcai.run.tracked.implicit import digest_of
 from hpcai.run.tracked.recovering import loader_within
 from hpcai.run.tracked.tree import digest_of_text
@@ -200,6 +203,7 @@ class SampledFeed(BatchFeed):
             )
         return True
 
+    @advisory()
     def check_resumable(self, is_tracked: bool) -> None:
         """Warn of a data set with a state, and of arguments that are not obeyed."""
         dataset = self.loader.dataset
@@ -382,20 +386,22 @@ def _differs(comm: Communicator, value: Any) -> bool:
 
 def _first_items(value: Any, depth: int = 5) -> Any:
     """Return the first items of a data set's lists and arrays, before any random transform."""
-    if isinstance(value, _ITEMS):
-        return value
-    if arrays.library_of(value.__class__):
-        items = value[:1].reshape(-1)[:1000].tolist() if value.ndim else []
-        return [item for item in items if isinstance(item, _ITEMS)]
-    if isinstance(value, (list, tuple, range, dict)):
-        members = [*itertools.islice(value.values() if isinstance(value, dict) else value, 4)]
-    elif arrays.is_subclass(type(value), "pandas", "DataFrame"):
-        members = [value.head(1).to_numpy()]
-    elif hasattr(type(value), "__getitem__"):  # a data set, whose plain settings may differ
-        members = [member for member in _attributes(value) if not isinstance(member, _ITEMS)]
-    else:
-        return None
-    return [_first_items(member, depth - 1) for member in members] if depth else None
+    with contextlib.suppress(Exception):  # a sparse tensor, say, which then tells nothing
+        if isinstance(value, _ITEMS):
+            return value
+        if arrays.library_of(value.__class__):
+            items = value[:1].reshape(-1)[:1000].tolist() if value.ndim else []
+            return [item for item in items if isinstance(item, _ITEMS)]
+        if (stored := value if type(value) is range else stored_members(value)) is not None:
+            members = [*itertools.islice(stored, 4)]
+        elif arrays.is_subclass(type(value), "pandas", "DataFrame"):
+            members = [value.head(1).to_numpy()]
+        elif hasattr(type(value), "__getitem__"):  # a data set, whose plain settings may differ
+            members = [member for member in _attributes(value) if not isinstance(member, _ITEMS)]
+        else:
+            return None
+        return [_first_items(member, depth - 1) for member in members] if depth else None
+    return None
 
 
 def _values_in(batch: Any) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ order within the epoch, so nothing here looks at the program.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
@@ -167,23 +168,28 @@ class EpochLoop:
         }
 
     def _digest_with(self, digest: str, item: Any) -> str:
-        return checksum(ascii([digest, label(item, self.items[0])]).encode())
+        return checksum(ascii([digest, label(item, self.items[0], _members)]).encode())
 
 
-def label(item: Any, first: Any) -> Any:
-    """Return what tells an item from others. A path counts from the folder of that in `first`."""
-    if isinstance(item, (str, os.PathLike)):
+def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | None]) -> Any:
+    """Return what tells an item from others. A path counts from the folder of that in `first`.
+
+    `members_of(item)` returns the members of a container, and None for other items.
+    """
+    cls: type = type(item)
+    if issubclass(cls, (str, os.PathLike)):
         anchor = first if isinstance(first, (str, os.PathLike)) else item
         return os.path.relpath(item or ".", os.path.dirname(anchor) or ".")
-    if isinstance(item, (Mapping, list, tuple)):
-        firsts = itertools.chain(_members(first), itertools.repeat(None))
-        return list(map(label, _members(item), firsts))
-    if arrays.library_of(item.__class__) and item.dtype != object:
-        return checksum(arrays.as_bytes(arrays.host(item)))
-    return str(item) if isinstance(item, (int, float, np.number)) else ""
+    if (members := members_of(item)) is not None:
+        firsts = itertools.chain(members_of(first) or (), itertools.repeat(None))
+        return [label(*pair, members_of) for pair in zip(members, firsts, strict=False)]
+    if arrays.library_of(cls) and item.dtype != object:
+        with contextlib.suppress(TypeError, RuntimeError, ValueError):  # such as a sparse tensor
+            return checksum(arrays.as_bytes(arrays.host(item)))
+    return str(item) if issubclass(cls, (int, float, np.number)) else ""
 
 
-def _members(item: Any) -> Iterable[Any]:
+def _members(item: Any) -> Iterable[Any] | None:
     if isinstance(item, Mapping):
         return item.values()
-    return item if isinstance(item, (list, tuple)) else ()
+    return item if isinstance(item, (list, tuple)) else None

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
+from hpcai.core.log import advisory
 from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.data_loaders import feed_of
@@ -17,7 +19,7 @@ from hpcai.run.feeds import BatchFeed, ReplayFeed
 from hpcai.run.job import Job
 from hpcai.run.loops import LoopRecord
 from hpcai.run.steps import Steps
-from hpcai.run.tracked import arrays, generators
+from hpcai.run.tracked import arrays, forgotten, generators
 
 COMPARED_BATCHES = 8
 
@@ -134,6 +136,7 @@ class Epochs:
         if loop.data is None:
             self._feed.begin_epoch(before["epoch"] + bool(before["position"]) if before else 0)
 
+    @advisory()
     def _compare_plans(self, loop: LoopRecord, is_new: bool) -> None:
         """Note a loop's plan, and warn if the checkpoint has another.
 
@@ -274,13 +277,15 @@ class Epochs:
         return means.get(None, means)
 
 
+@advisory(str)
 def _order_of(loader: Any) -> str:
     """Return a digest of the first batches of a list; "" for another loader."""
     if not isinstance(loader, (list, np.ndarray)):
         return ""
-    return checksum(
-        ascii([label(batch, loader[0]) for batch in loader[:COMPARED_BATCHES]]).encode()
-    )
+    stored = np.asarray(loader) if isinstance(loader, np.ndarray) else list.__iter__(loader)
+    batches = [*itertools.islice(stored, COMPARED_BATCHES)]
+    labels = [label(batch, batches[0], forgotten.stored_members) for batch in batches]
+    return checksum(ascii(labels).encode())
 
 
 def _describe(batch: int, steps: int) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from hpcai.comm import votes
+from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 from hpcai.run.job import Job
 from hpcai.run.tracked import arrays, generators
@@ -151,7 +152,7 @@ class ReplayFeed(BatchFeed):
         self._first_step, self._epoch = start
         self._reason = reason
         self._is_data_loader = arrays.is_subclass(type(loader), "torch.utils.data", "DataLoader")
-        with contextlib.suppress(TypeError, NotImplementedError):
+        with contextlib.suppress(Exception):  # an iterable needs no length
             self.steps = len(loader)
         self.steps = job.comm.allreduce(self.steps, "min")
         self._seed = 0
@@ -245,6 +246,10 @@ class PreparedFeed(ReplayFeed):
     def from_state(self, state: dict[str, Any]) -> None:
         """Skip the batches that were taken, and warn if they end within an accumulation."""
         super().from_state(state)
+        self._warn_within_accumulation()
+
+    @advisory()
+    def _warn_within_accumulation(self) -> None:
         if self.index % self.loader.gradient_state.num_steps:
             self._warn(
                 "the run resumes within accelerator.accumulate, which counts from 0 again; before "

@@ -6,6 +6,7 @@ from collections.abc import Collection, Container, Iterable
 from types import FrameType
 from typing import Any
 
+from hpcai.core.log import advisory
 from hpcai.run.job import Job
 from hpcai.run.tracked.forgotten import CarriedNumbers, ForgottenObjects, ForgottenState
 
@@ -37,23 +38,31 @@ class Lookout:
 
         `caller` is None if the epochs have no loop. `kept` has the objects that checkpoints hold.
         """
-        frames = {*outer, caller} if caller else set(outer)
         if self._job.comm.rank == 0 and self._job.folder:
-            self._objects = [ForgottenObjects(frame, kept) for frame in frames]
-            self._between_epochs = [ForgottenState(frame, kept, True) for frame in set(outer)]
-            if caller and self._is_first_loop:
-                self._in_first_step = [ForgottenState(frame, kept, has_data) for frame in frames]
+            self._note(caller, set(outer), kept, has_data)
         self.is_watching = True
         self._is_first_loop = False
 
+    @advisory()
+    def _note(
+        self, caller: FrameType | None, outer: set[FrameType], kept: list[Any], has_data: bool
+    ) -> None:
+        frames = {*outer, caller} if caller else outer
+        self._objects = [ForgottenObjects(frame, kept) for frame in frames]
+        self._between_epochs = [ForgottenState(frame, kept, True) for frame in outer]
+        if caller and self._is_first_loop:
+            self._in_first_step = [ForgottenState(frame, kept, has_data) for frame in frames]
+
+    @advisory()
     def after_step(self) -> None:
         """Warn after a loop's first steps, at its checkpoints and at its end."""
-        for state in self._in_first_step:
+        states, self._in_first_step = self._in_first_step, []
+        for state in states:
             self._warn(state.warnings(self._tracked))
         for objects in self._objects:
             self._warn(objects.warnings(self._tracked))
-        self._in_first_step = []
 
+    @advisory()
     def after_epoch(self, numbers: CarriedNumbers) -> None:
         """Warn also of what the code around an epoch's loop has changed."""
         self.after_step()

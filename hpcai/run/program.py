@@ -10,6 +10,7 @@ from types import FrameType
 from typing import Any
 
 from hpcai.checkpoint import naming
+from hpcai.core.log import advisory
 from hpcai.core.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
@@ -163,8 +164,11 @@ class LoopProgram:
         """Return the counters of the plain loops around a call of `Run.epochs`, for a warning."""
         if self._job.folder and forgotten.counts_epochs(caller):
             self._warn(_COUNTS_AGAIN)
-        site = self._job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
-        return list(site.outer)
+        return self._job.comm.on_root(lambda: self._counters_around(caller))
+
+    @advisory(list)
+    def _counters_around(self, caller: FrameType) -> list[int]:
+        return list(call_site.of_loop(caller, self.entered).outer)
 
     def last_end(self) -> int:
         """Return the step that the total of the next loop must exceed; -1 if any total will do."""

@@ -35,6 +35,7 @@ from hpcai.comm.launch import identity
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
 from hpcai.core.commands import as_typed
+from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import start
@@ -152,6 +153,7 @@ def has_gpu() -> bool:
     return kind != "cpu" and getattr(torch, kind).device_count() > 0
 
 
+@advisory()
 def say(text: str) -> None:
     """Print a line to stderr, unless it was printed before."""
     if text not in _replacement.printed:

@@ -8,6 +8,7 @@ import os
 import torch.distributed as dist
 
 from hpcai.core import log
+from hpcai.core.log import advisory
 
 FOR_HANGS = (
     "to find a hang, set HPCAI_TIMEOUT_S=60: hpcai then names the late rank and the line that it "
@@ -26,6 +27,7 @@ SWITCHES = {
 
 
 @functools.cache
+@advisory()
 def warn_of_ignored_switches() -> None:
     """Warn of each that is set, once."""
     for name, advice in SWITCHES.items():

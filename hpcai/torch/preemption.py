@@ -26,6 +26,7 @@ from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment, files
 from hpcai.core.importing import after_import
+from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 from hpcai.run import signals
 from hpcai.torch import backends, start
@@ -79,6 +80,7 @@ def _warn_unless_answered() -> None:
     """Warn at the first step of an optimizer if nothing but `hold_signal` handles USR1."""
 
     @functools.cache
+    @advisory()
     def check() -> None:
         if signals.is_only_recorded(signal.SIGUSR1):
             backends.say(

@@ -25,6 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.log import advisory
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.reduce import has_made_reducer
@@ -250,6 +251,7 @@ def pass_local_rank_to_parsers(option: str) -> None:
 def warn_if_ranks_train_alone(world: Communicator) -> None:
     """Warn on rank 0 at an optimizer's first step before there is a process group."""
 
+    @advisory()
     def warn(*_: Any) -> None:
         if has_made_reducer():  # it needs no process group
             return

@@ -310,9 +310,9 @@ class _Spawner:
         """Call the pickled function; warn if it changes tensors that were copied across nodes."""
         fn, args = pickle.loads(pickled)
         copies = [] if self._is_on_one_node(team) else spawn_arguments.tensors(args)
-        versions = [tensor._version for tensor in copies]
+        versions = spawn_arguments.versions(copies)
         fn(team.rank, *args)
-        if versions != [tensor._version for tensor in copies]:
+        if versions != spawn_arguments.versions(copies):
             backends.say(
                 "warning: a spawned function has changed tensors among its arguments; across "
                 "nodes these are copies"

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 
 
@@ -66,6 +67,7 @@ def _refusal(what: str) -> UsageError:
     )
 
 
+@advisory(list)
 def tensors(arguments: Any) -> list[torch.Tensor]:
     """Return the tensors among the arguments, also within lists, dictionaries and modules."""
     if isinstance(arguments, torch.Tensor):
@@ -77,3 +79,9 @@ def tensors(arguments: Any) -> list[torch.Tensor]:
     if isinstance(arguments, (list, tuple)):
         return [tensor for argument in arguments for tensor in tensors(argument)]
     return []
+
+
+@advisory(list)
+def versions(copies: list[torch.Tensor]) -> list[int]:
+    """Return how often each tensor was written in place."""
+    return [tensor._version for tensor in copies]

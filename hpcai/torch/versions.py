@@ -17,6 +17,7 @@ from torch.distributed import Work, distributed_c10d
 
 from hpcai.comm import Communicator, same_values
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.errors import LaunchError
 
 OLDEST = (2, 6)
@@ -60,6 +61,7 @@ def _warn_once(warning: str) -> None:
     log.warn(warning, "hpcai.torch")
 
 
+@advisory(str)
 def untested(version: str) -> str:
     """Return the warning for a version outside the tested range; else ""."""
     major_minor = tuple(int(number) for number in re.findall(r"[0-9]+", version)[:2])

@@ -1,7 +1,12 @@
-"""Looks at a loop's function for what a resume would lose. Only messages follow from it."""
+"""Looks at a loop's function for what a resume would lose. Only messages follow from it.
+
+The variables may hold anything, so their own methods are avoided: these may fail, read data or draw
+random numbers.
+"""
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dis
 import inspect
@@ -12,7 +17,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from types import FrameType, GeneratorType
 from typing import Any
 
-from hpcai.errors import UsageError
+from hpcai.core.log import advisory
 from hpcai.run.call_site import variables_of
 from hpcai.run.tracked import arrays, generators, kinds, unsaved
 from hpcai.run.tracked.implicit import digest_of
@@ -98,29 +103,28 @@ class ForgottenObjects:
 
     def _present_digests(self) -> dict[str, str]:
         variables = variables_of(self._caller)
-        for name, value in getattr(variables.get("self"), "__dict__", {}).items():
+        for name, value in _attributes(variables.get("self")).items():
             variables[f"self.{name}"] = value
         return {
-            name: self._digest(value)
+            name: digest
             for name, value in variables.items()
             if hasattr(type(value), "state_dict") or _STATE_NAME.search(name)
-            if _identity(value.param_groups if kinds.is_optimizer(value) else value)
-            not in self._kept
+            if (digest := self._digest(value))
         }
 
+    @advisory(str)
     def _digest(self, value: Any) -> str:
-        """Return a digest of the first elements of a value's arrays that are not kept."""
+        """Return a digest of the first elements of a value's arrays that are not kept, or ""."""
+        if _identity(value.param_groups if kinds.is_optimizer(value) else value) in self._kept:
+            return ""
         found = []
         if kinds.is_optimizer(value):
             found = [repr(group.get("lr")) for group in value.param_groups]
             value = value.state
         elif hasattr(type(value), "state_dict") and not kinds.is_module(value):
-            value = getattr(value, "__dict__", None)
+            value = _attributes(value)
         own = (x for x in _arrays_in(value) if _identity(x) not in self._kept)
-        for x in itertools.islice(own, unsaved.MAX_VALUES):
-            with contextlib.suppress(UsageError, RuntimeError, ValueError):  # it has no values yet
-                corner = getattr(x, "_local_tensor", x).reshape(-1)[:COMPARED_ELEMENTS]
-                found.append(arrays.host(corner).tobytes().hex())
+        found += map(_first_elements, itertools.islice(own, unsaved.MAX_VALUES))
         return digest_of_text(" ".join(found))
 
 
@@ -129,17 +133,7 @@ class CarriedNumbers:
 
     def __init__(self, caller: FrameType):
         self._caller = caller
-        first_use: dict[Any, str] = {}
-        for one in dis.get_instructions(caller.f_code):
-            if one.offset > caller.f_lasti and re.search("FAST|NAME|GLOBAL|DEREF", one.opname):
-                names = one.argval if isinstance(one.argval, tuple) else [one.argval]
-                for name, use in zip(names, re.findall("LOAD|STORE", one.opname), strict=False):
-                    first_use.setdefault(name, use)
-        self._numbers = {
-            name: value
-            for name, value in variables_of(caller).items()
-            if type(value) in (int, float) and first_use.get(name) == "LOAD"
-        }
+        self._numbers = _numbers_read_first(caller)
 
     def warnings(self, tracked: Container[str]) -> list[str]:
         """Return a line for each that has changed."""
@@ -151,6 +145,38 @@ class CarriedNumbers:
         ]
 
 
+@advisory(dict)
+def _numbers_read_first(caller: FrameType) -> dict[str, Any]:
+    first_use: dict[Any, str] = {}
+    for one in dis.get_instructions(caller.f_code):
+        if one.offset > caller.f_lasti and re.search("FAST|NAME|GLOBAL|DEREF", one.opname):
+            names = one.argval if isinstance(one.argval, tuple) else [one.argval]
+            for name, use in zip(names, re.findall("LOAD|STORE", one.opname), strict=False):
+                first_use.setdefault(name, use)
+    return {
+        name: value
+        for name, value in variables_of(caller).items()
+        if type(value) in (int, float) and first_use.get(name) == "LOAD"
+    }
+
+
+@advisory(str)
+def _first_elements(x: Any) -> str:
+    x = x._local_tensor if arrays.is_dtensor(x) else x
+    kinds.describe(x, "")  # raises for an array that spans processes, whose reshape is collective
+    return arrays.host(x.reshape(-1)[:COMPARED_ELEMENTS]).tobytes().hex()
+
+
+def stored_members(value: Any) -> Iterable[Any] | None:
+    """Return what a dict, list or tuple holds, without calling a subclass's methods; else None."""
+    cls = type(value)
+    if issubclass(cls, collections.UserDict):
+        return stored_members(value.data)
+    if issubclass(cls, dict):
+        return dict.values(value)
+    return next((base.__iter__(value) for base in (list, tuple) if issubclass(cls, base)), None)
+
+
 def _arrays_in(value: Any, depth: int = 4) -> Iterator[Any]:
     """Yield the arrays of a module or a container. A `state_dict` might be collective."""
     cls: type = type(value)
@@ -158,10 +184,13 @@ def _arrays_in(value: Any, depth: int = 4) -> Iterator[Any]:
         yield from itertools.chain(value.parameters(), value.buffers())
     elif arrays.library_of(cls):
         yield value
-    elif isinstance(value, (dict, list, tuple)) and depth:
-        members = value.values() if isinstance(value, dict) else value
-        for member in itertools.islice(members, unsaved.MAX_VALUES):
+    elif depth:
+        for member in itertools.islice(stored_members(value) or (), unsaved.MAX_VALUES):
             yield from _arrays_in(member, depth - 1)
+
+
+def _attributes(value: Any) -> dict[str, Any]:
+    return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else {}
 
 
 def _identity(value: Any) -> int:
@@ -177,11 +206,13 @@ def has_loader(kept: Iterable[Any]) -> bool:
     return any(_is_one_of(value, *_LOADERS) for value in kept)
 
 
+@advisory(bool)
 def saves_files(caller: FrameType) -> bool:
     """Return whether a function looks as if it saved something."""
     return any(name.startswith(("save", "dump")) for name in caller.f_code.co_names)
 
 
+@advisory(bool)
 def zips(caller: FrameType) -> bool:
     """Return whether a loop looks as if it took its batches from an iterator."""
     code = caller.f_code
@@ -190,12 +221,14 @@ def zips(caller: FrameType) -> bool:
     )
 
 
+@advisory(bool)
 def counts_epochs(caller: FrameType) -> bool:
     """Return whether a call of `Run.epochs` looks as if it stood within enumerate or zip."""
     line = linecache.getline(caller.f_code.co_filename, caller.f_lineno)
     return bool(re.search(r"\b(enumerate|zip)\(.*\.epochs\(", line))
 
 
+@advisory(bool)
 def discards_result(caller: FrameType) -> bool:
     """Return whether the call that this frame is making is a statement of its own."""
     later = (one for one in dis.get_instructions(caller.f_code) if one.offset > caller.f_lasti)

@@ -13,6 +13,7 @@ from typing import Any
 
 from hpcai.comm import votes
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.run.tracked import arrays, dtensors, generators, kinds, merging
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
@@ -77,15 +78,23 @@ class ImplicitState:
 
         The first step may also shuffle. Collective if `made` is 1.
         """
-        present = self._generators()
-        states = {name: digest_of(generator) for name, generator in present.items()}
+        states = self._states()
         drawn = [name for name, state in self._alike.items() if states.get(name, state) != state]
         self._alike = {}
         if made == 1 and ranks.size > 1:
             # Uneven shares leave equally seeded generators in different states.
-            seeds = {name: present[name].initial_seed() for name in present if "torch" in name}
-            self._alike = {name: states[name] for name in ranks.common(states | seeds)}
+            alike = ranks.common(states | self._torch_seeds())
+            self._alike = {name: state for name, state in states.items() if name in alike}
         return drawn
+
+    @advisory(dict)
+    def _states(self) -> dict[str, str]:
+        return {name: digest_of(generator) for name, generator in self._generators().items()}
+
+    @advisory(dict)
+    def _torch_seeds(self) -> dict[str, Any]:
+        present = self._generators()
+        return {name: present[name].initial_seed() for name in present if "torch" in name}
 
     def tree(self, ranks: StateRanks) -> StateNode | None:
         """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.core.text import counted, name_list
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure
@@ -122,6 +123,7 @@ class Resumption:
                 "afresh with --resume never"
             )
 
+    @advisory()
     def _warn_of_new_settings(self, name: str, current: StateNode, saved: StateNode) -> None:
         """Name the plain values that the program gives anew, and that the checkpoint overwrites."""
         first = self.saved.index[name].get("settings")

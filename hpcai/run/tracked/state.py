@@ -12,6 +12,7 @@ import numpy as np
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator, votes
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
@@ -270,7 +271,8 @@ class TrackedState:
             self.implicit.restore(resumption.saved, self.ranks, is_branch)
             for name in self.values if self.ranks.rank == 0 else ():
                 if saved := resumption.saved.index[name].get("unsaved"):
-                    unsaved.warn_of_changes(saved, unsaved.in_tree(self._tree(name), name))
+                    # A new tree would call `state_dict`, which may be collective, on one rank.
+                    unsaved.warn_of_changes(saved, unsaved.in_tree(self._restored[name].tree, name))
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
         self._restored.clear()
@@ -352,17 +354,25 @@ class TrackedState:
                     "`if not run.is_catching_up`"
                 )
             variable = variables.get(name, value)
-            is_rebound = variable is not value and type(variable) is type(value)
-            if not is_rebound or _digest(variable) == restored:
-                continue
-            if is_in_epoch:
-                self._warn(
-                    f"the variable {name} lacks the checkpoint's value at this epoch's loop; "
-                    f"before that loop, write {name} = run.track({name}={name})"
-                )
-            elif _digest(variable) != digest_of_tree(tree):
-                self._warn(_CHANGED_TWICE.format(name))
+            if variable is not value and type(variable) is type(value):
+                self._warn_of_variable(name, variable, is_in_epoch)
 
+    @advisory()
+    def _warn_of_variable(self, name: str, variable: Any, is_in_epoch: bool) -> None:
+        """Warn if a name's variable holds another object, which lacks the restored value."""
+        tree, (restored, _), _ = self._restored[name]
+        digest = _digest(variable)
+        if digest == restored:
+            return
+        if is_in_epoch:
+            self._warn(
+                f"the variable {name} lacks the checkpoint's value at this epoch's loop; "
+                f"before that loop, write {name} = run.track({name}={name})"
+            )
+        elif digest != digest_of_tree(tree):
+            self._warn(_CHANGED_TWICE.format(name))
+
+    @advisory()
     def warn_unless_reset(self, name: str, value: Any) -> None:
         """Warn of a value that the code before an epoch's loop has computed again in a resume."""
         first = self._restored[name].first_digest if name in self._restored else ""
@@ -454,6 +464,7 @@ class TrackedState:
         self._require_replicated(compared, declarations, _ADVICE_AT_CHECKPOINT)
         return trees, path_digests
 
+    @advisory()
     def _warn_of_drift(self, name: str, tree: StateNode, differing: set[str]) -> None:
         """Warn if the parameters of a module that a resume would average differ between ranks."""
         paths = differing & structure.module_paths(tree, name, "parameters")
@@ -622,6 +633,7 @@ class TrackedState:
                 f"run.track({stale[0]}=...) with it in each step"
             )
 
+    @advisory(str)
     def _watched_digest(self, name: str, tree: StateNode, by_path: dict[str, str]) -> str:
         """Return a digest of what a loop should change in a name; "" if there is nothing."""
         spread = self._declarations[name].spread

@@ -12,6 +12,7 @@ import copy
 import itertools
 from collections.abc import Iterator, Sequence
 
+from hpcai.core.log import advisory
 from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.tracked import arrays, kinds, merging
@@ -76,6 +77,7 @@ def _describe_object(node: StateNode) -> str:
     return f"{article} {node.kind} ({node.content})"
 
 
+@advisory(dict)
 def settings_of(tree: StateNode, name: str) -> dict[str, str]:
     """Return a tree's first plain values as texts, by path; those of random generators left out."""
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.core.text import name_list
-from hpcai.errors import UsageError
 from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.tree import ARRAY, StateNode, digest_of_text, nodes
 
@@ -51,8 +51,8 @@ def in_code(value: Any, name: str, seen: set[int]) -> Named:
             buffers = {key: x for key, x in module._buffers.items() if key in transient}
             yield from _arrays_among(vars(module) | buffers, path)
     elif callable(value):
-        # Not a function, or one with a variable that is not set yet.
-        with contextlib.suppress(TypeError, ValueError):
+        # Not a function, one with a variable that is not set yet, or an odd `__getattr__`.
+        with contextlib.suppress(Exception):
             function = inspect.unwrap(value)
             scopes = inspect.getclosurevars(function)
             variables = dict(scopes.nonlocals)
@@ -71,19 +71,27 @@ def _arrays_among(variables: Mapping[str, Any], path: str) -> Named:
             yield f"{path}.{key}", value
 
 
+@advisory(dict)
 def digests(values: Named) -> dict[str, str]:
     """Return a digest for each name; values of one name share it."""
     found: dict[str, str] = {}
     for name, value in islice(values, MAX_VALUES):
-        with contextlib.suppress(UsageError, RuntimeError):  # a sparse or distributed array
-            if kinds.describe(value, name).kind == ARRAY:
-                edge = int(MAX_ELEMENTS ** (1 / max(value.ndim, 1)))
-                corner = value[(*[slice(edge)] * value.ndim, ...)]
-                value = checksum(arrays.as_bytes(arrays.host(corner)))
-            found[name] = digest_of_text(f"{found.get(name)} {value}")
+        if (text := _text_of(value)) is not None:
+            found[name] = digest_of_text(f"{found.get(name)} {text}")
     return found
 
 
+@advisory()
+def _text_of(value: Any) -> str | None:
+    """Return a number as text, or a digest of an array; None for one that is sparse, say."""
+    if kinds.describe(value, "").kind != ARRAY:
+        return f"{value}"
+    edge = int(MAX_ELEMENTS ** (1 / max(value.ndim, 1)))
+    corner = value[(*[slice(edge)] * value.ndim, ...)]
+    return checksum(arrays.as_bytes(arrays.host(corner)))
+
+
+@advisory()
 def warn_of_changes(saved: Mapping[str, str], values: Named) -> None:
     """Name the values that differ from their digests in a checkpoint."""
     present = digests(values)

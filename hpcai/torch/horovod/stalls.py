@@ -13,6 +13,7 @@ import weakref
 
 from hpcai.comm import checks
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 from hpcai.torch.horovod.negotiation import Negotiation
 
@@ -76,6 +77,7 @@ def _watch_waits(warn_s: float) -> None:
                 _warn(negotiation, time.monotonic() - since)
 
 
+@advisory()
 def _warn(negotiation: Negotiation, waited_s: float) -> None:
     """Print the warning; only on the lowest waiting rank, if the missing ranks are known."""
     comm = negotiation.group.comm

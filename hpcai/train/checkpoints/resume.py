@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,8 +11,8 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.hub import COMPANION_FILES
 from hpcai.checkpoint.storage import Store
 from hpcai.comm import Communicator
+from hpcai.core.log import advisory
 from hpcai.data.dataset import Dataset
-from hpcai.errors import CheckpointError
 from hpcai.parallel.stages import Cut
 from hpcai.run.folder import RUN_FILES
 from hpcai.run.job import Job
@@ -44,20 +43,18 @@ def is_outdated(settings: TrainingSettings, store: Store, step: int) -> bool:
     return isinstance(store, LocalStore) or naming.name_of(step) not in store.names()
 
 
+@advisory(str)
 def changed(settings: TrainingSettings, step: int) -> str:
     """Describe the options that differ from those of the resumed checkpoint, which has this step.
 
     On one rank.
     """
-    with contextlib.suppress(CheckpointError, OSError):
-        source = settings.origins.resumed
-        if source is not None and source.step != step:
-            # its arrays were broken, so the run has taken an older one
-            store, _ = settings.origins.folder.resumed()
-            source = format.open_checkpoint(store, naming.name_of(step))
-        if source is not None:
-            return remarks.changed(source.meta.get("options"), settings)
-    return ""
+    source = settings.origins.resumed
+    if source is not None and source.step != step:
+        # its arrays were broken, so the run has taken an older one
+        store, _ = settings.origins.folder.resumed()
+        source = format.open_checkpoint(store, naming.name_of(step))
+    return "" if source is None else remarks.changed(source.meta.get("options"), settings)
 
 
 def replica_for(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> Replica:

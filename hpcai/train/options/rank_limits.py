@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 from hpcai.strategies import named as strategies
 from hpcai.train.options.options import Options
@@ -97,6 +98,7 @@ def check(options: Options, dp: int) -> None:
             )
 
 
+@advisory()
 def warn(options: Options, dp: int) -> None:
     """Print a warning for each limit that the run exceeds. On rank 0."""
     for limit in _exceeded_limits(options, dp):

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator
 from hpcai.core import log
-from hpcai.errors import CheckpointError
+from hpcai.core.log import advisory
 from hpcai.train.settings import TrainingSettings
 
 
@@ -40,10 +39,7 @@ def _inspect_checkpoint(settings: TrainingSettings) -> tuple[dict[str, Any], str
             f"the run that is resumed has --prune {resumed_options['prune']}, so its weights that "
             "are 0 stay 0, as with --prune keep; to train them too, begin a run with --weights"
         )
-    fraction = 0.0
-    if settings.weights is not None:
-        with contextlib.suppress(CheckpointError, OSError):  # the start of the run reports these
-            fraction = _zero_fraction(settings.weights)
+    fraction = 0.0 if settings.weights is None else _zero_fraction(settings.weights)
     if not fraction:
         return {}, ""
     return {}, (
@@ -52,6 +48,7 @@ def _inspect_checkpoint(settings: TrainingSettings) -> tuple[dict[str, Any], str
     )
 
 
+@advisory(float)
 def _zero_fraction(path: str) -> float:
     """Return a checkpoint's sparsity, from its manifest; 0 if it is stored densely."""
     spans = []

@@ -10,6 +10,7 @@ import contextlib
 from typing import Any
 
 from hpcai.checkpoint import finding
+from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import SMALL_TABLE_ROWS
@@ -74,6 +75,7 @@ def choose(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
     return inherited_values | values | {"auto_options": tuple(values)}
 
 
+@advisory(str)
 def note(settings: TrainingSettings, dataset: Dataset) -> str:
     """Describe the options that were chosen for a small table; empty if there are none."""
     chosen = chosen_flags(settings)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hpcai.core.integers import ceil_div
+from hpcai.core.log import advisory
 
 CLEARLY_BETTER = 0.05
 """A run reports overfitting if the held-out loss has risen by this fraction, beyond its noise."""
@@ -20,6 +21,7 @@ NOISE_EPOCHS = 10
 """The noise of a held-out loss is estimated from this many last epochs."""
 
 
+@advisory(str)
 def describe_overfitting(history: Sequence[Mapping[str, Any]], first_epoch: int = 1) -> str:
     """Describe the best epoch if the model has overfitted since; else return "".
 

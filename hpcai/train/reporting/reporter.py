@@ -16,7 +16,7 @@ from typing import Any
 from hpcai.comm import Communicator
 from hpcai.core import strict_json
 from hpcai.core.integers import ceil_div
-from hpcai.core.log import notice
+from hpcai.core.log import advisory, notice
 from hpcai.core.text import counted
 from hpcai.data.dataset import constant_score
 from hpcai.data.encoding.spec import DataSpec
@@ -146,6 +146,10 @@ class Reporter:
         self.reports.append(report)
         shown = {} if record["loss"] is None else {"loss": record["loss"]}
         events.line.show(number, shown, lambda: self._samples_per_s(last=THROUGHPUT_STEPS))
+        self._warn_of_recent_rise()
+
+    @advisory()
+    def _warn_of_recent_rise(self) -> None:
         initial_loss = self.progress.initial_loss
         if initial_loss is not None and len(self.reports) >= RECENT_STEPS:
             first_loss = self.reports[0].loss_sum / self.reports[0].targets
@@ -164,6 +168,7 @@ class Reporter:
         )
         self.epoch_started = perf_counter()
 
+    @advisory()
     def _warn_of_rise(self, name: str, loss: float) -> None:
         """Warn, once, that training has made the model of --weights worse.
 
@@ -379,6 +384,7 @@ class Reporter:
         return statistics.median(values)
 
 
+@advisory(list)
 def remarks_on(replica: Replica) -> list[str]:
     """Return a line for each option that has no effect in this run, or a surprising one."""
     settings = replica.settings

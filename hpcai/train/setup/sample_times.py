@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.data.encoding.channels import kind_of
 from hpcai.data.loading.formats.axes import EPOCH
@@ -25,6 +26,7 @@ def sample_coordinates(index: SourceIndex) -> dict[str, dict[str, Any]]:
     }
 
 
+@advisory(list)
 def shared(train: SourceIndex, test: SourceIndex) -> list[str]:
     """Return a warning if both splits have samples of one time.
 
