@@ -32,11 +32,38 @@ def learn(run, model, optimizer):
         after_step(run)
 
 
-def zero(run):
+class OwnShard(ZeroRedundancyOptimizer):
+    def state_dict(self):
+        self.optim.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+        return self.optim.state_dict()
+
+    def load_state_dict(self, state):
+        self.optim.load_state_dict(state)
+        self.param_groups[0]["lr"] = self.optim.param_groups[0]["lr"]
+
+
+class Extended(ZeroRedundancyOptimizer):
+    def state_dict(self):
+        return super().state_dict() | {"note": "own"}
+
+    def load_state_dict(self, state):
+        assert state.pop("note") == "own"
+        super().load_state_dict(state)
+
+
+def shard(run):
+    return zero(run, OwnShard, hpcai.per_rank)
+
+
+def extended(run):
+    return zero(run, Extended)
+
+
+def zero(run, cls=ZeroRedundancyOptimizer, declare=lambda optimizer: optimizer):
     model = nn.parallel.DistributedDataParallel(network())
-    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.05)
+    optimizer = cls(model.parameters(), torch.optim.Adam, lr=0.05)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
-    run.track(model=model, optimizer=optimizer, scheduler=scheduler)
+    run.track(model=model, optimizer=declare(optimizer), scheduler=scheduler)
     for _ in run.epochs(3):
         learn(run, model, optimizer)
         scheduler.step()

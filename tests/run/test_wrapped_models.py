@@ -38,12 +38,13 @@ def test_stock_objects_resume_bit_for_bit_and_on_other_ranks(tmp_path, monkeypat
         return err
 
     monkeypatch.chdir(tmp_path)
-    err = train(2, ["zero", "best", "prepared"], "whole: same:1 same:2 same:4 same: other:1")
+    functions = ["zero", "shard", "extended", "best", "prepared"]
+    err = train(2, functions, "whole: same:1 same:2 same:4 same: other:1")
     assert err.count("accelerator.step") == 1
-    train(3, ["zero", "best"], "other:2")
-    train(1, ["zero", "best"], "other:")
-    for function in ("zero", "best", "prepared"):
+    train(3, ["zero", "extended", "best"], "other:2")
+    train(1, ["zero", "extended", "best"], "other:")
+    for function in functions:
         expected = torch.load(f"{function}-whole.pt")
         torch.testing.assert_close(torch.load(f"{function}-same.pt"), expected, rtol=0, atol=0)
-        if function != "prepared":
+        if function not in ("shard", "prepared"):
             torch.testing.assert_close(torch.load(f"{function}-other.pt"), expected)

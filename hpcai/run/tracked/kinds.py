@@ -279,14 +279,41 @@ def is_zero_optimizer(value: Any) -> bool:
     return arrays.is_subclass(type(value), "torch.distributed.optim", "ZeroRedundancyOptimizer")
 
 
+def lists_all_parameters(optimizer: StateNode) -> bool:
+    """Return whether an optimizer's state dict is laid out as PyTorch's, for all its parameters."""
+    entries = optimizer.members["state_dict"].members
+    if not entries.keys() >= {"state", "param_groups"}:
+        return False
+    listed = [group.members.get("params") for group in entries["param_groups"].members.values()]
+    count = sum(len(node.content or ()) for node in listed if node is not None)
+    return count == len(optimizer.members[PARAMETERS].content)
+
+
+def _zero_class() -> Any:
+    return sys.modules["torch.distributed.optim"].ZeroRedundancyOptimizer
+
+
 def _state_dict(value: Any) -> Any:
-    """Return an object's state dict. ZeroRedundancyOptimizer's own would gather all on one rank."""
+    """Return the state dict that an object's `load_state_dict` reads.
+
+    ZeroRedundancyOptimizer's method gives what was gathered on this rank, also to a subclass that
+    calls it. So it is shown this rank's shard as if that were all.
+    """
     if not is_zero_optimizer(value):
         return value.state_dict()
+    zero = _zero_class()
+    has_own_format = getattr(value.load_state_dict, "__func__", None) is not zero.load_state_dict
     if value._overlap_with_ddp:
+        if has_own_format:
+            return value.state_dict()
         raise TypeError("a ZeroRedundancyOptimizer with overlap_with_ddp=True; leave that out")
-    state = {value._param_to_index[x]: own for x, own in value.optim.state.items()}
-    return sys.modules["torch"].optim.Optimizer.state_dict(value) | {"state": state}
+    shards = [{"state": {}, "param_groups": groups} for groups in value._partition_parameters()]
+    shards[value.rank] = value.optim.state_dict()
+    gathered, value._all_state_dicts = value._all_state_dicts, shards
+    try:
+        return value.state_dict() if has_own_format else zero.state_dict(value)
+    finally:
+        value._all_state_dicts = gathered
 
 
 def _has_state_dict(cls: type) -> bool:
@@ -318,9 +345,14 @@ def _join_object(source: Any, content: None, members: Members) -> Any:
         own_keys = {bare_path(key): key for key in own}
         for key in [key for key in state if key not in own]:  # only one model has a wrapper
             state[own_keys.get(bare_path(key), key)] = state.pop(key)
-    source.load_state_dict(state)
-    if is_zero_optimizer(source):
+    if is_zero_optimizer(source) and lists_all_parameters(describe(members, "")):
+        if lists_all_parameters(describe(source, "")):
+            source.load_state_dict(state)
+        else:  # version 0.5 wrote PyTorch's format also for a subclass that reads another
+            _zero_class().load_state_dict(source, state)
         source.state.clear()  # a second copy, which no step reads
+    else:
+        source.load_state_dict(state)
     if is_module(source) or is_optimizer(source):
         # A repeated step must not add to the gradients of its first attempt.
         source.zero_grad(set_to_none=False)

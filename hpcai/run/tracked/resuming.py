@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.core.log import advisory
 from hpcai.core.text import counted, name_list
@@ -281,7 +282,9 @@ class Resumption:
         trees = [record.tree for record in records]
         if rule == "reset":
             merged = current
-        elif kinds.is_zero_optimizer(current.source):
+        elif kinds.is_zero_optimizer(current.source) and votes.all_true(
+            ranks.comm, all(map(kinds.lists_all_parameters, (current, *trees)))
+        ):
             merged = merging.repartition(ranks, trees, reference.tree, current.source)
         elif rule == "first" or (rule is None and merging.is_only_random(reference.tree)):
             merged = reference.tree
