@@ -6,6 +6,7 @@ arrives at the loop of its checkpoint. docs/reference/run.md states the rules.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
@@ -13,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
 
+from hpcai.checkpoint.shards import checksum
 from hpcai.errors import CheckpointError, UsageError
 
 MAX_LEFT_OUT = 10_000
@@ -27,6 +29,15 @@ ALIKE_ROUNDS = (
     "leaves out the finished ones; write `for epoch in run.epochs(N)`, or one loop: "
     "run.batches(loader, epochs=N)"
 )
+
+_NEW_FILE = (
+    "no finished loop has the name or the content of this loop's file, so it counts as a new one; "
+    "if paths change between starts, finished files are then trained twice. To match them by "
+    "order, write `for number, path in enumerate(paths)`"
+)
+
+COMPARED_BYTES = 1 << 14
+"""Files are compared by their size, and by so many bytes at their start, middle and end."""
 
 
 @dataclass(eq=False)
@@ -115,6 +126,7 @@ class LoopHistory:
         records: the first loop at each place, the latest, and those that have an `end`.
         ahead: the checkpoint's records that the program has not reached; the last is its own loop.
         calls, called: the number of loops that this start has called, and their places.
+        contents: by a loop's path, the result of `content_of` in the latest start that had it.
     """
 
     def __init__(self, warn: Callable[[str], None], is_saved: bool):
@@ -123,19 +135,24 @@ class LoopHistory:
         self.calls = 0
         self.called: set[str] = set()
         self.is_catching_up = False
+        self.contents: dict[str, str] = {}
         self._warn = warn
         self._is_saved = is_saved
         self._rounds: set[Hashable] = set()
         self._latest_statement = ""
         self._skipped_names: dict[str, LoopRecord] = {}  # of finished loops that were not called
 
-    def resume(self, saved: Sequence[dict[str, Any]], step: int, is_branch: bool) -> None:
+    def resume(
+        self, saved: Sequence[dict[str, Any]], contents: dict[str, str], step: int, is_branch: bool
+    ) -> None:
         """Begin to catch up with a checkpoint. Those of version 0.2 have no records."""
         for fields in map(dict, saved):
             if "lines" in fields:  # of version 0.3
                 fields["place"] = f"{fields.pop('code')}@{fields.pop('lines')}/"
             self.ahead.append(LoopRecord(**fields))
         self._saved_places = {loop.place for loop in self.ahead}
+        self._saved_contents = contents
+        self.contents = dict(contents)
         self._step = step
         self._is_branch = is_branch
         self._has_passed_steps = False
@@ -274,15 +291,26 @@ class LoopHistory:
         return all(then == now or len(then) != len(now) for then, now in rounds)
 
     def _by_path(self, loop: LoopRecord, fitting: list[LoopRecord]) -> LoopRecord | None:
-        """Return the record whose paths end most like the loop's, since a folder may have moved."""
-        best = max(fitting, key=lambda saved: _common_ends(saved, loop), default=None)
-        if best is None or _common_ends(best, loop):
+        """Return the record whose files have the loop's content, and whose paths end most alike.
+
+        Files may have been copied to other names, and a folder may have moved.
+        """
+        content = [self.contents.get(path) for path in loop.paths]
+        copies = [
+            saved
+            for saved in fitting
+            if any(content) and content == [self._saved_contents.get(path) for path in saved.paths]
+        ]
+        best = max(copies or fitting, key=lambda saved: _common_ends(saved, loop), default=None)
+        if best is None or len(copies) == 1 or _common_ends(best, loop):
             return best
+        folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
+        if not copies and folders[0] == folders[1] and self.ahead[-1].has_ended(self._step):
+            self._warn(_NEW_FILE)
+            return None
         if len(fitting) > 1 or best.paths:
             self._warn(ALIKE_ROUNDS)
-        folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
-        is_next_file = folders[0] == folders[1] and self.ahead[-1].has_ended(self._step)
-        return None if is_next_file else best
+        return best
 
     def _was_left_out(self, loop: LoopRecord, statement: str) -> bool:
         """Return whether a loop without a record is a round after an early stop."""
@@ -293,6 +321,24 @@ class LoopHistory:
             return True
         cannot_follow = loop.has_batches and not last.has_ended(self._step)
         return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
+
+
+def content_of(path: str, depth: int = 3) -> str:
+    """Return a digest of parts of a file, or of a folder's first and last files; else ""."""
+    parts = []
+    with contextlib.suppress(OSError, ValueError):
+        if os.path.isdir(path) and depth:
+            names = sorted(os.listdir(path))
+            ends = sorted({*names[:2], *names[-2:]})
+            parts = [content_of(os.path.join(path, name), depth - 1).encode() for name in ends]
+            return checksum(b" ".join(parts))
+        if os.path.isfile(path):  # reading a pipe would take the program's data
+            with open(path, "rb") as file:
+                size = os.fstat(file.fileno()).st_size
+                for offset in (0, size // 2, max(0, size - COMPARED_BYTES)):
+                    parts.append(os.pread(file.fileno(), COMPARED_BYTES, offset))
+            return checksum(b"%d " % size + b"".join(parts))
+    return ""
 
 
 def _common_ends(a: LoopRecord, b: LoopRecord) -> int:

@@ -20,7 +20,7 @@ from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.job import Job
 from hpcai.run.lookout import Lookout
-from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord
+from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord, content_of
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState
@@ -276,6 +276,8 @@ class LoopProgram:
         loop.place = loop.name or site.place
         loop.outer = list(site.outer)
         loop.labels = list(site.labels)
+        if loop.paths and (job.folder or loops.ahead):
+            loops.contents |= job.comm.on_root(lambda: {x: content_of(x) for x in loop.paths})
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
         if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
             self._warn(_RUNS_AGAIN)
@@ -427,7 +429,8 @@ class LoopProgram:
             return None
         records = saved.about.get("loops", [])
         self._epochs.resume(saved.about.get("plans", {}))
-        self.loops.resume(records, job.step, is_branch=bool(job.source.origin))
+        contents = saved.about.get("contents", {})
+        self.loops.resume(records, contents, job.step, is_branch=bool(job.source.origin))
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
             # Only its summary tells that a run of version 0.3 has ended in order.
             summary = Path(saved.path).parent.parent / "summary.json"
@@ -440,8 +443,14 @@ class LoopProgram:
         self._epochs.record_position(self._latest)
         for outer in reversed(self.outer):
             outer.write_record()
-        loops = [vars(loop).copy() for loop in self.loops.records]
-        return {"origin": self._job.origin, "loops": loops, "plans": dict(self._epochs.plans)}
+        records = self.loops.records
+        paths = [path for loop in records for path in loop.paths]
+        return {
+            "origin": self._job.origin,
+            "loops": [vars(loop).copy() for loop in records],
+            "contents": {path: self.loops.contents.get(path, "") for path in paths},
+            "plans": dict(self._epochs.plans),
+        }
 
     def _after_step(self, made: int, is_last: bool) -> None:
         """Note the end of a loop. After its first steps, find faults now and not minutes later."""

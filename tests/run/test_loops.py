@@ -2,7 +2,9 @@
 
 import functools
 import itertools
+import os
 import random
+import tempfile
 import weakref
 from pathlib import Path
 
@@ -677,6 +679,80 @@ def test_paths_tell_rounds_apart_also_in_a_moved_folder(tmp_path, kind, pattern,
 
     start(tmp_path, functools.partial(body, root="/old"), leave_at=step)
     assert start(tmp_path, functools.partial(body, root="new/place")) == list("aabbcc")
+
+
+def temporary_file(folder, text, starts):
+    with tempfile.NamedTemporaryFile("w", dir=folder, delete=False) as file:
+        file.write(text)
+    return file.name
+
+
+def empty_file(folder, text, starts):
+    return temporary_file(folder, "", starts)
+
+
+def temporary_folder(folder, text, starts):
+    path = Path(tempfile.mkdtemp(dir=folder))
+    (path / "data").write_text(text)
+    return path
+
+
+def rotating_slot(folder, text, starts):
+    path = folder / f"slot{(ord(text) + starts) % 3}"
+    path.write_text(text)
+    return path
+
+
+@pytest.mark.parametrize("stage", [temporary_file, empty_file, temporary_folder, rotating_slot])
+@pytest.mark.parametrize("step", [2, 3])
+def test_copies_under_other_names_are_trained_once(tmp_path, stage, step):
+    def body(run, make, starts):
+        paths = {stage(tmp_path, name, starts): name for name in "abc"}
+        for path in paths:
+            for _ in run.batches([0, 1]):
+                make(paths[path])
+
+    start(tmp_path / "run", functools.partial(body, starts=0), leave_at=step)
+    for starts in (1, 2):
+        assert start(tmp_path / "run", functools.partial(body, starts=starts)) == list("aabbcc")
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_a_new_file_is_trained_if_the_finished_ones_are_left_out(tmp_path, capsys, exists):
+    def body(run, make, names):
+        for path in [tmp_path / name for name in names]:
+            if exists:
+                path.write_text(path.name)
+            for _ in run.batches([0, 1]):
+                make(path.name)
+
+    start(tmp_path / "run", functools.partial(body, names="ab"))
+    assert start(tmp_path / "run", functools.partial(body, names="c")) == list("aabbcc")
+    assert "it counts as a new one" in capsys.readouterr().err
+
+
+def test_a_counter_matches_paths_by_order_as_the_warning_advises(tmp_path):
+    def body(run, make):
+        paths = [temporary_file(tmp_path, os.urandom(8).hex(), 0) for _ in range(3)]
+        for number, _path in enumerate(paths):
+            for _ in run.batches([0, 1]):
+                make(number)
+
+    start(tmp_path / "run", body, leave_at=3)
+    assert start(tmp_path / "run", body) == [0, 0, 1, 1, 2, 2]
+
+
+def test_a_loop_over_a_pipe_does_not_read_it(tmp_path):
+    def body(run, make):
+        for path in [f"/dev/fd/{reader}"]:
+            for _ in run.batches([0]):
+                make(Path(path).read_text())
+
+    reader, writer = os.pipe()
+    os.write(writer, b"data")
+    os.close(writer)
+    assert start(tmp_path, body) == ["data"]
+    os.close(reader)
 
 
 def test_a_loop_over_one_folder_resumes_when_that_is_renamed(tmp_path):
