@@ -6,7 +6,6 @@ tests/train/test_peak_memory.py holds the account against the measured peak.
 
 from __future__ import annotations
 
-import contextlib
 from math import prod
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ import numpy as np
 
 from hpcai import reduce
 from hpcai.checkpoint import adapters, finding, pieces
+from hpcai.core.log import advisory
 from hpcai.data.dataset import Dataset
 from hpcai.nn.external import is_external
 from hpcai.nn.table import LANGUAGE, ModelSpec
@@ -93,6 +93,7 @@ def model_sizes(settings: TrainingSettings, dataset: Dataset) -> ModelSizes:
     return ModelSizes(model.layout.size, frozen, teacher, unit, len(state))
 
 
+@advisory(SampleActivations)
 def sample_activations(settings: TrainingSettings, dataset: Dataset) -> SampleActivations:
     """Return the activations of a sample. Except for a language model, that allocates a layer."""
     if settings.model in LANGUAGE:
@@ -101,11 +102,8 @@ def sample_activations(settings: TrainingSettings, dataset: Dataset) -> SampleAc
     if settings.own_model and not settings.dry_run:  # a forward pass may change a user's layers
         return SampleActivations()
     model = parts.build_model(settings, dataset)
-    # An estimate must not fail a run that would work.
-    with contextlib.suppress(Exception), np.errstate(all="ignore"):
-        if not is_external(model):
-            return activations.of_layers(model, dataset)
-    return SampleActivations()
+    with np.errstate(all="ignore"):
+        return SampleActivations() if is_external(model) else activations.of_layers(model, dataset)
 
 
 def predicted(settings: TrainingSettings, dataset: Dataset, sizes: ModelSizes) -> Account:
