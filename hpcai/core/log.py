@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 def advisory(
-    fallback: Callable[[], T | None] = lambda: None,
+    fallback: Callable[[], Any] = lambda: None,
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Mark a function that only serves a warning. If it raises, it returns `fallback()` instead.
 

@@ -176,7 +176,7 @@ def label(item: Any, first: Any, members_of: Callable[[Any], Iterable[Any] | Non
 
     `members_of(item)` returns the members of a container, and None for other items.
     """
-    cls: type = type(item)
+    cls: Any = type(item)
     if issubclass(cls, (str, os.PathLike)):
         anchor = first if isinstance(first, (str, os.PathLike)) else item
         return os.path.relpath(item or ".", os.path.dirname(anchor) or ".")

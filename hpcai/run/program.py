@@ -277,7 +277,7 @@ class LoopProgram:
         loop.outer = list(site.outer)
         loop.labels = list(site.labels)
         if loop.paths and (job.folder or loops.ahead):
-            loops.contents |= job.comm.on_root(lambda: {x: content_of(x) for x in loop.paths})
+            loops.contents |= self._contents_of(loop.paths)
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
         if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
             self._warn(_RUNS_AGAIN)
@@ -403,6 +403,9 @@ class LoopProgram:
     def _watch(self, caller: FrameType | None, kept: list[Any], has_data: bool) -> None:
         self._lookout.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
 
+    def _contents_of(self, paths: Iterable[str]) -> dict[str, str]:
+        return self._job.comm.on_root(lambda: {path: content_of(path) for path in paths})
+
     def _folder_key(self) -> tuple[str, int]:
         return os.path.abspath(self._job.source.location), self._job.comm.rank
 
@@ -429,7 +432,10 @@ class LoopProgram:
             return None
         records = saved.about.get("loops", [])
         self._epochs.resume(saved.about.get("plans", {}))
-        contents = saved.about.get("contents", {})
+        contents = saved.about.get("contents")
+        if contents is None:  # version 0.5 has recorded none, but its files may still exist
+            paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
+            contents = self._contents_of(paths)
         self.loops.resume(records, contents, job.step, is_branch=bool(job.source.origin))
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
             # Only its summary tells that a run of version 0.3 has ended in order.

@@ -17,6 +17,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.retention import Retention
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, RankMismatch, UsageError
+from hpcai.run.program import LoopProgram
 from tests.support.command import wait_for
 from tests.support.run.loops import start
 from tests.support.run.run import count, once, saved
@@ -715,6 +716,20 @@ def test_copies_under_other_names_are_trained_once(tmp_path, stage, step):
     start(tmp_path / "run", functools.partial(body, starts=0), leave_at=step)
     for starts in (1, 2):
         assert start(tmp_path / "run", functools.partial(body, starts=starts)) == list("aabbcc")
+
+
+def test_a_checkpoint_without_contents_is_compared_with_its_files(tmp_path, monkeypatch):
+    def body(run, make):
+        paths = {temporary_file(tmp_path, name, 0): name for name in "abc"}
+        for path in paths:
+            for _ in run.batches([0, 1]):
+                make(paths[path])
+
+    about = LoopProgram._about
+    with monkeypatch.context() as patch:
+        patch.setattr(LoopProgram, "_about", lambda self: about(self) | {"contents": None})
+        start(tmp_path / "run", body, leave_at=3)
+    assert start(tmp_path / "run", body) == list("aabbcc")
 
 
 @pytest.mark.parametrize("exists", [True, False])
