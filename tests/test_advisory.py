@@ -139,14 +139,15 @@ def with_plain_loops(folder, begin):
 
 
 def with_fit(folder, begin):
-    def train(comm, name, **options):
+    def train(comm, run_dir, weights):
         begin(comm)
-        options |= {"batch": 8, "run_dir": folder / name, "resume": "auto"}
+        options = {"steps": 1, "batch": 8, "hidden": (2,), "run_dir": run_dir, "weights": weights}
         return hpcai.fit("mlp", (X, X[:, :1]), comm, **options).summary["test_loss"]
 
-    on_ranks(2, lambda comm: train(comm, "base", steps=1))
-    weights = str(folder / "base")
-    return on_ranks(2, lambda comm: train(comm, "tuned", steps=2, weights=weights))
+    base = folder.with_name("base")
+    if not base.exists():
+        on_ranks(1, train, base, None)
+    return on_ranks(2, train, folder, str(base))
 
 
 @pytest.mark.slow
