@@ -26,10 +26,10 @@ ALSO_DECIDE = {"has_loader", "_is_one_of", "stored_members"}
 """The functions of the modules for warnings that other code uses too."""
 
 UNREACHED = {
-    *("_warn_within_accumulation", "shared", "_warn_of_rise"),
+    *("_warn_within_accumulation", "_warn_of_rise"),
     *("_warn", "tensors", "versions", "untested", "say"),
 }
-"""The guarded functions that no program here reaches. Most need a launcher, accelerate or files."""
+"""The guarded functions that no program here reaches. Most need a launcher or accelerate."""
 
 
 def fail(*args, **kwargs):
@@ -150,6 +150,17 @@ def with_fit(folder, begin):
     return on_ranks(2, train, folder, str(base))
 
 
+def with_fields(folder, begin):
+    xarray = pytest.importorskip("xarray")
+    data = xarray.Dataset({"x": (("case", "time"), X), "y": (("case", "time"), -X)})
+
+    def train(comm):
+        begin(comm)
+        return hpcai.fit("softmax", data, comm, steps=1, run_dir=folder).summary["test_loss"]
+
+    return on_ranks(2, train)
+
+
 @pytest.mark.slow
 def test_a_failure_in_any_code_for_warnings_changes_no_result(tmp_path, monkeypatch):
     pytest.importorskip("torch")
@@ -163,7 +174,7 @@ def test_a_failure_in_any_code_for_warnings_changes_no_result(tmp_path, monkeypa
         return {"comm": comm, "program": program}
 
     expected = {}
-    for program in (with_plain_loops, with_epochs, with_fit):
+    for program in (with_plain_loops, with_epochs, with_fit, with_fields):
         expected[program] = result_of(program)
     assert not faults.collective
     unreached = faults.guarded - faults.reached.keys()

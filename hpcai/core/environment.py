@@ -136,7 +136,7 @@ _TRAIN_OPTIONS = """
     tokenizer validation augment data_memory skip_broken batch model weights teacher temperature
     teacher_weight hidden channels blocks image_channels activation factors layers width heads
     context head_width hidden_width norm tied gelu dropout tf32 sample_bytes loss_reduction
-    sample_dim lead input_columns target_scale
+    sample_dim lead input_columns target_scale fill_values
     class_weights seed optimizer lr momentum weight_decay find_lr lr_schedule lr_warmup_steps
     lr_decay_steps clip_norm prune prune_importance prune_begin prune_end prune_every prune_ranking
     prune_arrays quantize epochs steps patience mesh micro_batches pipeline_schedule pipeline_chunks

@@ -236,6 +236,7 @@ SOURCES = {
             "sample_dim",
             "lead",
             "input_columns",
+            "fill_values",
             "data_memory",
             "skip_broken",
         ),

@@ -7,6 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.errors import UsageError
 from tests.support.fields import DIMS, as_written_by, fit, predict, xr
 
 h5py, netcdf, zarr = map(pytest.importorskip, ("h5py", "netCDF4", "zarr"))
@@ -65,21 +66,21 @@ def packed_by_xarray():
 FILES = {
     "hdf5": (lambda: hdf5(-999), True, False, True, ""),
     "hdf5 without dims": (lambda: hdf5(-999, has_dims=False), True, True, True, ""),
-    "hdf5, an ordinary number": (lambda: hdf5(0.5), True, False, True, "_FillValue = -9999"),
-    "hdf5, as advised": (lambda: hdf5(0.5, _FillValue=-9999), True, False, False, ""),
+    "hdf5, an ordinary number": (lambda: hdf5(0.5), True, False, True, "fill_values="),
+    "hdf5, another _FillValue": (lambda: hdf5(0.5, _FillValue=-9999), True, False, False, ""),
     "zarr 3": (lambda: store(3, -999), True, False, True, ""),
     "zarr 3, ones": (lambda: store(3, 1), True, False, False, ""),
     "zarr 3, zeros": (lambda: store(3, 0), False, False, False, ""),
     "zarr 2": (lambda: store(2, -999), True, True, True, ""),
-    "zarr 2, zeros": (lambda: store(2, 0), False, True, False, "missing_value = 0"),
-    "zarr 2, as advised": (lambda: store(2, 0, missing_value=0), True, True, True, ""),
+    "zarr 2, zeros": (lambda: store(2, 0), False, True, False, "fill_values="),
+    "zarr 2, missing_value": (lambda: store(2, 0, missing_value=0), True, True, True, ""),
     "zarr 2, packed": (packed_by_xarray, False, True, True, ""),
     "netcdf, packed": (packed, True, False, True, ""),
 }
 
 
-def loader(path):
-    return hpcai.data.loader(path, len(X), threads.alone(), shuffle=False)
+def loader(path, **options):
+    return hpcai.data.loader(path, len(X), threads.alone(), shuffle=False, **options)
 
 
 def gaps_in(batches):
@@ -101,6 +102,25 @@ def test_a_loader_masks_by_todays_rule_or_by_that_of_a_release(name):
         batches = loader(path)
         batches.take_fill_rule(rule)
         np.testing.assert_array_equal(gaps_in(batches), GAPS & is_masked)
+    np.testing.assert_array_equal(gaps_in(loader(path, fill_values="xarray")), GAPS & in_0_5)
+
+
+def test_the_option_masks_as_xarray_does_and_stays_with_the_run(capsys):
+    path = store(2, 0)
+    options = {"impute": "mean", "lr_schedule": "constant"}
+    assert fit(path, **options).summary["test_rmse"] > 0.2
+    assert "give --fill-values xarray" in capsys.readouterr().err
+    with pytest.raises(UsageError, match="--fill-values: expected none, as in the resumed run"):
+        fit(path, resume="auto", fill_values="xarray", **options)
+    fit(path, fill_values="xarray", **options)
+    assert fit(path, resume="auto", epochs=3, **options).summary["test_rmse"] < 0.1
+    assert fit(path, weights="run", run_dir="on", **options).summary["test_rmse"] < 0.1
+    assert predict(path).summary["test_rmse"] < 0.1
+    assert "fill value" not in capsys.readouterr().err
+    masked = xr.load_dataset(path, engine="zarr", consolidated=False).y.isnull()
+    np.testing.assert_array_equal(masked, GAPS)
+    with pytest.raises(UsageError, match="--fill-values are for HDF5"):
+        fit((X, X), fill_values="xarray")
 
 
 def test_a_missing_value_that_integers_cannot_hold_marks_none():
@@ -132,7 +152,7 @@ def test_a_stored_run_resumes_and_predicts_by_its_releases_rule(
         return hpcai.fit("fcn", data, threads.alone(), **options, **more).summary["test_loss"]
 
     with monkeypatch.context() as as_that_release:
-        as_that_release.setattr("hpcai.data.loading.formats.format.NEWEST_FILLS", version)
+        as_that_release.setattr("hpcai.train.setup.data_files._fill_rule", lambda *_: version)
         expected = train(epochs=3, run_dir="whole")
         train(epochs=1, run_dir="run")
     as_written_by(version, "run")

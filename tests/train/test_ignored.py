@@ -159,6 +159,7 @@ OTHERS = {
     ),
     *("lead", "sample_dim"),  # tests/train/test_fields.py
     *("input_columns", "target_scale"),  # tests/train/test_channels.py
+    "fill_values",  # tests/train/test_fill_values.py
     "private",  # random, so any two runs differ: tests/train/private
     *("resume", "signals", "elastic", "spare_ranks", "stall_timeout"),
     *("guard", "guard_every", "guard_action"),  # tests/train/test_guard.py

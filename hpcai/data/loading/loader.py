@@ -23,7 +23,7 @@ from hpcai.data.loading import listing, splits
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.columns import label_classes
 from hpcai.data.loading.feed import Feed
-from hpcai.data.loading.formats.format import LISTINGS, ReadOptions
+from hpcai.data.loading.formats.format import AS_XARRAY, DEFAULT_FILLS, LISTINGS, ReadOptions
 from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
@@ -67,6 +67,7 @@ def loader(
     token_dtype: str | None = None,
     image_mode: str | None = "RGB",
     timeout: float = 30.0,
+    fill_values: str | None = None,
 ) -> Loader:
     """Return the batches of a data set in files, for any training loop.
 
@@ -99,6 +100,7 @@ def loader(
         token_dtype: for .bin files without a header, such as "uint16".
         image_mode: "RGB", "L" (gray), "RGBA", or None for the mode of each file.
         timeout: the seconds for one request to a URL, which is tried 6 times.
+        fill_values: "xarray" masks the fill values of HDF5, NetCDF and Zarr only where xarray does.
     Raises: UsageError, DataError, on all ranks.
     """
     ranks = _ranks_of(comm)
@@ -114,6 +116,7 @@ def loader(
             skip_broken=(skip_broken, one_of(False, True)),
             seed=(seed, integer(0, MAX_SEED)),
             split=(split, one_of(None, *dict.fromkeys((*splits.CHOICES, *splits.SPLITS)))),
+            fill_values=(fill_values, one_of(None, AS_XARRAY)),
             image_mode=(image_mode, one_of("RGB", "L", "RGBA", None)),
             token_dtype=(token_dtype, one_of(None, "uint8", "uint16", "uint32", "int32", "int64")),
         )
@@ -136,6 +139,7 @@ def loader(
             "workers": workers,
             "context": context,
             "skip_broken": skip_broken,
+            "fill_values": fill_values,
         }
 
     arguments = ranks.on_all(check_arguments)
@@ -151,6 +155,7 @@ def loader(
         skip_broken=bool(skip_broken),
         ignore=arguments["ignore"] or (),
         is_ordered=not shuffle,
+        fills=fill_values or DEFAULT_FILLS,
     )
     index = indexing.build(listing.source_paths(source), options, Storage(timeout), ranks)
     feed_memory = _unclaimed_memory(limit, ranks) if memory is None else limit

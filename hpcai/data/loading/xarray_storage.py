@@ -29,12 +29,17 @@ class XarrayStorage(Storage):
         return XarrayStorage, (self.content,)
 
     @classmethod
-    def of(cls, dataset: Any) -> XarrayStorage:
-        """Return the storage of a Dataset's file. Raises: DataError."""
+    def of(cls, dataset: Any, is_as_0_5: bool = False) -> XarrayStorage:
+        """Return the storage of a Dataset's file.
+
+        is_as_0_5: whether it gets the bytes that a run of that version knows it by.
+        Raises: DataError.
+        """
+        kept = {*_ATTRIBUTES.split()} - ({"axis", "positive"} if is_as_0_5 else set())
         plain = dataset.drop_encoding().copy()
         plain.attrs = {}
         for variable in plain.variables.values():
-            variable.attrs = {k: v for k, v in variable.attrs.items() if k in _ATTRIBUTES.split()}
+            variable.attrs = {k: v for k, v in variable.attrs.items() if k in kept}
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, "data.nc")
             try:

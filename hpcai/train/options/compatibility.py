@@ -134,7 +134,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     ),
     *(
         ({name: ON}, {"data": _or_own(data_of(names_with_option(name)))})
-        for name in ("sample_dim", "lead", "input_columns")
+        for name in ("sample_dim", "lead", "input_columns", "fill_values")
     ),
     ({"data": data_of(names_with_option("data_memory"))}, _FOR_LOADERS),
     ({"weight_column": ON}, {"class_weights": OFF, "teacher": OFF, "model": other_than(*SPARSE)}),

@@ -241,10 +241,15 @@ class Options:
         column_names,
         metavar="NAME,...",
     )
+    fill_values: Literal["xarray"] | None = _data(
+        None,
+        "HDF5, NetCDF, Zarr: mask an array's fill value only where xarray does (default: as in the "
+        "checkpoint; else a fill value other than 0 is a missing value)",
+    )
     target_scale: Literal["standard", "none"] | None = _data(
         None,
         "whether targets that are arrays are standardized (default: as in the checkpoint; else "
-        "yes, unless they are near 1 or your own model predicts in their units before training)",
+        "yes, unless they are near 1 or your own model is built to predict in their units)",
     )
     lead: int | None = _data(
         None,

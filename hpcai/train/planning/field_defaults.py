@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpcai.core.integers import round_up
+from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kinds_of, outputs_in
@@ -148,6 +149,7 @@ def _channels(layout: Channels, first: int, grid: Grid) -> list[tuple[str, int]]
     return [keys[int(i)] for i in cell.reshape(prod(lengths[:first]), -1).T.ravel()]
 
 
+@advisory(str)
 def poor_fit(settings: TrainingSettings, summary: Mapping[str, Any]) -> str:
     """Return a warning if a default may be why a model of fields explains little; else ""."""
     from hpcai.nn.fields import FIRST_KERNEL

@@ -15,6 +15,7 @@ import numpy as np
 
 from hpcai.comm import Communicator
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.core.xp import Array, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.channels import channels_in, outputs_in
@@ -121,6 +122,7 @@ def are_predicted_raw(settings: TrainingSettings, dataset: Dataset, comm: Commun
     return bool(comm.broadcast_object(is_raw))
 
 
+@advisory(str)
 def note(settings: TrainingSettings, dataset: Dataset) -> str:
     """Say how targets are scaled, if the user may choose or has tried to; else return ""."""
     spec = DataSpec.of(dataset)
@@ -135,6 +137,7 @@ def note(settings: TrainingSettings, dataset: Dataset) -> str:
     return f"y: {state} (--target-scale)" if is_array else ""
 
 
+@advisory(list)
 def order_warning(settings: TrainingSettings, dataset: Dataset) -> list[str]:
     """Return a warning if a user's model gets inputs and targets with dims in different orders."""
     spec = DataSpec.of(dataset)

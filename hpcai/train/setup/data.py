@@ -158,7 +158,7 @@ def _load(settings: TrainingSettings, reading: DataOptions, fits_scales: bool) -
 
         return private_data.load(settings, reading)
     if own_name.is_own(settings.data):
-        if reading.lead or reading.sample_dim or reading.inputs:
+        if reading.lead or reading.sample_dim or reading.inputs or settings.fill_values:
             raise UsageError(data_files.FOR_NAMED_ARRAYS)
         dataset = user_objects.data(settings.data, reading.validation, reading)
         given = [name for name in sources.TABLE_OPTIONS if getattr(settings, name)]

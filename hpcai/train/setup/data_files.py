@@ -37,8 +37,8 @@ LARGE_SAMPLES_HELD = 12
 """By default a rank holds only so many samples of that size, since computing takes the time."""
 
 FOR_NAMED_ARRAYS = (
-    "--lead, --sample-dim and --input-columns are for HDF5, NetCDF, Zarr and a Dataset of xarray; "
-    "leave them out"
+    "--lead, --sample-dim, --input-columns and --fill-values are for HDF5, NetCDF, Zarr and a "
+    "Dataset of xarray; leave them out"
 )
 
 
@@ -109,7 +109,7 @@ def dataset(
     """
     # Imported here, since other runs need none of these modules.
     from hpcai.data.loading import fitting, listing, training
-    from hpcai.data.loading.formats.format import ALPHABETICAL, NEWEST_FILLS, UNFILTERED
+    from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
     from hpcai.data.loading.formats.named_arrays import NamedArrays
     from hpcai.train.setup import sample_times
 
@@ -132,7 +132,7 @@ def dataset(
 
     like = old_checkpoints.encoding_of(resumed or parent)
     stored = resumed.get("data") or {}
-    fills = (resumed.get("encoding") or {}).get("files", {}).get("fills", NEWEST_FILLS)
+    fills = _fill_rule(settings, like, bool(resumed))
     rule = loaders[0].feed.index.format.options.listing if loaders else listing.listing_like(like)
     if parent and not resumed and rule == UNFILTERED:  # a new run takes no stale files
         rule = ALPHABETICAL
@@ -145,7 +145,10 @@ def dataset(
     axes = train_source.feed.index.format.options.axes or {}
     if (reading.lead or reading.sample_dim) and not axes.get("variables"):
         raise UsageError(FOR_NAMED_ARRAYS)
-    if reading.inputs and not (axes and isinstance(train_source.feed.index.format, NamedArrays)):
+    has_named_arrays = isinstance(train_source.feed.index.format, NamedArrays)
+    if reading.inputs and not (axes and has_named_arrays):
+        raise UsageError(FOR_NAMED_ARRAYS)
+    if settings.fill_values and not has_named_arrays:
         raise UsageError(FOR_NAMED_ARRAYS)
     reading = reading._replace(inputs=axes.get("inputs", ()))
     read = [column.name for column in train_source.feed.index.columns]
@@ -172,6 +175,22 @@ def dataset(
     warnings += sample_times.shared(train_source.feed.index, parts[1].feed.index)
     result = training.dataset_of(parts, options, tokenizer)
     return result._replace(warnings=(*warnings, *result.warnings))
+
+
+def _fill_rule(settings: TrainingSettings, like: dict[str, Any] | None, resumes: bool) -> str:
+    """Return the one of FILL_RULES that the checkpoint or the option chooses; else "".
+
+    Raises: UsageError if a resumed run would get other values.
+    """
+    from hpcai.data.loading.formats.format import AS_XARRAY, FILLS_OF_0_5
+
+    stored: str = (like or {}).get("files", {}).get("fills", "")
+    if resumes and settings.fill_values and stored not in (AS_XARRAY, FILLS_OF_0_5):
+        raise UsageError(
+            f"--fill-values: expected none, as in the resumed run, got {settings.fill_values}; for "
+            "a new run from its model give --weights"
+        )
+    return settings.fill_values or (stored if resumes or stored == AS_XARRAY else "")
 
 
 def _axes(
@@ -267,7 +286,7 @@ def _open(
     Args:
         vocabulary: for token files, the size of the tokenizer; else 0.
         rule: how files are listed; one of LISTINGS.
-        fills: which numbers of arrays are missing; one of FILL_RULES.
+        fills: which numbers of arrays are missing; one of FILL_RULES, or "" for the default.
         warnings: the warnings about skipped files are appended to it.
     Returns: the sources for training, testing and maybe validation.
     """
@@ -281,7 +300,7 @@ def _open(
         loader,
         survey,
     )
-    from hpcai.data.loading.formats.format import ReadOptions
+    from hpcai.data.loading.formats.format import DEFAULT_FILLS, ReadOptions
     from hpcai.data.loading.storage import Storage
     from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
 
@@ -294,7 +313,7 @@ def _open(
         ignore=ignored,
         as_table=True,
         listing=rule,
-        fills=fills,
+        fills=fills or DEFAULT_FILLS,
         axes=axes,
     )
     if vocabulary:
@@ -305,7 +324,8 @@ def _open(
         storage = Storage()
         places = listing.source_paths(sources.place_of(settings.data, settings.data_dir))
     else:
-        storage = ranks.on_root(lambda: XarrayStorage.of(in_memory))
+        is_as_0_5 = bool(axes and not axes["rule"])
+        storage = ranks.on_root(lambda: XarrayStorage.of(in_memory, is_as_0_5))
         places = (PLACE,)
     indexes = index.build_splits(places, reading, storage, ranks, held_out.training_splits)
     is_one_snapshot = all(split.samples == 1 for split in indexes.values())
@@ -353,7 +373,8 @@ def _sources_of_loaders(
     parts = []
     for loader in loaders:
         listed = loader.feed
-        index = loader.index_by(listed.ranks, listing=rule, fills=fills)
+        own_fills = listed.index.format.options.fills
+        index = loader.index_by(listed.ranks, listing=rule, fills=fills or own_fills)
         if index is not listed.index:
             listed = listed.replace(index, listed.ranks)
         intact = survey.drop_broken(listed, warnings)

@@ -39,7 +39,7 @@ DATA = (
     "data tokenizer hash_bits label_column ignore_columns categorical_columns impute task "
     "image_channels teacher data_memory skip_broken columns missing_values decimal encoding "
     "no_header group_column time_column weight_column auto_options sample_dim lead "
-    "input_columns target_scale"
+    "input_columns target_scale fill_values"
 )
 
 
@@ -142,6 +142,7 @@ REFUSED = {
     "skip_broken": "--skip-broken",
     "sample_dim": "--sample-dim time",
     "lead": "--lead 1",
+    "fill_values": "--fill-values xarray",
     "input_columns": "--input-columns a",
     "lora_rank": "--lora-rank 8",
     "lora_alpha": "--lora-alpha 8",

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.data.loading.columns import FileColumn, MissingValues
 from hpcai.data.loading.formats.fills import PACKING, Fills
-from hpcai.data.loading.formats.format import NEWEST_FILLS
+from hpcai.data.loading.formats.format import DEFAULT_FILLS
 from hpcai.data.loading.storage import ZARR, DataFile, Storage
 from hpcai.data.loading.xarray_storage import XarrayStorage
 from hpcai.errors import UsageError
@@ -49,7 +49,7 @@ class FileVariable(NamedTuple):
     dimensions: Sequence[Any] | None
     fill: Any
     chunks: Sequence[int] | None = None
-    fill_rule: str = NEWEST_FILLS
+    fill_rule: str = DEFAULT_FILLS
 
     def is_along(self, other: FileVariable) -> bool:
         """Return whether both have a first axis of one length and, if both name it, one name."""

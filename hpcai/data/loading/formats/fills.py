@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.data.loading.formats.format import FILLS_OF_0_4, FILLS_OF_0_5, NEWEST_FILLS
+from hpcai.core.log import advisory
+from hpcai.data.loading.formats.format import AS_XARRAY, DEFAULT_FILLS, FILLS_OF_0_4, FILLS_OF_0_5
 
 NETCDF_FILLS = {
     "i1": -127,
@@ -69,16 +70,17 @@ class Fills(NamedTuple):
 
     def _marks_gaps(self) -> bool:
         """Return whether cells with the fill value are missing."""
+        is_as_xarray = self.rule in (AS_XARRAY, FILLS_OF_0_5)
         if self._is_in_zarr_2 and not self.value:
             # 0 is also zarr's default. Only packing keeps the lowest number free for gaps.
             is_reserved = self.dtype.kind == "u" and bool(self.attributes.get("add_offset"))
-            return self.rule == FILLS_OF_0_5 or (self.rule == NEWEST_FILLS and is_reserved)
+            return is_as_xarray or (self.rule == DEFAULT_FILLS and is_reserved)
         if self._is_in_zarr_2 or (self._is_default and self.dtype.kind == "f"):
             return True
-        if not self.value or (self.has_dims and self.rule == FILLS_OF_0_5):
+        if not self.value or (self.has_dims and is_as_xarray):
             return False
         is_number = "_FillValue" in self.attributes or self.value == 1  # as in zarr.ones
-        if is_number and self.has_dims and self.rule == NEWEST_FILLS:
+        if is_number and self.has_dims and self.rule == DEFAULT_FILLS:
             return False
         # As in NetCDF's tools, bytes have no default.
         return not self._is_default or (self._is_decoded and self.dtype.itemsize > 1)
@@ -97,23 +99,23 @@ class Fills(NamedTuple):
         is_cast = self.dtype.kind == "f" or mark.dtype.str[1:] in (code, code.replace("i", "u"))
         return stored == (mark.astype(code) if is_cast or self.rule == FILLS_OF_0_4 else mark)
 
+    @advisory(str)
     def warning(self, where: str) -> str:
         """Return a warning if the fill value may mean something else; else ""."""
-        if self.dtype.kind not in "uif" or self.value is None or np.isnan(self.value):
+        if self.rule == AS_XARRAY or self.dtype.kind not in "uif" or self.value != self.value:
             return ""
         is_masked = self._marks_gaps()
         meaning = "missing" if is_masked else "numbers"
         start = f"{where}: cells with the fill value {self.value} count as {meaning}"
-        if is_masked != self._replace(rule=NEWEST_FILLS)._marks_gaps():
+        if is_masked != self._replace(rule=DEFAULT_FILLS)._marks_gaps():
             return f"{start}, as in version {self.rule}. If that is wrong, train a new run"
-        if self.rule != NEWEST_FILLS or any(key in self.attributes for key in _STATED):
+        is_stated = any(key in self.attributes for key in _STATED)
+        is_as_xarray = is_masked == self._replace(rule=AS_XARRAY)._marks_gaps()
+        if is_stated or is_as_xarray or self.rule != DEFAULT_FILLS:
             return ""
-        if self._is_in_zarr_2 and not is_masked:
-            return (
-                f"{start}, although xarray masks them. If they are missing, give the array the "
-                "attribute missing_value = 0; else write it with fill_value=None"
-            )
-        is_usual_mark = "999" in str(self.value) or abs(float(self.value)) >= 32767
-        if is_masked and self.has_dims and not (self._is_in_zarr_2 or is_usual_mark):
-            return f"{start}. If they are numbers, give the array the attribute _FillValue = -9999"
-        return ""
+        if "999" in str(self.value) or abs(float(self.value)) >= 32767:  # nobody's measurement
+            return ""
+        return (
+            f"{start}, unlike in xarray. If that is wrong, give --fill-values xarray, or to a "
+            "loader fill_values='xarray'"
+        )

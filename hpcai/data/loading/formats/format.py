@@ -40,8 +40,11 @@ Version 0.2 put x_10 before x_2. So did 0.1, which also took every file with the
 """
 
 
-FILL_RULES = FILLS_OF_0_4, FILLS_OF_0_5, NEWEST_FILLS = "0.4", "0.5", "0.6"
-"""The releases whose rules for the missing values of arrays differ. A stored run keeps its own."""
+FILL_RULES = FILLS_OF_0_4, FILLS_OF_0_5, DEFAULT_FILLS, AS_XARRAY = "0.4", "0.5", "0.6", "xarray"
+"""The rules for the missing values of arrays: those of releases, and that of --fill-values.
+
+A stored run keeps its own. Version 0.5 read arrays as xarray does.
+"""
 
 
 class ReadOptions(NamedTuple):
@@ -72,7 +75,7 @@ class ReadOptions(NamedTuple):
     is_ordered: bool = False
     unread_npy: Sequence[str] = ()
     axes: dict[str, Any] | None = None
-    fills: str = NEWEST_FILLS
+    fills: str = DEFAULT_FILLS
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""

@@ -10,6 +10,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from hpcai.core.log import advisory
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of, kinds_of
 from hpcai.data.encoding.spec import LABELS
 
@@ -38,9 +39,9 @@ def sample_dims(
     dims: those of each array that the run uses.
     """
     known = axes["variables"].get(main, {}).get("dims")
-    has_known_dims = bool(known) and {*known} <= {*dims[main]}
-    is_by_position = "dim_" in "".join(known or ())
-    if axes["sample_dim"] and not (has_known_dims and axes.get("predicts") and not is_by_position):
+    has_known_dims = known is not None and {*known} <= {*dims[main]}
+    has_named_dims = has_known_dims and known and "dim_" not in "".join(known)
+    if axes["sample_dim"] and not (has_named_dims and axes.get("predicts")):
         return [*axes["sample_dim"].split(",")]
     if has_known_dims and "dim_0" not in known:
         return _as_stored(dims[main], known, coordinates, axes)
@@ -129,6 +130,7 @@ def without_members(array: NamedArray) -> NamedArray:
     return array._replace(column=array.column._replace(shape=(*shape,)), dims=dims, members={})
 
 
+@advisory(dict)
 def doubts(array: NamedArray, axes: Mapping[str, Any]) -> dict[str, str]:
     """Return a warning for each dim of a sample that may rather hold samples."""
     along = ",".join([*array.members, array.sample_dim])
