@@ -215,6 +215,11 @@ def formats():
     for name in "netcdf4", "netcdf3":
         write = partial(files.by_variable, write=FORMATS[name])
         yield soil(_name("folder variables", name), write=write)
+    large = partial(problems.named_field, shape=(120, 64, 64))  # so that reading threads overlap
+    for name in "netcdf4", "netcdf3", "hdf5":
+        months = partial(files.in_parts, write=FORMATS[name], length=10)
+        options = SOIL | {"epochs": 3}
+        yield soil(_name("months large", name), draw=large, options=options, write=months)
     soil = partial(soil, draw=partial(problems.named_field, shape=(20, 16, 20)))
     longer = SOIL | {"epochs": 30}
     yield soil("folder-snapshots", options=longer, write=files.in_slices)

@@ -11,8 +11,8 @@ WORSE_FACTOR, WORSE_MARGIN = 1.5, 0.02
 RESUME_TOLERANCE = 1e-3
 """The losses and the error of a resumed run may differ by this fraction, for rounding."""
 
-NO_CURES = {"model", "channels", "hidden", "epochs", "steps", "lr"}
-"""These options may help any poor run, so a warning does not explain a change by naming them."""
+NO_CURES = {"model", "channels", "hidden", "epochs", "steps", "lr", "skip-broken"}
+"""These options may help any poor run, or drop samples of sound files, so they explain nothing."""
 
 
 class Outcome(NamedTuple):
