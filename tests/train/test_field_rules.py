@@ -192,6 +192,18 @@ def test_the_rows_of_a_section_share_a_scale_under_any_name(dims):
     assert actual == pytest.approx(expected, 1e-3)
 
 
+def test_a_long_dim_of_channels_is_named_with_its_cure(capsys):
+    for dim, warns in ("band", True), ("row", False):
+        fit(plumes(dim, "x"), label_column="b", epochs=1)
+        assert ("takes band for channels" in capsys.readouterr().err) == warns
+
+
+def test_each_level_of_a_profile_has_its_own_scale():
+    profiles = plumes("depth", "x").isel(x=8)
+    trained = fit(profiles.assign(c=profiles.a**2), label_column="b", epochs=1)
+    assert trained.data.encoding["scale_shape"] == [16, 2]
+
+
 def test_a_few_features_along_a_dim_called_x_have_their_own_scales():
     features = np.random.default_rng(0).normal(size=(200, 3)) * [1e4, 1, 1e-4]
     data = xr.Dataset({"a": (("case", "x"), features), "b": ("case", 1e4 * features[:, 2])})

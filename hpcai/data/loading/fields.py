@@ -54,8 +54,8 @@ def channels_of(
 def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[int, ...]:
     """Return the axes of samples along which a scale is shared.
 
-    The cells of a grid share one, and each channel has its own. So has each level above a grid.
-    About other dims lengths and values decide, for each variable alone, as in arrays without names.
+    The cells of a grid share one, and each channel has its own. So has each level of a profile or
+    above a grid. About other dims lengths and values decide, as in arrays without names.
     """
     kinds = dict(enumerate(kinds_of(channels.dims, axes["coordinates"]).values(), 1))
     on_grid = {
@@ -66,7 +66,8 @@ def shared_axes(x: Array, channels: Channels, axes: Mapping[str, Any]) -> tuple[
     unknown = {axis for axis, kind in kinds.items() if not kind}
     has_grid = len(on_grid | (unknown & {*array_scales.grid_axes(x.shape[1:])})) > 1
     # In a vertical section the levels are the rows of the grid, across which an fcn convolves.
-    undecided = ("", "time", "space") if has_grid else ("", "time", "space", "level")
+    is_section = len(kinds) > 1 and not has_grid
+    undecided = {"", "time", "space"} | ({"level"} if is_section else set())
     shared = on_grid | {axis for axis, kind in kinds.items() if kind in undecided}
     if shared != on_grid:
         parts = [x[..., [i, i]] for i in range(x.shape[-1])] if channels.variables[1:] else [x]

@@ -149,6 +149,26 @@ def _channels(layout: Channels, first: int, grid: Grid) -> list[tuple[str, int]]
     return [keys[int(i)] for i in cell.reshape(prod(lengths[:first]), -1).T.ravel()]
 
 
+@advisory(list)
+def channel_warning(settings: TrainingSettings, dataset: Dataset) -> list[str]:
+    """Return a warning if only a dim's name keeps an fcn from convolving across it."""
+    from hpcai.nn.fields import common_grid
+
+    inputs = channels_in(dataset.encoding or {})
+    if settings.model != "fcn" or not inputs or len(inputs.dims) != 2:
+        return []
+    grid = _grid(dataset)
+    largest = common_grid((*inputs.lengths,), np.shape(dataset.target_unit))
+    if not (grid and largest and len(grid.sides) < len(largest.sides)):
+        return []
+    along = inputs.dims[grid.in_inputs]
+    other = inputs.dims[1 - grid.in_inputs]
+    return [
+        f"the fcn takes {other} for channels, and convolves only along {along}; if {other} is an "
+        "axis of the grid, give it another name, such as row"
+    ]
+
+
 @advisory(str)
 def poor_fit(settings: TrainingSettings, summary: Mapping[str, Any]) -> str:
     """Return a warning if a default may be why a model of fields explains little; else ""."""

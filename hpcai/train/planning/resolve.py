@@ -180,7 +180,11 @@ def prepare(settings: TrainingSettings, opened: Dataset | None = None) -> Datase
         (*dataset.notes, own_targets.note(settings, dataset), small_table.note(settings, dataset)),
     ):
         print(note if note.startswith(" ") else f"hpcai: {note}", file=sys.stderr)
-    for warning in (*dataset.warnings, *own_targets.order_warning(settings, dataset)):
+    for warning in (
+        *dataset.warnings,
+        *own_targets.order_warning(settings, dataset),
+        *field_defaults.channel_warning(settings, dataset),
+    ):
         log.warn(warning)
     return dataset
 
