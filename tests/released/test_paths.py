@@ -5,6 +5,7 @@ DeprecationWarning.
 import importlib
 import importlib.util
 import pickle
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,14 +13,11 @@ from unittest import mock
 
 import pytest
 
-from hpcai import released
+from hpcai import __version__, released
 from tests.support.released.paths import OPTIONAL, python
 
-LINES = [
-    line.split()
-    for line in Path(__file__).with_name("modules.txt").read_text().splitlines()
-    if not line.startswith("#")
-]
+LISTING = Path(__file__).with_name("modules.txt").read_text()
+LINES = [line.split() for line in LISTING.splitlines() if not line.startswith("#")]
 MODULES = {f"hpcai.{module.rstrip(':')}": names for module, *names in LINES}
 
 
@@ -51,6 +49,13 @@ def test_every_old_name_gives_todays_object():
     *wrong, count = done.stdout.splitlines()
     assert not wrong
     assert int(count) > 2000
+
+
+def test_the_modules_of_every_earlier_version_are_listed():
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
+    versions = {*re.findall(r"^## (\d\S+)", changelog, re.MULTILINE)} - {__version__}
+    assert versions
+    assert versions <= {*re.findall(r"^# Version (\S+)", LISTING, re.MULTILINE)}
 
 
 def test_the_table_has_only_released_names():
