@@ -244,8 +244,6 @@ def new_replica(
         )
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(settings, model, device.library_of(settings.device))
-    if settings.own_optimizer:
-        mesh.world.on_all(lambda: _check_user_optimizer(settings, model, xp))
 
     # The gradient's buckets, and whether their reduction overlaps backward.
     overlap = parts.overlaps(settings, mesh)
@@ -254,6 +252,10 @@ def new_replica(
     )
     buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
     units = buckets if settings.zero < 2 else zero_units(model, storage, settings.bucket_bytes)
+    if settings.own_optimizer:
+        from hpcai.train.builders import optimizer_probe
+
+        optimizer_probe.check(settings, model, mesh, units, xp)
     if overlap and settings.overlap == "auto":
         sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
         overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
@@ -371,20 +373,6 @@ def _constants(model: Model, full_model: Model, base: BaseModel | None) -> dict[
         for layer, params in zip(model.layers, base.params, strict=True):
             constants |= {f"the frozen {layer.name}.{key}": array for key, array in params.items()}
     return {name: array for name, array in constants.items() if array is not None}
-
-
-def _check_user_optimizer(settings: TrainingSettings, model: Model, xp: Any) -> None:
-    """Raise UsageError if the result of a user's optimizer would depend on the mesh."""
-    size = model.layout.size
-    if settings.zero and settings.axes.dp > 1:
-        split_by = f"--zero {settings.zero}"
-        size = min(size, SMALLEST_UNIT_BYTES)  # it gets slices of any length
-    elif settings.axes.tp > 1:
-        split_by = f"--mesh tp={settings.axes.tp}"
-    else:
-        return
-    dtype = settings.compute_dtype
-    user_objects.require_elementwise(settings.optimizer, model, size, dtype, split_by, xp)
 
 
 def _check_user_model(

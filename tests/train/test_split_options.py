@@ -1,5 +1,7 @@
 """On a mesh an option trains the model of one rank, or is refused by name."""
 
+import re
+
 import numpy as np
 import pytest
 
@@ -52,6 +54,94 @@ def normalized(model):
 def test_an_optimizer_with_norms_is_refused(tmp_path, optimizer, split):
     with pytest.raises(hpcai.UsageError, match="does not work with --(mesh tp=2|zero 1), which"):
         trained(tmp_path, 2, optimizer=optimizer, **split)
+
+
+def test_a_pipeline_takes_norms_of_arrays_but_not_of_a_stage(tmp_path):
+    assert_same(tmp_path, {"mesh": "pp=2"}, optimizer=lambda model: optim.lamb(model.layout))
+    with pytest.raises(hpcai.UsageError, match="does not work with --mesh pp=2, which"):
+        trained(tmp_path / "stage", 2, optimizer=normalized, mesh="pp=2")
+
+
+def all_reducing(comm, has_local_norm=False):
+    """Return gradient descent that is normalized by the norm of the gradient on all ranks."""
+
+    def optimizer(model):
+        counted = np.ones(model.layout.size, np.bool_)
+        arrays = nn.models.parameters(model).values()
+        if any(array.full_shape for array in arrays):
+            for slot, array in zip(model.layout.slots, arrays, strict=True):
+                counted[slot.start : slot.stop] = bool(array.full_shape) or comm.rank == 0
+
+        def update(params, grads, state, step, lr, scale):
+            squares = np.array([np.sum(grads**2, where=counted[: len(grads)])])
+            comm.allreduce(squares)
+            trust = np.linalg.norm(params) if has_local_norm else 1
+            params -= lr * trust * grads / np.sqrt(squares)
+
+        return optim.Optimizer("normalized", lambda params: {}, update)
+
+    return optimizer
+
+
+def trained_with(optimizer_of, folder, ranks, **options):
+    def fit(comm):
+        options_of_rank = {"hidden": (16, 13, 8), "steps": 8, "lr": 0.02, "dtype": "f64"} | options
+        return hpcai.fit(
+            "mlp", "digits", comm, optimizer=optimizer_of(comm), run_dir=folder, **options_of_rank
+        )
+
+    return hpcai.run_threads(ranks, fit)[0].parameters
+
+
+@pytest.mark.parametrize(
+    "ranks, split",
+    [(2, {"zero": 1}), (3, {"zero": 3}), (3, {"mesh": "tp=3"}), (2, {"mesh": "pp=2"})],
+    ids=str,
+)
+def test_an_optimizer_that_all_reduces_its_norm_trains_and_resumes(tmp_path, capsys, ranks, split):
+    expected = trained_with(all_reducing, tmp_path / "alone", 1, schedule="constant")
+    options = {"schedule": "constant", "resume": "auto", **split}
+    trained_with(all_reducing, tmp_path / "split", ranks, steps=4, **options)
+    for name, array in trained_with(all_reducing, tmp_path / "split", ranks, **options).items():
+        np.testing.assert_allclose(array, expected[name], atol=1e-10, err_msg=name)
+    assert "may train another model" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("split", [{"mesh": "tp=2"}, {"zero": 1}], ids=str)
+def test_a_local_norm_beside_an_all_reduced_one_gets_a_warning(tmp_path, capsys, split):
+    trained_with(lambda comm: all_reducing(comm, has_local_norm=True), tmp_path, 2, **split)
+    assert "a norm that it does not all-reduce" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("zero", [1, 2])
+def test_a_norm_of_each_bucket_gets_a_warning_with_the_cure(tmp_path, capsys, zero):
+    trained_with(all_reducing, tmp_path / "buckets", 2, zero=zero, bucket_bytes=2048)
+    (size,) = re.findall(r"single bucket give --bucket-bytes (\d+)", capsys.readouterr().err)
+    cured = trained_with(all_reducing, tmp_path / "cured", 2, zero=zero, bucket_bytes=int(size))
+    for name, array in trained_with(all_reducing, tmp_path / "alone", 1).items():
+        np.testing.assert_allclose(cured[name], array, atol=1e-10, err_msg=name)
+
+
+def test_under_tp_only_the_norms_of_split_arrays_need_an_all_reduce(tmp_path, capsys):
+    def layerwise(comm):
+        def optimizer(model):
+            def update(params, grads, state, step, lr, scale):
+                arrays = nn.models.parameters(model).values()
+                for slot, array in zip(model.layout.slots, arrays, strict=True):
+                    part = slice(slot.start, slot.stop)
+                    squares = np.array([grads[part] @ grads[part]])
+                    if array.full_shape:
+                        comm.allreduce(squares)
+                    params[part] -= lr * grads[part] / np.sqrt(squares)
+
+            return optim.Optimizer("layerwise", lambda params: {}, update)
+
+        return optimizer
+
+    expected = trained_with(layerwise, tmp_path / "alone", 1)
+    for name, array in trained_with(layerwise, tmp_path / "split", 3, mesh="tp=3").items():
+        np.testing.assert_allclose(array, expected[name], atol=1e-10, err_msg=name)
+    assert "may train another model" not in capsys.readouterr().err
 
 
 def test_an_elementwise_optimizer_may_know_the_layout(tmp_path):

@@ -23,7 +23,6 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.checkpoint.shards import checksum
 from hpcai.comm import Communicator, votes
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array, namespace, to_host, to_library
@@ -121,7 +120,7 @@ def check_forward(
             for key, parameter in layer.parameters.items()
         }
         inputs = f"{x.dtype} of shape {x.shape[1:]} a sample{where}"
-        x = _call_or_refuse(
+        x = call_or_refuse(
             f"--model {name}: layer {layer.name!r} does not take {inputs}",
             layer.forward,
             zeros,
@@ -137,7 +136,7 @@ def check_forward(
         f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of "
         f"{target.dtype} a sample"
     )
-    _call_or_refuse(problem + where, model.loss.evaluate, xp.empty_like(x), x, target, 1.0)
+    call_or_refuse(problem + where, model.loss.evaluate, xp.empty_like(x), x, target, 1.0)
     if divided:
         _require_additive_loss(name, model, x, target, len(samples))
 
@@ -169,7 +168,7 @@ def _type_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"
 
 
-def _call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
+def call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
     """Return the call's result; turn errors about its arguments into UsageError(problem)."""
     try:
         return call(*arguments)
@@ -355,44 +354,9 @@ def optimizer(name: str, model: Model, xp: Any = np) -> Optimizer:
             f"--optimizer {name} gave {type(built).__name__}; expected an hpcai.optim.Optimizer"
         )
     problem = f"--optimizer {name} does not take parameters of {xp.__name__}"
-    state = _call_or_refuse(problem, built.init, xp.zeros(PROBE_SIZE, np.float32))
+    state = call_or_refuse(problem, built.init, xp.zeros(PROBE_SIZE, np.float32))
     _require_state(name, state, xp)
     return built
-
-
-def require_elementwise(
-    name: str, model: Model, size: int, dtype: np.dtype, split_by: str, xp: Any
-) -> None:
-    """Raise UsageError if a user's optimizer would see that ranks split its arrays.
-
-    It makes two updates of `size` elements; then again, with other values in every second element.
-    The elements between those must end the same. Only a fresh `update` is tried, which may know the
-    layout: one that all runs share may count its calls.
-
-    split_by: the option that splits them.
-    """
-
-    def updated(factor: float) -> str:
-        built = optimizer(name, model, xp)
-        values = np.resize(np.linspace(0.5, 1.5, 101, dtype=dtype), size)
-        values[1::2] *= factor
-        params = to_library(values, xp)
-        state = built.init(params)
-        for step in range(2):
-            built.update(params, params * params, state, step, 1e-2, 1.0)
-        return checksum(to_host(params)[::2].copy().data)
-
-    if optimizer(name, model, xp).update == optimizer(name, model, xp).update:
-        return
-    problem = f"--optimizer {name} does not work with {split_by}, which splits arrays among ranks"
-    plain = _call_or_refuse(problem, updated, 1)
-    is_deterministic = _call_or_refuse(problem, updated, 1) == plain
-    sees_neighbors = _call_or_refuse(problem, updated, -3) != plain
-    if is_deterministic and sees_neighbors:
-        raise UsageError(
-            f"{problem}: expected an update of each element by itself, got one that depends on "
-            "other elements, as through a norm; take dp or pp without --zero"
-        )
 
 
 def _require_state(name: str, state: Any, xp: Any) -> None:
