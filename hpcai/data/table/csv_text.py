@@ -44,7 +44,7 @@ BLOCK_DIVISOR = 4
 """
 
 MAX_ROW_BYTES = 64 << 20
-"""The longest row: enough for MAX_COLUMNS."""
+"""The longest row, in UTF-8 and without its line break: enough for MAX_COLUMNS."""
 
 MAX_COLUMNS = 1 << 20
 
@@ -484,12 +484,8 @@ def _split_blocks(
                 chunk = chunk.removeprefix(codecs.BOM_UTF8)
             buffer += chunk
 
+            _require_short_rows(path, buffer, dialect, lines_done)
             end = len(buffer) if at_eof else _last_row_boundary(buffer, dialect)
-            if len(buffer) - end > MAX_ROW_BYTES:
-                raise DataError(
-                    f"{path} has a row of more than {MAX_ROW_BYTES:,} bytes after line "
-                    f"{lines_done}; is a quote missing?"
-                )
             text = buffer[:end]
             buffer = buffer[end:]
             _require_no_null(path, text, lines_done)
@@ -523,6 +519,21 @@ def _next_read_size(block_bytes: int, remaining: int, buffered: int) -> int:
         size = min(block_bytes, remaining // BLOCK_DIVISOR)
     # Doubling the buffer keeps a very long row from taking quadratic time. 4 bytes hold any BOM.
     return max(size, buffered, 4)
+
+
+def _require_short_rows(path: Path, text: bytes, dialect: Dialect, lines_before: int) -> None:
+    """Raise DataError for a row of more than MAX_ROW_BYTES, whether or not it ends in this text."""
+    start = 0
+    while len(text) - start > MAX_ROW_BYTES:
+        # Room for the longest row and its line break; the added byte stands for a further row.
+        length = _last_row_boundary(text[start : start + MAX_ROW_BYTES + 1] + b"x", dialect)
+        # Blank lines stay in the buffer with the row above them, so they need a limit too.
+        if not length or not text[-MAX_ROW_BYTES:].strip(b"\r\n"):
+            raise DataError(
+                f"{path} has a row of more than {MAX_ROW_BYTES:,} bytes after line "
+                f"{lines_before + count_lines(text[:start])}; is a quote missing?"
+            )
+        start += length
 
 
 def _require_no_null(path: Path, text: bytes, lines_before: int) -> None:

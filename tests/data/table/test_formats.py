@@ -12,7 +12,7 @@ import pytest
 from hpcai.data.dataset import hold_out
 from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.options import DataOptions
-from hpcai.data.table import formats, reader
+from hpcai.data.table import csv_text, formats, reader
 from hpcai.errors import DataError
 from tests.support.data.frame import Frame
 
@@ -220,6 +220,45 @@ def test_an_open_quote_does_not_make_the_rest_of_a_file_one_row(read, monkeypatc
         DataError, match=r"has a row of more than 500 bytes after line \d+; is a quote missing"
     ):
         read("t.csv", f'a,kind,y\n{LINES}1,"u,0\n{LINES * 20}')
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+@pytest.mark.parametrize(
+    "name, delimiter, quote, newline",
+    [
+        ("t.csv", ",", "", "\n"),
+        ("t.csv", ",", '"', "\r\n"),
+        ("t.tsv", "\t", "", "\r"),
+        ("t.dat", " ", "", "\n"),
+        ("t.csv.gz", ",", "", "\n"),
+    ],
+)
+@pytest.mark.parametrize("line", [0, 1, 90, -1], ids=["header", "first", "middle", "last"])
+def test_the_limit_of_a_row_is_exact(
+    tmp_path, monkeypatch, line, name, delimiter, quote, newline, excess
+):
+    monkeypatch.setattr(csv_text, "MAX_ROW_BYTES", 500)
+    monkeypatch.setattr(csv_text, "BLOCK_BYTES", 128)
+    rows = [[*COLUMNS], *([*map(str, row)] for row in LISTS * 8)]
+    rows[line][1] = quote * 2 + ("x\nx" if quote else "")
+    padding = "x" * (500 + excess - len(delimiter.join(rows[line])))
+    rows[line][1] = f"{quote}x\nx{padding}{quote}" if quote else padding
+    content = newline.join(map(delimiter.join, rows)).encode()
+    path = tmp_path / name
+    path.write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+    if excess:
+        lines_above = line % len(rows)
+        with pytest.raises(DataError, match=f"more than 500 bytes after line {lines_above};"):
+            read_table(path, OPTIONS)
+    else:
+        data = read_table(path, OPTIONS)
+        assert len(data.y_train) + len(data.y_test) == len(rows) - 1
+
+
+def test_endless_blank_lines_do_not_fill_the_memory(read, monkeypatch):
+    monkeypatch.setattr(csv_text, "MAX_ROW_BYTES", 500)
+    with pytest.raises(DataError, match="more than 500 bytes"):
+        read("t.csv", f"a,kind,y\n{LINES}" + "\n" * 5000)
 
 
 FRAME = Frame(a=np.array(COLUMNS["a"]), kind=np.array(COLUMNS["kind"], object))
