@@ -376,7 +376,10 @@ class Storage:
 
             scheme = url.partition("://")[0]
             if scheme not in ("s3", "s3a"):
-                return url_to_fs(url, use_listings_cache=False)
+                # An archive has one seek position. fsspec would give a cached one to any thread
+                # that gets the identifier of an ended thread.
+                is_archive = bool(_split_chain(url)[2])
+                return url_to_fs(url, use_listings_cache=False, skip_instance_cache=is_archive)
             if scheme not in self._systems:  # the library's own retries would multiply with ours
                 settings = {"retries": {"total_max_attempts": 1}, "read_timeout": self.timeout_s}
                 system = url_to_fs(url, use_listings_cache=False, config_kwargs=settings)[0]

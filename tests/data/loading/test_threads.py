@@ -16,6 +16,7 @@ import pytest
 
 from hpcai.data.loading import reading
 from hpcai.data.loading.formats import arrow, table
+from hpcai.data.loading.storage import Storage
 from tests.data.loading import files
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -134,15 +135,16 @@ def pause_after_locks(frame, event, function):
 
 
 @pytest.fixture
-def readers(monkeypatch):
+def readers(monkeypatch, request):
     """Make the threads compete for files and caches. Gives the names of those that have read."""
     names = set()
     read_block = reading.read_block
+    pauses = not request.node.get_closest_marker("long")  # many runs find their own orders
 
     def noting(index, block):
         if threading.current_thread() is not threading.main_thread():
             names.add(threading.current_thread().name)
-            sys.setprofile(pause_after_locks)
+            sys.setprofile(pause_after_locks if pauses else None)
         return read_block(index, block)
 
     monkeypatch.setattr(reading, "read_block", noting)
@@ -160,6 +162,17 @@ def assert_all_are_read(folder, kind, readers, count, runs):
         found = collections.Counter(tuple((np.ravel(cell) * scale).tolist()) for cell in cells)
         assert found == expected, f"run {seed}"
     assert {"hpcai-read_0", "hpcai-read_1"} <= readers
+
+
+@pytest.mark.parametrize("cache", ["", "simplecache::", "filecache::"])
+def test_two_requests_never_share_an_open_archive(tmp_path, cache):
+    pytest.importorskip("fsspec")
+    files.tar(tmp_path / "a.tar", [("x", b"1")])
+    url = f"{cache}tar://x::{tmp_path}/a.tar"
+    storage = Storage()
+    # One thread stands for two, of which the later has got the identifier of the earlier.
+    with storage._borrow(url) as (first, _), storage._borrow(url) as (second, _):
+        assert first is not second
 
 
 def test_every_format_is_tried():

@@ -227,8 +227,8 @@ class Parquet(FileFormat):
 
         Converting a schema costs more than reading a footer, so the latest result is kept.
         """
-        if self._last is not None:
-            last_footer, last_columns = self._last
+        if last := self._last:  # read once, since another thread may replace it
+            last_footer, last_columns = last
             is_same_metadata = last_footer.metadata == footer.metadata
             if is_same_metadata and _schema(last_footer).equals(_schema(footer)):
                 return last_columns
