@@ -24,6 +24,7 @@ from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.columns import label_classes
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.formats.format import LISTINGS, ReadOptions
+from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
 from hpcai.data.loading.storage import Storage
@@ -480,26 +481,37 @@ class Loader:
         self.go_to(position)
         return self
 
-    def listed(self, rule: str, ranks: WorkGroup) -> indexing.SourceIndex:
-        """Return the source's index by one of LISTINGS. Collective over `ranks`."""
+    def index_by(self, ranks: WorkGroup, **rules: str) -> indexing.SourceIndex:
+        """Return the source's index with these fields of ReadOptions. Collective over `ranks`."""
         index = self.feed.index
-        if rule == index.format.options.listing:
+        options = index.format.options._replace(**rules)
+        if options == index.format.options:
             return index
-        options = index.format.options._replace(listing=rule)
         return indexing.build(index.places, options, index.format.storage, ranks)
 
     def find_files(self, fingerprint: str, ranks: WorkGroup) -> None:
-        """Take the files and order of a state, if a release lists them so. As `listed`."""
+        """Take the files and order of a state, if a release lists them so. As `index_by`."""
         for rule in LISTINGS:
             if fingerprint in ("", self.feed.index.fingerprint):
                 return
             with contextlib.suppress(DataError, UsageError):
-                index = self.listed(rule, ranks)
+                index = self.index_by(ranks, listing=rule)
                 if index.fingerprint == fingerprint:
-                    self._close()
-                    self.feed = self.feed.replace(index, self.feed.ranks)
-                    self.decoder = Decoder(index, self.decoder.steps)
-                    self._broken_samples = {}
+                    self._take(index)
+
+    def take_fill_rule(self, rule: str) -> list[str]:
+        """Find missing values by one of FILL_RULES, and return the new warnings. Collective."""
+        before = self.feed.index
+        if isinstance(before.format, NamedArrays):
+            self._take(self.index_by(self.feed.ranks, fills=rule))
+        return [text for text in self.feed.index.warnings if text not in before.warnings]
+
+    def _take(self, index: indexing.SourceIndex) -> None:
+        if index is not self.feed.index:
+            self._close()
+            self.feed = self.feed.replace(index, self.feed.ranks)
+            self.decoder = Decoder(index, self.decoder.steps)
+            self._broken_samples = {}
 
     def go_to(self, position: dict[str, int]) -> None:
         """Continue from a result of `position_in`, the same on all ranks. Not collective."""
