@@ -195,7 +195,7 @@ def test_the_rows_of_a_section_share_a_scale_under_any_name(dims):
 def test_a_long_dim_of_channels_is_named_with_its_cure(capsys):
     for dim, warns in ("band", True), ("row", False):
         fit(plumes(dim, "x"), label_column="b", epochs=1)
-        assert ("takes band for channels" in capsys.readouterr().err) == warns
+        assert ("took band for channels" in capsys.readouterr().err) == warns
 
 
 def test_each_level_of_a_profile_has_its_own_scale():

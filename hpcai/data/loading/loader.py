@@ -486,7 +486,7 @@ class Loader:
         self.go_to(position)
         return self
 
-    def index_by(self, ranks: WorkGroup, **rules: str) -> indexing.SourceIndex:
+    def index_by(self, ranks: WorkGroup, **rules: Any) -> indexing.SourceIndex:
         """Return the source's index with these fields of ReadOptions. Collective over `ranks`."""
         index = self.feed.index
         options = index.format.options._replace(**rules)

@@ -155,16 +155,15 @@ def channel_warning(settings: TrainingSettings, dataset: Dataset) -> list[str]:
     from hpcai.nn.fields import common_grid
 
     inputs = channels_in(dataset.encoding or {})
-    if settings.model != "fcn" or not inputs or len(inputs.dims) != 2:
+    if not (settings.reading.convolves and inputs and len(inputs.dims) == 2):
         return []
     grid = _grid(dataset)
     largest = common_grid((*inputs.lengths,), np.shape(dataset.target_unit))
     if not (grid and largest and len(grid.sides) < len(largest.sides)):
         return []
-    along = inputs.dims[grid.in_inputs]
     other = inputs.dims[1 - grid.in_inputs]
     return [
-        f"the fcn takes {other} for channels, and convolves only along {along}; if {other} is an "
+        f"took {other} for channels, so the model does not convolve across it; if {other} is an "
         "axis of the grid, give it another name, such as row"
     ]
 

@@ -170,6 +170,7 @@ def prepare(settings: TrainingSettings, opened: Dataset | None = None) -> Datase
     if settings.plot:
         curve.require_matplotlib()
     dataset = opened or load_local(settings)
+    of_channels = field_defaults.channel_warning(settings, dataset)  # while the model is open
     settings = settings.replace(**_defaults(settings, dataset))
     checks.require_data(settings, dataset)
     if settings.strategy == "hogwild" and dataset.features and dataset.samples:
@@ -180,11 +181,7 @@ def prepare(settings: TrainingSettings, opened: Dataset | None = None) -> Datase
         (*dataset.notes, own_targets.note(settings, dataset), small_table.note(settings, dataset)),
     ):
         print(note if note.startswith(" ") else f"hpcai: {note}", file=sys.stderr)
-    for warning in (
-        *dataset.warnings,
-        *own_targets.order_warning(settings, dataset),
-        *field_defaults.channel_warning(settings, dataset),
-    ):
+    for warning in (*dataset.warnings, *own_targets.order_warning(settings, dataset), *of_channels):
         log.warn(warning)
     return dataset
 
