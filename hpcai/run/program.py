@@ -10,6 +10,7 @@ from types import FrameType
 from typing import Any
 
 from hpcai.checkpoint import naming
+from hpcai.core.log import advisory
 from hpcai.core.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
@@ -19,7 +20,7 @@ from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.job import Job
 from hpcai.run.lookout import Lookout
-from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord
+from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord, content_of
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState
@@ -163,8 +164,11 @@ class LoopProgram:
         """Return the counters of the plain loops around a call of `Run.epochs`, for a warning."""
         if self._job.folder and forgotten.counts_epochs(caller):
             self._warn(_COUNTS_AGAIN)
-        site = self._job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
-        return list(site.outer)
+        return self._job.comm.on_root(lambda: self._counters_around(caller))
+
+    @advisory(list)
+    def _counters_around(self, caller: FrameType) -> list[int]:
+        return list(call_site.of_loop(caller, self.entered).outer)
 
     def last_end(self) -> int:
         """Return the step that the total of the next loop must exceed; -1 if any total will do."""
@@ -273,6 +277,8 @@ class LoopProgram:
         loop.place = loop.name or site.place
         loop.outer = list(site.outer)
         loop.labels = list(site.labels)
+        if loop.paths and (job.folder or loops.ahead):
+            loops.contents |= self._contents_of(loop.paths)
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
         if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
             self._warn(_RUNS_AGAIN)
@@ -398,6 +404,9 @@ class LoopProgram:
     def _watch(self, caller: FrameType | None, kept: list[Any], has_data: bool) -> None:
         self._lookout.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
 
+    def _contents_of(self, paths: Iterable[str]) -> dict[str, str]:
+        return self._job.comm.on_root(lambda: {path: content_of(path) for path in paths})
+
     def _folder_key(self) -> tuple[str, int]:
         return os.path.abspath(self._job.source.location), self._job.comm.rank
 
@@ -424,7 +433,11 @@ class LoopProgram:
             return None
         records = saved.about.get("loops", [])
         self._epochs.resume(saved.about.get("plans", {}), saved.about.get("fills"))
-        self.loops.resume(records, job.step, is_branch=bool(job.source.origin))
+        contents = saved.about.get("contents")
+        if contents is None:  # version 0.5 has recorded none, but its files may still exist
+            paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
+            contents = self._contents_of(paths)
+        self.loops.resume(records, contents, job.step, is_branch=bool(job.source.origin))
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
             # Only its summary tells that a run of version 0.3 has ended in order.
             summary = Path(saved.path).parent.parent / "summary.json"
@@ -437,9 +450,15 @@ class LoopProgram:
         self._epochs.record_position(self._latest)
         for outer in reversed(self.outer):
             outer.write_record()
-        loops = [vars(loop).copy() for loop in self.loops.records]
-        about = {"origin": self._job.origin, "loops": loops, "plans": dict(self._epochs.plans)}
-        return about | ({"fills": self._epochs.fills} if self._epochs.fills else {})
+        records = self.loops.records
+        paths = [path for loop in records for path in loop.paths]
+        fills = {"fills": self._epochs.fills} if self._epochs.fills else {}
+        return fills | {
+            "origin": self._job.origin,
+            "loops": [vars(loop).copy() for loop in records],
+            "contents": {path: self.loops.contents.get(path, "") for path in paths},
+            "plans": dict(self._epochs.plans),
+        }
 
     def _after_step(self, made: int, is_last: bool) -> None:
         """Note the end of a loop. After its first steps, find faults now and not minutes later."""

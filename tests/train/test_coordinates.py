@@ -8,7 +8,6 @@ import pytest
 
 import hpcai
 from hpcai.data.loading.formats import times
-from hpcai.data.loading.xarray_storage import XarrayStorage
 from hpcai.errors import DataError
 from tests.support.fields import DIMS, fit, predict, predicted_file, weather, write, xr
 
@@ -382,14 +381,6 @@ def test_a_plot_has_the_targets_coordinates(tmp_path, monkeypatch):
     train(write(tmp_path / "data", [field("air", [3, 2, 1]), fine]), plot=True)
     (axes,) = (each.axes[0] for each in figures if each.axes[0].get_title() == "soil")
     assert (axes.get_ylabel(), axes.get_ylim()) == ("lat", (9, 17))
-
-
-def test_the_axis_of_a_datasets_coordinate_is_read_but_leaves_the_bytes_of_its_file():
-    plain = stations(station=range(6))
-    data = plain.copy(deep=True)
-    data.station.attrs["axis"] = "X"
-    assert XarrayStorage.of(data).content == XarrayStorage.of(plain).content
-    assert predicted_file(data, train(data).checkpoint).station.axis == "X"
 
 
 def test_a_run_of_an_earlier_release_keeps_its_cells(monkeypatch, tmp_path):

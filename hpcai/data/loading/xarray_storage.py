@@ -15,38 +15,35 @@ PLACE = "xarray://data.nc"
 
 _ATTRIBUTES = (
     "units calendar long_name standard_name bounds coordinates "
-    "_FillValue missing_value scale_factor add_offset _Unsigned"
+    "_FillValue missing_value scale_factor add_offset _Unsigned axis positive"
 )
 """Those that the reader uses. Others may be of types that NetCDF does not have."""
-
-_LATER_ATTRIBUTES = "axis", "positive"
-"""Version 0.5 did not write these, and a stored run knows its file by the bytes."""
 
 _UNWRITABLE = TypeError, ValueError, NotImplementedError, RuntimeError
 
 
 class XarrayStorage(Storage):
-    """Has one file, at PLACE. attributes: by variable, those that are not in the file."""
+    """Has one file, at PLACE."""
 
-    def __init__(self, content: bytes, attributes: dict[str, dict[str, Any]]):
+    def __init__(self, content: bytes):
         super().__init__()
         self.content = content
-        self.attributes = attributes
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return XarrayStorage, (self.content, self.attributes)
+        return XarrayStorage, (self.content,)
 
     @classmethod
-    def of(cls, dataset: Any) -> XarrayStorage:
-        """Return the storage of a Dataset's file. Raises: DataError."""
-        later = {
-            name: {key: variable.attrs[key] for key in _LATER_ATTRIBUTES if key in variable.attrs}
-            for name, variable in dataset.variables.items()
-        }
+    def of(cls, dataset: Any, is_as_0_5: bool = False) -> XarrayStorage:
+        """Return the storage of a Dataset's file.
+
+        is_as_0_5: whether it gets the bytes that a run of that version knows it by.
+        Raises: DataError.
+        """
+        kept = {*_ATTRIBUTES.split()} - ({"axis", "positive"} if is_as_0_5 else set())
         plain = dataset.drop_encoding().copy()
         plain.attrs = {}
         for variable in plain.variables.values():
-            variable.attrs = {k: v for k, v in variable.attrs.items() if k in _ATTRIBUTES.split()}
+            variable.attrs = {k: v for k, v in variable.attrs.items() if k in kept}
         with tempfile.TemporaryDirectory() as folder:
             path = Path(folder, "data.nc")
             try:
@@ -56,7 +53,7 @@ class XarrayStorage(Storage):
                     _write_converted(plain, path)
             except (*_UNWRITABLE, ImportError) as error:
                 raise DataError(f"expected a Dataset that to_netcdf can write: {error}") from None
-            return cls(path.read_bytes(), later)
+            return cls(path.read_bytes())
 
     def find(self, place: str) -> list[FoundFile]:
         """See Storage."""

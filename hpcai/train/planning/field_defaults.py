@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpcai.core.integers import round_up
+from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kinds_of, outputs_in
@@ -148,6 +149,26 @@ def _channels(layout: Channels, first: int, grid: Grid) -> list[tuple[str, int]]
     return [keys[int(i)] for i in cell.reshape(prod(lengths[:first]), -1).T.ravel()]
 
 
+@advisory(list)
+def channel_warning(settings: TrainingSettings, dataset: Dataset) -> list[str]:
+    """Return a warning if only a dim's name keeps an fcn from convolving across it."""
+    from hpcai.nn.fields import common_grid
+
+    inputs = channels_in(dataset.encoding or {})
+    if not (settings.reading.convolves and inputs and len(inputs.dims) == 2):
+        return []
+    grid = _grid(dataset)
+    largest = common_grid((*inputs.lengths,), np.shape(dataset.target_unit))
+    if not (grid and largest and len(grid.sides) < len(largest.sides)):
+        return []
+    other = inputs.dims[1 - grid.in_inputs]
+    return [
+        f"took {other} for channels, so the model does not convolve across it; if {other} is an "
+        "axis of the grid, give it another name, such as row"
+    ]
+
+
+@advisory(str)
 def poor_fit(settings: TrainingSettings, summary: Mapping[str, Any]) -> str:
     """Return a warning if a default may be why a model of fields explains little; else ""."""
     from hpcai.nn.fields import FIRST_KERNEL

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.data.loading.columns import FileColumn, MissingValues
 from hpcai.data.loading.formats.fills import PACKING, Fills
-from hpcai.data.loading.formats.format import NEWEST_FILLS
+from hpcai.data.loading.formats.format import DEFAULT_FILLS
 from hpcai.data.loading.storage import ZARR, DataFile, Storage
 from hpcai.data.loading.xarray_storage import XarrayStorage
 from hpcai.errors import UsageError
@@ -49,7 +49,7 @@ class FileVariable(NamedTuple):
     dimensions: Sequence[Any] | None
     fill: Any
     chunks: Sequence[int] | None = None
-    fill_rule: str = NEWEST_FILLS
+    fill_rule: str = DEFAULT_FILLS
 
     def is_along(self, other: FileVariable) -> bool:
         """Return whether both have a first axis of one length and, if both name it, one name."""
@@ -151,10 +151,7 @@ def opened(storage: Storage, file: DataFile, fill_rule: str) -> Iterator[dict[st
 
 def _open(storage: Storage, file: DataFile) -> Iterator[tuple[str, FileVariable]]:
     if isinstance(storage, XarrayStorage):
-        return (
-            (path, own._replace(attributes=own.attributes | storage.attributes.get(path, {})))
-            for path, own in _open_hdf5(io.BytesIO(storage.content))
-        )
+        return _open_hdf5(io.BytesIO(storage.content))
     if file.is_remote:
         raise UsageError(f"{file.path}: expected a local file, got a URL; download it")
     if file.path.endswith(ZARR):
