@@ -48,9 +48,6 @@ GRID_KINDS = ("map", "space")
 _PARTNERS = {"i": "j", "height": "width", "width": "height"}
 """These dims are space beside their partner."""
 
-NORTHWARD = re.compile("n?[yj]|eta|south|[rn]?lat")
-"""Matches the beginning of a dim's name in lower case."""
-
 
 def _states(dim: str, coordinates: Mapping[str, Any], attribute: str, values: str) -> bool:
     text = coordinates.get(dim, {}).get("attributes", {}).get(attribute, "")
