@@ -111,12 +111,14 @@ def open_on_all(
             return _open_files(spec, restored, selection, comm)
     elif is_xarray(data, restored.encoding):
         from hpcai.data.loading import xarray_storage
+        from hpcai.data.loading.formats.coordinates import is_old
 
         def write() -> Any:
             chosen = data
             if selection.subset == "all":  # the rows of training are found only in all its data
                 chosen = _model_variables(data, restored.encoding, selection)
-            return xarray_storage.XarrayStorage.of(as_dataset(chosen, restored.encoding))
+            dataset = as_dataset(chosen, restored.encoding)
+            return xarray_storage.XarrayStorage.of(dataset, is_old(restored.encoding["axes"]))
 
         storage = comm.on_root(write)
         return _open_files(f"data-files:{xarray_storage.PLACE}", restored, selection, comm, storage)

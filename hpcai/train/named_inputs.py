@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import WorkGroup
+from hpcai.core.log import advisory
 from hpcai.core.text import name_list
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.preprocessing import scale_of
@@ -63,12 +64,21 @@ def _in_order_of(dataset: Any, array: Any) -> Any:
                 ordered.add(own.dims)
                 if not ours.equals(theirs):
                     array = array.isel({own.dims[0]: ours.get_indexer(theirs)})
-    for name in shared:
-        own, known = array[name].variable, dataset[name].variable
-        if own.sizes == known.sizes and not own.broadcast_equals(known):
-            message = f"{array.name} has other values of {name} than {name_list([*dataset])}"
-            warnings.warn(f"{message}, so its cells are taken by position", stacklevel=2)
+    if differing := _differing_coordinates(dataset, array, shared):
+        warnings.warn(
+            f"{array.name} has other values of {name_list(differing)} than "
+            f"{name_list([*dataset])}, so its cells are taken by position",
+            stacklevel=2,
+        )
     return array
+
+
+@advisory(list)
+def _differing_coordinates(dataset: Any, array: Any, names: Sequence[str]) -> list[str]:
+    pairs = {name: (array[name].variable, dataset[name].variable) for name in names}
+    return [
+        name for name, (a, b) in pairs.items() if a.sizes == b.sizes and not a.broadcast_equals(b)
+    ]
 
 
 def axes_to_predict(encoding: Mapping[str, Any], labeled: bool) -> dict[str, Any]:

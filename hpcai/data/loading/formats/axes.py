@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.log import advisory
 from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data.encoding.spec import LABELS, NEXT
@@ -117,10 +118,8 @@ def by_member(
                     "of them has members; write the files alike"
                 )
             for dim, (_, ids) in array.members.items():
-                differing = _differing(dim, first, array) if isinstance(ids, range) else ()
-                for coordinate, ours, theirs in differing:
-                    if np.array_equal(np.sort(ours), np.sort(theirs)):  # else other members
-                        warnings[dim] = _by_position(dim, coordinate, first, array)
+                if isinstance(ids, range):
+                    warnings.update(_unmatched(dim, first, array, may_differ=True))
             for positions in itertools.product(*(range(len(v)) for _, v in array.members.values())):
                 one = array._replace(member=dict(zip(array.members, positions, strict=True)))
                 places.setdefault(one.labels, len(places))
@@ -129,22 +128,27 @@ def by_member(
     return result
 
 
-def _differing(dim: str, first: NamedArray, array: NamedArray) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the name and both values of each coordinate of a dim in which two arrays differ."""
+@advisory(dict)
+def _unmatched(
+    dim: str, first: NamedArray, array: NamedArray, may_differ: bool = False
+) -> dict[str, str]:
+    """Return a warning if two arrays have other coordinates along a dim that goes by position.
+
+    may_differ: whether only another order is odd, since files may have other members.
+    """
     known = {each.name: each.values for each in first.own if each.dims == [dim]}
     for each in array.own:
         ours, theirs = each.values, known.get(each.name)
-        if ours is None or theirs is None or ours is theirs:
+        if ours is None or theirs is None or ours is theirs or ours.shape != theirs.shape:
             continue
-        if ours.shape != theirs.shape or ((ours != theirs) & (ours == ours)).any():
-            yield each.name, ours, theirs
-
-
-def _by_position(dim: str, coordinate: str, first: NamedArray, array: NamedArray) -> str:
-    return (
-        f"{array.file.path}: {array.path} has other values of {coordinate} than {first.path} in "
-        f"{first.file.path}, but {dim} is taken by position; give both the same order"
-    )
+        is_odd = not may_differ or np.array_equal(np.sort(ours), np.sort(theirs))
+        if is_odd and ((ours != theirs) & (ours == ours)).any():
+            return {
+                dim: f"{array.file.path}: {array.path} has other values of {each.name} than "
+                f"{first.path} in {first.file.path}, but {dim} is taken by position; give both "
+                "the same order"
+            }
+    return {}
 
 
 def _unit(attributes: Mapping[str, str]) -> frozenset[tuple[str, int]]:
@@ -314,8 +318,7 @@ def joined(
         has_same_members = [*dict.fromkeys(array.labels for array in arrays)] == members
         if has_same_members and np.array_equal(own[order], times) and (has_clock or in_same_files):
             for pair in zip(firsts, arrays, strict=True) if in_same_files else ():
-                for coordinate, *_ in _differing(dim, *pair):
-                    warnings[dim] = _by_position(dim, coordinate, *pair)
+                warnings.update(_unmatched(dim, *pair))
         elif in_same_files and len(own) == len(times):  # as in groups
             order = next(iter(samples.values()), order)
             warnings[dim] = (
