@@ -26,7 +26,7 @@ ALSO_DECIDE = {"has_loader", "_is_one_of", "stored_members"}
 """The functions of the modules for warnings that other code uses too."""
 
 UNREACHED = {
-    *("_warn_within_accumulation", "warning", "_warn_of_rise"),
+    *("_warn_within_accumulation", "warning", "_warn_of_rise", "_differing_coordinates"),
     *("_warn", "tensors", "versions", "untested", "say"),
 }
 """The guarded functions that no program here reaches. Most need a launcher, accelerate or a scan."""

@@ -115,7 +115,7 @@ STATIONS = {
 
 
 @pytest.mark.parametrize("kind", STATIONS)
-@pytest.mark.long_except("characters", "bytes", "places", "gaps")
+@pytest.mark.long_except("characters", "places", "gaps")
 def test_stations_are_matched_by_any_coordinates_and_keep_them(capsys, kind):
     data, file_format = STATIONS[kind]
 

@@ -21,7 +21,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -29,9 +29,9 @@ from hpcai.core.log import advisory
 from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array
 from hpcai.data.encoding.spec import LABELS, NEXT
-from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats import cells, old_cells
-from hpcai.data.loading.formats.coordinates import FileCoordinate, is_old
+from hpcai.data.loading.formats.array_layout import NamedArray
+from hpcai.data.loading.formats.coordinates import is_old
 from hpcai.data.loading.formats.sample_dims import SNAPSHOTS, counts_time, doubts, is_target
 from hpcai.data.loading.formats.times import (
     EPOCH,
@@ -41,7 +41,6 @@ from hpcai.data.loading.formats.times import (
     in_seconds,
     month_anchor,
 )
-from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError
 
 _SYMBOLS = {
@@ -56,50 +55,6 @@ _SYMBOLS = {
     r"per": "/",
 }
 """The symbol for other spellings of a unit."""
-
-Coordinates = Mapping[str, dict[str, Any]]
-
-
-class NamedArray(NamedTuple):
-    """The samples of one variable in one file.
-
-    Attributes:
-        path: of the array in the file.
-        dims: of a sample, as stored.
-        axis: the one along which the samples lie; None if the array is one sample.
-        chunk: the samples of a chunk.
-        times: the coordinate of each sample, or else its number in the file.
-        coordinates: by dim, and the scalar ones; without the samples' values.
-        members: by further dim of samples, the stored axis (None if the array lacks it) and the
-            coordinate's values.
-        member: by such a dim, the position of this array's samples.
-        fill_warning: says that its fill value may mean something else.
-        own: all coordinates of its dims, but for `times`.
-        turn: for each dim of the run, the stored axis of a sample and its cells in the run's order.
-        located: by dim of the run, the coordinates of those cells.
-    """
-
-    file: DataFile
-    path: str
-    column: FileColumn
-    dims: list[str]
-    axis: int | None
-    chunk: int
-    attributes: dict[str, str]
-    sample_dim: str
-    times: Any
-    coordinates: Coordinates
-    members: Mapping[str, tuple[int | None, Sequence[Any]]] = {}
-    member: Mapping[str, int] = {}
-    fill_warning: str = ""
-    own: Sequence[FileCoordinate] = ()
-    turn: Sequence[tuple[int, Any]] = ()
-    located: Mapping[str, cells.Labels] = {}
-
-    @property
-    def labels(self) -> tuple[Any, ...]:
-        """The coordinates of its member."""
-        return tuple(self.members[dim][1][position] for dim, position in self.member.items())
 
 
 def by_member(

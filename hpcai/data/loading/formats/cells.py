@@ -3,26 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.encoding.channels import GRID_KINDS, is_longitude, is_northward, kind_of
+from hpcai.data.loading.formats.array_layout import Labels, NamedArray
 from hpcai.data.loading.formats.times import in_seconds
 from hpcai.data.loading.storage import DataFile
-
-if TYPE_CHECKING:
-    from hpcai.data.loading.formats.axes import NamedArray
-
-Labels = dict[str, dict[str, Any]]
-"""The coordinates of one dim by name: "values" and "attributes"; a summary has "is_derived" too."""
 
 _ALL = slice(None)
 
 
-class Source(NamedTuple):
+class CoordinateSource(NamedTuple):
     """The coordinate that a summary stands for, and the run's cells along one of its axes."""
 
     file: DataFile
@@ -107,7 +102,7 @@ def _labels(array: NamedArray, axis: int, dim: str, known: Labels) -> Labels:
             entry |= {"values": each.summaries[stored], "is_derived": True}
             if each.path:
                 place = len(each.dims), each.dims.index(stored)
-                entry["source"] = Source(array.file, each.path, *place)
+                entry["source"] = CoordinateSource(array.file, each.path, *place)
         elif each.dims != [stored]:
             continue
         labels[each.name] = entry
@@ -278,7 +273,7 @@ def grids(axes: Mapping[str, Any], by_column: Mapping[str, Sequence[NamedArray]]
 
     One in which files differ, as tiles do, is left out. A variable that the files lack lies where
     it did in training, or moves with the variables whose grid it shared. A large coordinate has a
-    Source for each dim as its "sources", in place of "values".
+    CoordinateSource for each dim as its "sources", in place of "values".
     """
     found: dict[tuple[str, str], Labels] = {}
     for name, arrays in by_column.items():
@@ -328,7 +323,7 @@ def _values(labels: Labels) -> dict[str, Any]:
 def _by_name(by_dim: Mapping[str, Labels]) -> Labels:
     """Return coordinates with their "dims", and without those of which only a summary is left."""
     plain = {}
-    sources: dict[str, dict[str, Source]] = {}
+    sources: dict[str, dict[str, CoordinateSource]] = {}
     for dim, labels in by_dim.items():
         for name, entry in labels.items():
             if "is_derived" not in entry:

@@ -15,6 +15,7 @@ from hpcai.core.xp import Array
 from hpcai.data.loading.columns import MissingValues
 from hpcai.data.loading.formats import old_cells
 from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, attribute_text
+from hpcai.data.loading.formats.array_layout import FileCoordinate
 from hpcai.data.loading.formats.sample_dims import RULE
 from hpcai.data.loading.formats.times import in_seconds, since_epoch
 
@@ -23,23 +24,6 @@ MAX_AUXILIARY = 1 << 14
 
 BYTES = "bytes"
 """The attribute "dtype" of texts that xarray reads as bytes."""
-
-
-class FileCoordinate(NamedTuple):
-    """A coordinate of one or more dims, with any dates in EPOCH.
-
-    Attributes:
-        path: from which all its values can be read again; "" if they change with the samples.
-        values: None if they are too many to keep for each file.
-        summaries: then, by dim: the mean across the other dims, or some of the values.
-    """
-
-    name: str
-    path: str
-    dims: list[str]
-    attributes: dict[str, str]
-    values: Array | None
-    summaries: Mapping[str, Array] = {}
 
 
 class SampleAxes(NamedTuple):

@@ -22,7 +22,7 @@ from hpcai.data.loading.columns import FileColumn, common_column
 from hpcai.data.loading.formats import axes as named
 from hpcai.data.loading.formats import cells
 from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, opened
-from hpcai.data.loading.formats.axes import NamedArray
+from hpcai.data.loading.formats.array_layout import NamedArray
 from hpcai.data.loading.formats.coordinates import (
     FileCoordinates,
     SampleAxes,

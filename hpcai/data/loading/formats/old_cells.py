@@ -8,16 +8,14 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.loading.columns import MissingValues
-
-if TYPE_CHECKING:
-    from hpcai.data.loading.formats.array_files import FileVariable
-    from hpcai.data.loading.formats.axes import NamedArray
+from hpcai.data.loading.formats.array_files import FileVariable
+from hpcai.data.loading.formats.array_layout import NamedArray
 
 
 def derived(

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hpcai.core.log import advisory
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of, kinds_of
 from hpcai.data.encoding.spec import LABELS
-
-if TYPE_CHECKING:
-    from hpcai.data.loading.formats.axes import Coordinates, NamedArray
+from hpcai.data.loading.formats.array_layout import Coordinates, NamedArray
 
 SNAPSHOTS = "file"
 """The samples' dim if each file is one sample, and states no time."""
