@@ -153,7 +153,8 @@ def _split_of(
 
 def _every_second(parts: Sequence[slice], size: int, ranks: Communicator) -> Array:
     """Return a mask of every second element of these parts, equally many on all ranks."""
-    lengths = ranks.allreduce_object([part.stop - part.start for part in parts], np.minimum)
+    own_lengths = np.array([part.stop - part.start for part in parts], np.int64)
+    lengths = ranks.allreduce_object(own_lengths, np.minimum)
     mask = np.zeros(size, np.bool_)
     for part, length in zip(parts, lengths, strict=True):
         mask[part.start + 1 : part.start + length : 2] = True
