@@ -162,7 +162,8 @@ def _instead(
     """Return the values of --sample-dim that would take one of a sample's dims for samples."""
     dim = array.dims[position]
     kind = kinds_of(array.dims, array.coordinates)[dim]
-    was_first = not position and bool(array.axis or array.sample_dim == SNAPSHOTS)
+    is_skipped = bool(array.axis or array.sample_dim == SNAPSHOTS)
+    was_first = is_skipped and not position and all(axis != 0 for axis, _ in array.members.values())
     if kind in _TRAJECTORIES or (was_first and not kind and array.axis):
         return [f"{dim},{along}"] if axes["lead"] or not was_first else [f"{dim},{along}", dim]
     if axes["sample_dim"]:
