@@ -133,6 +133,19 @@ def test_members_stay_in_one_sample_if_the_target_has_none(tmp_path, dims, shape
         assert predict(apart).rows == data.sizes["time"]
 
 
+@pytest.mark.parametrize("options", [{"label_column": "b"}, {"lead": 1}])
+def test_an_array_that_is_left_out_decides_nothing(options):
+    field = noise("member time lat lon")
+    data = xr.Dataset({"b": field, "c": field, "orography": field[0, 0]})
+    assert sample_shape(data, **options)[:2] == (9, 8)
+
+
+def test_followed_advice_is_not_taken_back(capsys):
+    data = xr.Dataset({"x": noise("station time"), "y": noise("station time")})
+    assert sample_shape(data, sample_dim="time") == (12,)
+    assert not advice_in(capsys.readouterr().err)
+
+
 def test_snapshots_whose_first_dim_resembles_a_level_get_advice(tmp_path, capsys):
     field = noise("half_level lat lon")
     folder = write(tmp_path / "data", [xr.Dataset({"x": field + i, "y": field}) for i in range(5)])

@@ -83,9 +83,9 @@ class FileVariable(NamedTuple):
         has_dims = any(self.dimensions or ())
         return Fills(self.array.dtype, self.attributes, self.fill, has_dims, self.fill_rule)
 
-    def fill_warning(self, where: str) -> str:
+    def fill_warning(self) -> str:
         """Return a warning if its fill value may mean something else; else ""."""
-        return self._fills.warning(where)
+        return self._fills.warning()
 
     def read(self, where: Any) -> Any:
         """Return a part, decoded by the CF conventions. Raises: MissingValues."""

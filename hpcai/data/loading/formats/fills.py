@@ -100,13 +100,13 @@ class Fills(NamedTuple):
         return stored == (mark.astype(code) if is_cast or self.rule == FILLS_OF_0_4 else mark)
 
     @advisory(str)
-    def warning(self, where: str) -> str:
+    def warning(self) -> str:
         """Return a warning if the fill value may mean something else; else ""."""
         if self.rule == AS_XARRAY or self.dtype.kind not in "uif" or self.value != self.value:
             return ""
         is_masked = self._marks_gaps()
         meaning = "missing" if is_masked else "numbers"
-        start = f"{where}: cells with the fill value {self.value} count as {meaning}"
+        start = f"any cells with the fill value {self.value} count as {meaning}"
         if is_masked != self._replace(rule=DEFAULT_FILLS)._marks_gaps():
             return f"{start}, as in version {self.rule}. If that is wrong, train a new run"
         is_stated = any(key in self.attributes for key in _STATED)
@@ -115,7 +115,8 @@ class Fills(NamedTuple):
             return ""
         if "999" in str(self.value) or abs(float(self.value)) >= 32767:  # nobody's measurement
             return ""
-        return (
-            f"{start}, unlike in xarray. If that is wrong, give --fill-values xarray, or to a "
-            "loader fill_values='xarray'"
-        )
+        if is_masked:
+            advice = "If they are numbers, give --fill-values xarray"
+        else:
+            advice = "If they are missing, give --fill-values xarray and --impute mean"
+        return f"{start}, unlike in xarray. {advice} (a loader takes fill_values='xarray')"

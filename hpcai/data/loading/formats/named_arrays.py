@@ -202,7 +202,7 @@ class NamedArrays(FileFormat):
                 stated.coordinates,
                 members,
                 own=stated.own,
-                fill_warning=variable.fill_warning(f"{file.path}: {path}"),
+                fill_warning=variable.fill_warning(),
             )
         return arrays
 
@@ -227,8 +227,9 @@ class NamedArrays(FileFormat):
             if self.options.wants(name)
         }
         firsts = [arrays[0] for arrays in by_column.values()]
-        if doubtful := [array.fill_warning for array in firsts if array.fill_warning]:
-            warnings["fills"] = doubtful[0]
+        for text in dict.fromkeys(array.fill_warning for array in firsts if array.fill_warning):
+            names = [array.path for array in firsts if array.fill_warning == text]
+            warnings[text] = f"{path}: {name_list(names)}: {text}"
         width = max(1, sum(array.column.width for array in firsts))
         at_once = min(shards[0].rows[0], math.ceil(self.part_bytes(()) / width))
         unpacked = sum(array.column.width * min(array.chunk, len(array.times)) for array in firsts)

@@ -69,18 +69,21 @@ def _as_stated(
     is_labeled = [dim] in dims.values() and kinds[dim] != "map"
     if own[1:] and ((has_grid and dim not in rest and not is_labeled) or (axes["lead"] and times)):
         dim = [*times, *rest, SNAPSHOTS][0]
-    elif times and all(times[0] in each for each in dims.values()):
+    elif times and all(
+        times[0] in each for each in dims.values() if dim in each or each in targets
+    ):
         is_unlabeled = any(dim not in target for target in targets)
         if is_unlabeled or (kinds[dim] == "member" and splits_members):
             dim = times[0]
     if not (splits_members and dim in times):
         return [dim]
+    used = [each for each in dims.values() if dim in each or dim not in own]  # not an orography
     members = [
         member
         for member in own
         if kinds[member] in _TRAJECTORIES
         and all(member in each for each in targets)
-        and all(member in each or each == [dim] for each in dims.values())
+        and all(member in each or each == [dim] for each in used)
     ]
     return [*members, dim]
 
@@ -164,7 +167,8 @@ def _instead(
     kind = kinds_of(array.dims, array.coordinates)[dim]
     is_skipped = bool(array.axis or array.sample_dim == SNAPSHOTS)
     was_first = is_skipped and not position and all(axis != 0 for axis, _ in array.members.values())
-    if kind in _TRAJECTORIES or (was_first and not kind and array.axis):
+    is_open = axes["lead"] or not axes["sample_dim"]
+    if kind in _TRAJECTORIES or (was_first and not kind and array.axis and is_open):
         return [f"{dim},{along}"] if axes["lead"] or not was_first else [f"{dim},{along}", dim]
     if axes["sample_dim"]:
         return ()
