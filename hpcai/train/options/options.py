@@ -172,7 +172,7 @@ class Options:
     )
     label_column: str | None = _data(
         None,
-        "tables: the column to predict, or several regression targets as A,B,...",
+        "tables, fields: the column to predict, or several regression targets as A,B,...",
         metavar="NAME",
     )
     columns: tuple[tuple[str, str], ...] = _data(
@@ -193,9 +193,9 @@ class Options:
     )
     impute: Literal["mean"] | None = _data(
         None,
-        "tables: fill in missing values: a number becomes its column's mean, and rows without a "
-        "label are dropped; masked cells of a field's target are left out (default: these are "
-        "errors)",
+        "tables, fields: fill in missing values: a number becomes its column's mean, and rows "
+        "without a label are dropped; masked cells of a field's target are left out (default: "
+        "these are errors)",
     )
     missing_values: tuple[str, ...] | None = _data(
         None,
