@@ -82,15 +82,19 @@ def decode(raw: bytes, name: str) -> Manifest:
         kind = rank_shards.kind_of(fields)
         shards = [rank_shards.shard_of(entry) for entry in fields["shards"]]
     if fields["format"] < 9:
-        _add_fill_rule(fields["meta"], "0.5" if fields["format"] == 8 else "0.4")
+        _add_rules(fields["meta"], is_of_0_5=fields["format"] == 8)
     manifest = Manifest(kind, fields["step"], fields["meta"], layouts, shards)
     consistency.check_shards(manifest)
     return manifest
 
 
-def _add_fill_rule(meta: dict[str, Any], release: str) -> None:
-    """Add to an older checkpoint the release whose rule finds the missing values of arrays."""
-    files = (meta.get("encoding") or {}).get("files", {})
+def _add_rules(meta: dict[str, Any], is_of_0_5: bool) -> None:
+    """Add to an older checkpoint its release's rules for the axes and missing values of arrays."""
+    release, rule = ("0.5", 2) if is_of_0_5 else ("0.4", 1)
+    encoding = meta.get("encoding") or {}
+    if "axes" in encoding:
+        encoding["axes"].setdefault("rule", rule)
+    files = encoding.get("files", {})
     if files.get("sorted"):  # only HDF5, NetCDF and Zarr have this entry
         files.setdefault("fills", release)
     if "state" in meta:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+import re
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
@@ -38,6 +39,13 @@ _NEW_FILE = (
 
 COMPARED_BYTES = 1 << 14
 """Files are compared by their size, and by so many bytes at their start, middle and end."""
+
+MAX_LISTED_FILES = 1000
+COMPARED_FILES = 8
+"""A folder is compared by the sizes of its first files, and by the largest of those."""
+
+_TEMPORARY = re.compile(r"tmp(\w{8}|\.\w{10})(\..*)?")
+"""The names that Python's tempfile and the command mktemp give by default."""
 
 
 @dataclass(eq=False)
@@ -305,7 +313,10 @@ class LoopHistory:
         if best is None or len(copies) == 1 or _common_ends(best, loop):
             return best
         folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
-        if not copies and folders[0] == folders[1] and self.ahead[-1].has_ended(self._step):
+        is_compared = any(content) and any(map(self._saved_contents.get, best.paths))
+        is_temporary = any(_TEMPORARY.fullmatch(os.path.basename(path)) for path in loop.paths)
+        may_be_copy = copies or (is_temporary and not is_compared)
+        if not may_be_copy and folders[0] == folders[1] and self.ahead[-1].has_ended(self._step):
             self._warn(_NEW_FILE)
             return None
         if len(fitting) > 1 or best.paths:
@@ -323,22 +334,26 @@ class LoopHistory:
         return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
 
 
-def content_of(path: str, depth: int = 3) -> str:
-    """Return a digest of parts of a file, or of a folder's first and last files; else ""."""
-    parts = []
+def content_of(path: str) -> str:
+    """Return a digest of parts of a file, or of a folder's largest files; "" if there are none."""
     with contextlib.suppress(OSError, ValueError):
-        if os.path.isdir(path) and depth:
-            names = sorted(os.listdir(path))
-            ends = sorted({*names[:2], *names[-2:]})
-            parts = [content_of(os.path.join(path, name), depth - 1).encode() for name in ends]
-            return checksum(b" ".join(parts))
-        if os.path.isfile(path):  # reading a pipe would take the program's data
-            with open(path, "rb") as file:
-                size = os.fstat(file.fileno()).st_size
-                for offset in (0, size // 2, max(0, size - COMPARED_BYTES)):
+        inner = (os.path.join(top, name) for top, _, names in _sorted_walk(path) for name in names)
+        files = [*itertools.islice(inner, MAX_LISTED_FILES)] if os.path.isdir(path) else [path]
+        # Reading a pipe would take the program's data.
+        sizes = {file: os.path.getsize(file) for file in files if os.path.isfile(file)}
+        parts = [ascii([*sizes.values()]).encode()]
+        for name in sorted(sizes, key=sizes.__getitem__, reverse=True)[:COMPARED_FILES]:
+            with open(name, "rb") as file:
+                for offset in (0, sizes[name] // 2, max(0, sizes[name] - COMPARED_BYTES)):
                     parts.append(os.pread(file.fileno(), COMPARED_BYTES, offset))
-            return checksum(b"%d " % size + b"".join(parts))
+        return checksum(b"".join(parts)) if any(sizes.values()) else ""
     return ""
+
+
+def _sorted_walk(folder: str) -> Iterator[tuple[str, list[str], list[str]]]:
+    for top, folders, names in os.walk(folder):
+        folders.sort()
+        yield top, folders, sorted(names)
 
 
 def _common_ends(a: LoopRecord, b: LoopRecord) -> int:

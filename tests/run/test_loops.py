@@ -698,13 +698,19 @@ def temporary_folder(folder, text, starts):
     return path
 
 
+def empty_folder(folder, text, starts):
+    return tempfile.mkdtemp(dir=folder)
+
+
 def rotating_slot(folder, text, starts):
     path = folder / f"slot{(ord(text) + starts) % 3}"
     path.write_text(text)
     return path
 
 
-@pytest.mark.parametrize("stage", [temporary_file, empty_file, temporary_folder, rotating_slot])
+@pytest.mark.parametrize(
+    "stage", [temporary_file, empty_file, temporary_folder, empty_folder, rotating_slot]
+)
 @pytest.mark.parametrize("step", [2, 3])
 def test_copies_under_other_names_are_trained_once(tmp_path, stage, step):
     def body(run, make, starts):
@@ -732,12 +738,22 @@ def test_a_checkpoint_without_contents_is_compared_with_its_files(tmp_path, monk
     assert start(tmp_path / "run", body) == list("aabbcc")
 
 
-@pytest.mark.parametrize("exists", [True, False])
-def test_a_new_file_is_trained_if_the_finished_ones_are_left_out(tmp_path, capsys, exists):
+def store(path):
+    """Write a folder in which, as in Zarr, only the middle entries have the data."""
+    for name in ".zattrs", ".zgroup", "data/0", "x/0", "y/0":
+        (path / name).parent.mkdir(parents=True, exist_ok=True)
+        (path / name).write_text(9 * path.name if "data" in name else "alike")
+
+
+@pytest.mark.parametrize(
+    "create",
+    [lambda path: path.write_text(path.name), lambda path: None, Path.touch, Path.mkdir, store],
+    ids=["file", "absent", "empty file", "empty folder", "store"],
+)
+def test_a_new_file_is_trained_if_the_finished_ones_are_left_out(tmp_path, capsys, create):
     def body(run, make, names):
         for path in [tmp_path / name for name in names]:
-            if exists:
-                path.write_text(path.name)
+            create(path)
             for _ in run.batches([0, 1]):
                 make(path.name)
 

@@ -395,3 +395,26 @@ def test_a_run_of_an_earlier_release_keeps_its_cells(monkeypatch, tmp_path):
     np.testing.assert_array_equal(of_stations.predict(shuffled), by_position)
     np.testing.assert_allclose(of_fields.predict(coarse), fine.soil[:, ::-1], atol=15)
     assert_lies_on(predicted_file(folder).soil.sortby("lat"), fine.soil)
+
+
+def test_a_grid_around_a_pole_is_said_to_go_by_position(capsys):
+    x, y = np.meshgrid(np.arange(4) - 1.5, np.arange(4) - 1.5)
+    data = field("air", range(4)).drop_vars(["lat", "lon"]).rename(lat="y", lon="x")
+    data.coords["lat"] = ("y", "x"), 90 - np.hypot(x, y)
+    data.coords["lon"] = ("y", "x"), np.degrees(np.arctan2(x, -y))
+    train(data.assign(soil=data.air))
+    assert "do not tell the direction of y" in capsys.readouterr().err
+
+
+def test_uneven_levels_are_compared_by_their_own_distances(capsys):
+    train(field("air", [0.01, 0.02, 1, 1000]).assign(soil=lambda data: data.air))
+    later = field("air", [0.1, 0.5, 1, 1000])
+    assert (predicted_file(later).lat.values == later.lat.values).all()
+    assert "lat has other values" in capsys.readouterr().err
+
+
+def test_steps_below_a_microsecond_are_continued():
+    dates = pd.date_range("2001", periods=13, freq="500ns")
+    data = field("air", range(4)).assign_coords(time=dates[:12])
+    train(data, lead=1)
+    assert (predicted_file(data, labels=False).time.values == dates[1:]).all()

@@ -160,7 +160,7 @@ def test_a_stored_run_keeps_a_time_that_only_its_release_recognized(monkeypatch)
     data = xr.Dataset({"x": (dims, values), "y": (dims, -values)}, {dims[0]: np.arange(30)[::-1]})
     options = {"lr_schedule": "constant", "batch": 4}
     with monkeypatch.context() as as_version_0_5:
-        as_version_0_5.setattr("hpcai.train.setup.data_files._axes", without_rule())
+        as_version_0_5.setattr("hpcai.train.setup.data_files._axes", with_rule_of_0_5())
         expected = fit(data, run_dir="whole", **options).summary["test_loss"]
         fit(data, epochs=1, **options)
     as_written_by("0.5", "run")
@@ -168,10 +168,39 @@ def test_a_stored_run_keeps_a_time_that_only_its_release_recognized(monkeypatch)
     assert fit(data, run_dir="new", **options).summary["test_loss"] != expected
 
 
-def without_rule():
+@pytest.mark.parametrize("version", ["0.4", None])
+def test_snapshots_of_an_ensemble_keep_their_samples_in_a_resume(tmp_path, version):
+    field = noise("member lat lon")[:4]
+    days = [xr.Dataset({"x": field + day, "y": field * day}, {"time": day}) for day in range(5)]
+    folder = write(tmp_path / "days", days)
+    options = {"lr_schedule": "constant"}
+    expected = fit(folder, run_dir="whole", **options)
+    fit(folder, epochs=1, **options)
+    if version:
+        as_written_by(version, "run")
+    resumed = fit(folder, resume="auto", **options)
+    assert resumed.summary["test_loss"] == expected.summary["test_loss"]
+    if version:
+        in_order = expected.predict(np.concatenate([day.x for day in days]))
+        np.testing.assert_allclose(predict(folder).columns["prediction"], in_order, atol=1e-5)
+
+
+@pytest.mark.filterwarnings("ignore:Duplicate dimension")
+def test_matrices_with_one_dim_twice_train():
+    netcdf = pytest.importorskip("netCDF4")
+    with netcdf.Dataset("a.nc", "w") as file:
+        file.createDimension("case", 12)
+        file.createDimension("atom", 9)
+        for name in "xy":
+            file.createVariable(name, "f4", ("case", "atom", "atom"))[:] = noise("a b c")[:, 1:]
+    assert sample_shape("a.nc", None) == (9, 9)
+    assert predict("a.nc").rows == 12
+
+
+def with_rule_of_0_5():
     from hpcai.train.setup.data_files import _axes
 
-    return lambda *arguments: _axes(*arguments) | {"rule": 0}
+    return lambda *arguments: _axes(*arguments) | {"rule": 2}
 
 
 def test_a_stored_fcn_keeps_its_layout_and_its_grid(monkeypatch):

@@ -75,7 +75,7 @@ FILES = {
     "zarr 2, zeros": (lambda: store(2, 0), False, True, False, "fill_values="),
     "zarr 2, missing_value": (lambda: store(2, 0, missing_value=0), True, True, True, ""),
     "zarr 2, packed": (packed_by_xarray, False, True, True, ""),
-    "netcdf, packed": (packed, True, False, True, ""),
+    "netcdf, packed": (packed, True, False, True, "fill_values="),
 }
 
 
@@ -109,7 +109,7 @@ def test_the_option_masks_as_xarray_does_and_stays_with_the_run(capsys):
     path = store(2, 0)
     options = {"impute": "mean", "lr_schedule": "constant"}
     assert fit(path, **options).summary["test_rmse"] > 0.2
-    assert "give --fill-values xarray" in capsys.readouterr().err
+    assert "train with --fill-values xarray" in capsys.readouterr().err
     with pytest.raises(UsageError, match="--fill-values: expected none, as in the resumed run"):
         fit(path, resume="auto", fill_values="xarray", **options)
     fit(path, fill_values="xarray", **options)

@@ -42,6 +42,8 @@ def channels_of(
     ):
         return None
     variables = [[name, dims(name), [*batch[name].shape[1:]]] for name in names]
+    if any(len({*own}) < len(own) for _, own, _ in variables):
+        return None  # names do not tell the axes of a matrix apart
     if earlier and earlier.has(variables):
         return earlier
     order = dims(like) if like else []

@@ -224,7 +224,7 @@ def _axes(
         return None  # the model knows its cells by their positions
     return chosen | {
         "targets": targets and [*targets],
-        "rule": earlier.get("rule", 0) if earlier else RULE,
+        "rule": earlier.get("rule", RULE),
         "own_model": earlier.get("own_model", settings.own_model),
         "ignored": [*reading.ignore],
         "variables": earlier.get("variables", {}),
@@ -301,6 +301,7 @@ def _open(
         loader,
         survey,
     )
+    from hpcai.data.loading.formats.coordinates import is_old
     from hpcai.data.loading.formats.format import DEFAULT_FILLS, ReadOptions
     from hpcai.data.loading.storage import Storage
     from hpcai.data.loading.xarray_storage import PLACE, XarrayStorage
@@ -325,7 +326,7 @@ def _open(
         storage = Storage()
         places = listing.source_paths(sources.place_of(settings.data, settings.data_dir))
     else:
-        is_as_0_5 = bool(axes and not axes["rule"])
+        is_as_0_5 = bool(axes and is_old(axes))
         storage = ranks.on_root(lambda: XarrayStorage.of(in_memory, is_as_0_5))
         places = (PLACE,)
     indexes = index.build_splits(places, reading, storage, ranks, held_out.training_splits)

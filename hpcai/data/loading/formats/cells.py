@@ -199,7 +199,12 @@ def _order(own: Labels, expected: Labels, dim: str, length: int, whose: str) -> 
         has_doubt = (own or expected) and length > 1
         return _ALL, f"{dim} shares no coordinate with {whose}, {by_position}" if has_doubt else ""
     if all(np.array_equal(*both) for both in shared.values()):
-        return _ALL, ""
+        is_symmetric = length > 1 and all(
+            "is_derived" in own[name] and np.allclose(ours, ours[::-1], atol=1e-4)
+            for name, (ours, _) in shared.items()
+        )  # as around a pole
+        doubt = f"{name_list([*shared])} do not tell the direction of {dim}, {by_position}"
+        return _ALL, f"{doubt}; give {dim} a coordinate" if is_symmetric else ""
     whole = {name: both for name, both in shared.items() if {*map(len, both)} == {length}}
     # All together tell cells apart whose values repeat. Else one is enough, the dim's own first.
     for names in ([*whole], *([name] for name in whole)):
@@ -242,7 +247,11 @@ def _are_equal(ours: Array, theirs: Array) -> bool:
     """Return whether values are equal; fractions within 1% of a cell, since files round them."""
     if len(ours) != len(theirs) or ours.dtype.kind != "f" or not (ours % 1 + theirs % 1).any():
         return np.array_equal(ours, theirs)
-    tolerance = 0.01 * np.ptp(theirs) / len(theirs) or 1e-6 * abs(theirs[0])
+    rounding = min(1e-6 * np.abs(theirs).max(), 0.01 * np.ptp(theirs) / len(theirs) or np.inf)
+    distinct, places = np.unique(theirs, return_inverse=True)
+    gaps = np.diff(distinct, prepend=-np.inf, append=np.inf)
+    cell = np.minimum(np.minimum(gaps[:-1], gaps[1:])[places], np.ptp(theirs) / len(theirs))
+    tolerance = np.maximum(0.01 * cell, rounding)
     return bool((np.abs(ours - theirs) <= tolerance).all())
 
 

@@ -113,10 +113,11 @@ class Fills(NamedTuple):
         is_as_xarray = is_masked == self._replace(rule=AS_XARRAY)._marks_gaps()
         if is_stated or is_as_xarray or self.rule != DEFAULT_FILLS:
             return ""
-        if "999" in str(self.value) or abs(float(self.value)) >= 32767:  # nobody's measurement
+        is_usual_mark = "999" in str(self.value) or abs(float(self.value)) >= 32767
+        if is_usual_mark and not self._is_default:  # packing may well reach NetCDF's default
             return ""
         if is_masked:
-            advice = "If they are numbers, give --fill-values xarray"
+            advice = "If they are numbers, train with --fill-values xarray"
         else:
-            advice = "If they are missing, give --fill-values xarray and --impute mean"
+            advice = "If they are missing, train with --fill-values xarray and --impute mean"
         return f"{start}, unlike in xarray. {advice} (a loader takes fill_values='xarray')"

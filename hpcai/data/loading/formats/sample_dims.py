@@ -18,8 +18,8 @@ from hpcai.data.loading.formats.array_layout import Coordinates, NamedArray
 SNAPSHOTS = "file"
 """The samples' dim if each file is one sample, and states no time."""
 
-RULE = 3
-"""The "rule" of a new run's axes. Those of versions 0.4 and 0.5 have none."""
+RULE_OF_0_4, RULE_OF_0_5, RULE = 1, 2, 3
+"""The "rule" of a run's axes. Older checkpoints get theirs when they are opened."""
 
 _TRAJECTORIES = ("member", "run")
 
@@ -100,7 +100,10 @@ def _as_stored(
     """Return the dims that a sample of the run does not have, with the time last."""
     rest = [dim for dim in dims if dim not in known]
     times = [dim for dim in _times(rest, coordinates, axes) if dim not in known]
-    is_snapshot = all(kind_of(dim, coordinates) in _TRAJECTORIES for dim in rest)
+    has_only_members = all(kind_of(dim, coordinates) in _TRAJECTORIES for dim in rest)
+    # Training takes a first dim alone. Predictions add the file's time, except for 0.4's models.
+    is_dated = axes.get("predicts") and axes.get("rule") != RULE_OF_0_4
+    is_snapshot = has_only_members and (is_dated or axes["lead"] or dims[0] not in rest)
     if times and (times[0] in rest or is_snapshot):
         return [*(dim for dim in rest if dim != times[0]), times[0]]
     return rest or [SNAPSHOTS]

@@ -131,8 +131,9 @@ class SampleCoordinate(NamedTuple):
         return self._replace(values=values, sources=sources)
 
     def _seconds(self) -> Array:
-        """Return the seconds in each sample's unit; 1 unless it is a duration."""
-        units = [SECONDS.get((own or {}).get("units", ""), 1) for own in self.attributes]
+        """Return the seconds in each sample's unit; 1 unless that is one of SECONDS."""
+        names = [(own or {}).get("units", "").partition(" since")[0] for own in self.attributes]
+        units = [SECONDS.get(name, 1) for name in names]
         return np.array(units)[self.sources]
 
 
@@ -141,7 +142,7 @@ def month_anchor(times: Array, starts: Array, step: float, attributes: Attribute
 
     starts: the times that are followed by another, one step later.
     """
-    months = round(step / _MONTH)
+    months = round(step / _MONTH) if np.isfinite(times).all() else 0
     if attributes.get("units") != EPOCH or not months or abs(step - months * _MONTH) > 3 * _DAY:
         return ""
     if not len(starts) and step in (28 * _DAY, 30 * _DAY):
@@ -149,8 +150,9 @@ def month_anchor(times: Array, starts: Array, step: float, attributes: Attribute
     steps = np.diff(times)[starts]
     misfits = {"": (np.abs(steps - step).sum(), np.inf)}
     for anchor in ANCHORS:
-        now, then = (_anchors(times, attributes, anchor, months, later) for later in (0, 1))
-        misfits[anchor] = np.abs(steps - (then - now)[starts]).sum(), np.abs(times - now).sum()
+        with contextlib.suppress(ValueError):  # as for the year 0, which most calendars lack
+            now, then = (_anchors(times, attributes, anchor, months, later) for later in (0, 1))
+            misfits[anchor] = np.abs(steps - (then - now)[starts]).sum(), np.abs(times - now).sum()
     return min(misfits, key=misfits.__getitem__)
 
 
