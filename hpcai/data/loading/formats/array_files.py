@@ -5,6 +5,7 @@ h5py reads HDF5 and NetCDF-4, netCDF4 reads NetCDF-3, and zarr reads Zarr.
 
 from __future__ import annotations
 
+import atexit
 import base64
 import contextlib
 import importlib
@@ -147,6 +148,17 @@ def opened(storage: Storage, file: DataFile, fill_rule: str) -> Iterator[dict[st
                     f"{file.path} needs the package {error.name}: pip install {error.name}"
                 ) from None
         yield _latest[key]
+
+
+@atexit.register
+def _close_latest() -> None:
+    """Close the open file. HDF5 would do so after Python has ended, and crash on one in memory."""
+    if _lock.acquire(timeout=10):
+        try:
+            _latest.clear()
+            _closing.close()
+        finally:
+            _lock.release()
 
 
 def _open(storage: Storage, file: DataFile) -> Iterator[tuple[str, FileVariable]]:

@@ -114,7 +114,8 @@ class Fills(NamedTuple):
         if is_stated or is_as_xarray or self.rule != DEFAULT_FILLS:
             return ""
         is_usual_mark = "999" in str(self.value) or abs(float(self.value)) >= 32767
-        if is_usual_mark and not self._is_default:  # packing may well reach NetCDF's default
+        may_be_reached = self._is_default and self.dtype.itemsize == 2  # by packing to all 16 bits
+        if is_usual_mark and not may_be_reached:
             return ""
         if is_masked:
             advice = "If they are numbers, train with --fill-values xarray"
