@@ -20,7 +20,7 @@ PACKAGE = Path(hpcai.__file__).parent
 
 
 LAZY_UPWARD_IMPORTS = [
-    "hpcai.train.builders.user_objects>hpcai.torch.modules",
+    "hpcai.train.builders.user_objects>hpcai.torch.fit.modules",
 ]
 """The exceptions to the tiers: train loads the bridge when a user's model is one of PyTorch."""
 
@@ -145,10 +145,10 @@ assert not {"hpcai.data", "hpcai.nn"} & sys.modules.keys()
     subprocess.run([sys.executable, "-c", check, tmp_path / "run"], check=True)
 
 
-@pytest.mark.parametrize("package", ["hpcai.comm.", "hpcai.reduce."])
+@pytest.mark.parametrize("package", ["hpcai.comm.", "hpcai.reduce.", "hpcai.torch."])
 def test_folders_import_only_those_below_them_in_the_packages_map(modules, package):
-    lines = ast.get_docstring(modules[f"{package}__init__"]).split("\n\n")[1].splitlines()
-    rooms = ["__init__"] + [Path(line.split()[0]).stem for line in lines]
+    text = ast.get_docstring(modules[f"{package}__init__"])
+    rooms = ["__init__", *re.findall(r"^(\w+)(?:/|\.py) ", text, re.MULTILINE)]
     depth = {name: rooms.index(name.split(".")[2]) for name in modules if name.startswith(package)}
     for name in depth:
         for target in structure.imports(modules, structure.nodes(modules[name])):

@@ -43,7 +43,7 @@ from bench.harness.machine import machine
 from bench.harness.output import print_header, print_on_root, print_row, table_header, table_row
 from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
-from hpcai.torch.calls import CompletedWork
+from hpcai.torch.backend.calls import CompletedWork
 
 SIZES = {
     "1 KiB": 1 << 10,

@@ -38,8 +38,8 @@ from hpcai.bench.timing import rounds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import format_size
 from hpcai.ops import foreign
-from hpcai.torch.calls import COMPLETED
-from hpcai.torch.group import ProcessGroupIdentity
+from hpcai.torch.backend.calls import COMPLETED
+from hpcai.torch.backend.group import ProcessGroupIdentity
 
 SIZES = [4096 << power for power in range(0, 15, 2)]
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}

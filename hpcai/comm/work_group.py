@@ -46,7 +46,7 @@ _has_warned = threading.Event()
 class WorkGroup:
     """The ranks of a communicator; without one, this rank alone. All methods are collective.
 
-    A single rank neither copies nor pickles its values. torch/data.py has a subclass that
+    A single rank neither copies nor pickles its values. torch/data/__init__.py has a subclass that
     communicates through a process group of PyTorch.
     """
 

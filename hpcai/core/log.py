@@ -73,6 +73,12 @@ notice_once = functools.cache(notice)
 """As `notice`, but a process gives each message only once."""
 
 
+def info(message: str, *arguments: object, program: str = ROOT) -> None:
+    """Log what hpcai does, for HPCAI_LOG=info. `message % arguments` is formed only if it is on."""
+    if logging := sys.modules.get("logging"):
+        logging.getLogger(program).info(message, *arguments)
+
+
 def _log(message: str, program: str, line: str) -> None:
     """Pass `message` to the logger `program`; if no handler takes it, write `line` to stderr."""
     # stderr may be closed, and the program's handlers and filters may raise.

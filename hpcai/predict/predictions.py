@@ -245,7 +245,7 @@ def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
         data = data._replace(target_unit=np.broadcast_to(1.0, inputs.target_shape))
     built = called_with("model", model, data, "data set")
     if is_module(built):
-        from hpcai.torch import modules  # the user has imported PyTorch already
+        from hpcai.torch.fit import modules  # the user has imported PyTorch already
 
         return modules.model(built)(data)
     return of_object("model", built)

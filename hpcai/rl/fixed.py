@@ -18,7 +18,7 @@ class FixedArrays:
     """
 
     def __init__(self, role: str, module: Any):
-        from hpcai.torch import module_state
+        from hpcai.torch.fit import module_state
 
         self._access = module_state.access({role: module})
         # a shared tensor has one name here

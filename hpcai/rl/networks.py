@@ -61,7 +61,7 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
                 role, *source, loss=losses.mean_squared_error(), inputs=inputs
             )
     if is_module(source):
-        from hpcai.torch import modules
+        from hpcai.torch.fit import modules
 
         built = Network(*modules.on_flat_arrays(source))
     elif isinstance(source, models.Model) and not is_external(source):

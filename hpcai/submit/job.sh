@@ -357,7 +357,7 @@ run_training() { # OPTIONS of hpcai.train
 run_program() { # COMMAND; the job's Python runs one that begins with FILE.py or -m
     prepare "the program" "$@"
     if [[ $1 == -m || $1 == *.py ]]; then set -- "${rank_python[@]}" "$@"; fi
-    export HPCAI_JOB_FILE=${log_dir:-$PWD}/.$scheduler-${first_job:-$job}${task:+_$task} # see torch/preemption.py
+    export HPCAI_JOB_FILE=${log_dir:-$PWD}/.$scheduler-${first_job:-$job}${task:+_$task} # see torch/frameworks/preemption.py
     if ((restarts == 0)); then shielded rm -f -- "$HPCAI_JOB_FILE"; fi
     shielded rm -f -- "$HPCAI_JOB_FILE.ready"
     run_ranks "$@" "${device[@]}"

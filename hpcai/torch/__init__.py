@@ -6,15 +6,29 @@
 Under mpirun or srun you need to set nothing else: MPI provides the ranks and the rendezvous. After
 the import accelerate, Trainer and Lightning choose the backend too. `python -m hpcai.torch` runs a
 program that does not import it.
+
+Each entry imports only those below it:
+
+__main__.py      the command `hpcai torch`
+horovod/         Horovod's API, and the command that runs its programs
+launcher/        what the command does in place of torchrun: variables, spawn, threads, the end
+frameworks/      preemption for Lightning and Trainer
+gradients/       `hook`: the gradients of DDP and FSDP2, compressed or in symmetric memory
+fit/             `model` and `load`: PyTorch modules that `hpcai.fit` trains
+data/            a loader that resumes on any number of ranks
+backend/         the process group: its calls and their queue, its start, the choice of backend
+availability.py  the error if PyTorch is missing
 """
 
 # Importing `availability` checks for PyTorch, so it comes first.
-from hpcai.torch import availability, batch_norm, encryption, preemption, shortcut  # noqa: F401
-from hpcai.torch.backends import install
-from hpcai.torch.hooks import Hook, hook
-from hpcai.torch.modules import load, model
-from hpcai.torch.start import is_mpi_rank, keep_freed_memory, register
-from hpcai.torch.symmetric import symmetric_empty
+from hpcai.torch import availability  # noqa: F401
+from hpcai.torch.backend import batch_norm, encryption, shortcut
+from hpcai.torch.backend.backends import install
+from hpcai.torch.backend.start import is_mpi_rank, keep_freed_memory, register
+from hpcai.torch.fit.modules import load, model
+from hpcai.torch.frameworks import preemption
+from hpcai.torch.gradients.hooks import Hook, hook
+from hpcai.torch.gradients.symmetric import symmetric_empty
 
 __all__ = ["Hook", "hook", "load", "model", "symmetric_empty"]
 

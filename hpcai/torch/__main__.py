@@ -22,21 +22,12 @@ from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.reduce import has_made_reducer
-from hpcai.torch import (
-    backends,
-    compare,
-    cuda_as_cpu,
-    ending,
-    every_model,
-    preemption,
-    program,
-    spawn,
-    start,
-    threads,
-    versions,
-)
-from hpcai.torch.compressed import by_name
-from hpcai.torch.program import UserProgram
+from hpcai.torch.backend import backends, start, versions
+from hpcai.torch.frameworks import preemption
+from hpcai.torch.gradients import every_model
+from hpcai.torch.gradients.compressed import by_name
+from hpcai.torch.launcher import compare, cuda_as_cpu, ending, program, spawn, threads
+from hpcai.torch.launcher.program import UserProgram
 
 NAME = "hpcai.torch"
 RANK_0_PRINT_S = 1.0

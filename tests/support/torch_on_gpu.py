@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_map
 
 from hpcai.comm.gpu.nccl import OPERATIONS, TYPES
-from hpcai.torch import other_groups
-from hpcai.torch.group import ProcessGroupIdentity
+from hpcai.torch.backend.group import ProcessGroupIdentity
+from hpcai.torch.gradients import other_groups
 from tests.support import device
 
 cupy = device.library("cupy")

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from hpcai.torch import background  # noqa: E402
+from hpcai.torch.backend import background  # noqa: E402
 
 LIMIT = timedelta(seconds=60)
 

@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from hpcai.torch import barrier  # noqa: E402
+from hpcai.torch.backend import barrier  # noqa: E402
 
 SHORT = timedelta(milliseconds=5)
 

@@ -13,8 +13,8 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore::F
 
 from hpcai.errors import RankMismatch, UsageError  # noqa: E402
 from hpcai.ops import native  # noqa: E402
-from hpcai.torch.calls import COMPLETED  # noqa: E402
-from hpcai.torch.collectives import HEAD_ELEMENTS  # noqa: E402
+from hpcai.torch.backend.calls import COMPLETED  # noqa: E402
+from hpcai.torch.backend.collectives import HEAD_ELEMENTS  # noqa: E402
 from tests.support.call_counts import warm_calls  # noqa: E402
 
 LIMIT = timedelta(minutes=1)

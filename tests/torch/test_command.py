@@ -17,7 +17,7 @@ pytestmark = [command.needs_mpirun, pytest.mark.slow]
 
 from hpcai.comm import threads  # noqa: E402
 from hpcai.torch import __main__ as runner  # noqa: E402
-from hpcai.torch.program import UserProgram  # noqa: E402
+from hpcai.torch.launcher.program import UserProgram  # noqa: E402
 
 FOR_TORCHRUN = Path(__file__).parent / "programs" / "for_torchrun.py"
 FORKED = ("--workers", "fork", "fork")
@@ -254,7 +254,8 @@ def test_after_the_import_only_gloo_by_name_runs_over_gloo_and_is_warned_of(tmp_
 @pytest.mark.long
 def test_the_comparison_prints_a_table():
     quick = (
-        "import sys; from hpcai.torch import __main__, compare as c; c.ROW_S = c.BLOCK_S = 0; "
+        "import sys; from hpcai.torch import __main__; from hpcai.torch.launcher import compare as c; "
+        "c.ROW_S = c.BLOCK_S = 0; "
         "c.WIDTHS = 8, 8; c.SIZES = dict.fromkeys(c.SIZES, 1024); sys.exit(__main__.main())"
     )
     code, out, err = command.run(

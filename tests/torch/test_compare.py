@@ -6,7 +6,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from hpcai.torch import compare, start  # noqa: E402
+from hpcai.torch.backend import start  # noqa: E402
+from hpcai.torch.launcher import compare  # noqa: E402
 from tests.torch.conftest import RECENT_GLOO_GROUPS  # noqa: E402
 
 

@@ -4,7 +4,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from hpcai.torch import cuda_as_cpu  # noqa: E402
+from hpcai.torch.launcher import cuda_as_cpu  # noqa: E402
 
 
 def test_cuda_without_an_index_is_the_current_gpu():

@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from hpcai.torch import ended_groups
+from hpcai.torch.backend import ended_groups
 
 
 def test_only_a_communicator_with_unreceived_messages_stays(monkeypatch):

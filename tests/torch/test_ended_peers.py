@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from hpcai.torch import ended_peers
+from hpcai.torch.backend import ended_peers
 
 
 class WaitingCommunicator:

@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from hpcai.torch import ending
+from hpcai.torch.launcher import ending
 
 
 def test_exit_codes_are_those_of_python():

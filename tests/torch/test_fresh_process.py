@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from hpcai.torch import fresh_process
+from hpcai.torch.launcher import fresh_process
 
 
 def test_the_end_waits_for_a_thread_unless_it_is_a_daemon():

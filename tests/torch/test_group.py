@@ -373,7 +373,7 @@ def test_a_dtype_that_numpy_lacks_is_broadcast_as_bytes(world):
 
 def test_a_symmetric_tensor_needs_a_group_of_hpcai(gloo):
     from hpcai.errors import UsageError
-    from hpcai.torch.symmetric import symmetric_empty
+    from hpcai.torch.gradients.symmetric import symmetric_empty
 
     with pytest.raises(
         UsageError, match='symmetric_empty expected a process group of the backend "hpcai"'

@@ -16,7 +16,7 @@ from hpcai.reduce import (  # noqa: E402
     advice,
     codec_table,
 )
-from hpcai.torch import compressed, symmetric  # noqa: E402
+from hpcai.torch.gradients import compressed, symmetric  # noqa: E402
 from tests.support.nodes import on_nodes  # noqa: E402
 from tests.support.pytorch.training import data_parallel, parameters, train  # noqa: E402
 

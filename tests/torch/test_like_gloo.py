@@ -36,7 +36,7 @@ from hpcai.errors import (  # noqa: E402
     StallError,
     UsageError,
 )
-from hpcai.torch import progress  # noqa: E402
+from hpcai.torch.backend import progress  # noqa: E402
 
 LENGTHS = (0, 6, 20000)
 """Elements for each rank: none, a short message and a long one."""

@@ -7,7 +7,7 @@ torch = pytest.importorskip("torch")
 
 import hpcai  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
-from hpcai.torch import module_state  # noqa: E402
+from hpcai.torch.fit import module_state  # noqa: E402
 
 
 def test_all_parameters_of_a_second_module_are_state_unless_the_first_trains_them():

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.mpi
 
 import hpcai.torch  # noqa: E402
 from hpcai.errors import UsageError  # noqa: E402
-from hpcai.torch import modules  # noqa: E402
+from hpcai.torch.fit import modules  # noqa: E402
 
 STEPS = 4
 LR = 0.2

@@ -77,4 +77,4 @@ def test_a_stall_in_the_other_backend_gets_warnings_with_the_late_rank(tmp_path)
         assert headline.endswith("with rank 1 behind the others")
         assert late_rank.startswith("rank 1: alive")
         assert frame.endswith("read_batch")
-        assert "hpcai/torch/program.py" not in report
+        assert "hpcai/torch/launcher/program.py" not in report

@@ -14,8 +14,8 @@ from tests.support import command
 pytest.importorskip("torch")
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
 
-from hpcai.torch.backends import has_gpu  # noqa: E402
-from hpcai.torch.program import UserProgram  # noqa: E402
+from hpcai.torch.backend.backends import has_gpu  # noqa: E402
+from hpcai.torch.launcher.program import UserProgram  # noqa: E402
 
 BEGIN = "import atexit, json, os, sys, threading, time, torch, torch.distributed as dist\n"
 COMMAND = ("-m", "hpcai.torch")
@@ -179,7 +179,7 @@ def test_a_rank_that_ends_early_cleans_up_and_ends_the_job(how, tmp_path):
 
 def test_after_the_import_alone_no_rank_waits_for_one_that_has_ended(tmp_path):
     source = """import hpcai.torch
-hpcai.torch.ended_peers.ASK_AFTER_S = 0.5
+hpcai.torch.backend.ended_peers.ASK_AFTER_S = 0.5
 dist.init_process_group()
 group = dist.new_group([0, 2])
 if dist.get_rank() == 2:
@@ -194,7 +194,7 @@ if dist.get_rank() == 0:
 
 def test_horovods_command_ends_the_job_too_and_takes_a_module(tmp_path, monkeypatch):
     source = """import horovod.torch as hvd
-from hpcai.torch import ending
+from hpcai.torch.launcher import ending
 ending.OTHER_RANKS_GRACE_S = 0.1
 hvd.init()
 if hvd.rank() == 0:

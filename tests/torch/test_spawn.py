@@ -152,7 +152,7 @@ mp.spawn(print, nprocs=4)"""
 
 
 STUCK = """
-from hpcai.torch import spawn
+from hpcai.torch.launcher import spawn
 spawn.WORKERS_GRACE_S = 0.5
 
 def work(rank):

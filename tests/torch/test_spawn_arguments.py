@@ -4,7 +4,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from hpcai.torch import spawn_arguments  # noqa: E402
+from hpcai.torch.launcher import spawn_arguments  # noqa: E402
 
 
 def test_tensors_are_found_in_modules_dictionaries_and_lists():

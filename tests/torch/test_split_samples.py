@@ -14,8 +14,8 @@ from tests.support import command, pages
 torch = pytest.importorskip("torch")
 dist = torch.distributed
 
-from hpcai.torch.group import ProcessGroupHpcai  # noqa: E402
-from hpcai.torch.work import PointToPoint  # noqa: E402
+from hpcai.torch.backend.group import ProcessGroupHpcai  # noqa: E402
+from hpcai.torch.backend.work import PointToPoint  # noqa: E402
 
 OVER_TCP = {
     "HPCAI_RANKS_PER_NODE": "1",
@@ -96,8 +96,8 @@ def test_a_halo_costs_two_requests_for_each_neighbor(call, monkeypatch):
     p2p = PointToPoint(comm, lambda: None)
     request = mock.Mock()
     tagged = SimpleNamespace(send=request, receive=request, max_tag=lambda transport: 1 << 20)
-    monkeypatch.setattr("hpcai.torch.work.tagged", tagged)
-    with mock.patch("hpcai.torch.background.should_overlap"):
+    monkeypatch.setattr("hpcai.torch.backend.work.tagged", tagged)
+    with mock.patch("hpcai.torch.backend.background.should_overlap"):
         group = ProcessGroupHpcai(comm, None, False, SimpleNamespace(comm=comm, p2p=p2p))
     rows = [int(abs(other - 500) in (1, 8, 64)) for other in range(1024)]
     parts = list(map(torch.zeros, rows))
@@ -114,7 +114,7 @@ def test_a_halo_costs_two_requests_for_each_neighbor(call, monkeypatch):
 @pytest.mark.mpi
 @pytest.mark.parametrize("compared", [0, 8])
 def test_an_all_to_all_may_overwrite_its_inputs(world, comm, monkeypatch, compared):
-    monkeypatch.setattr("hpcai.torch.collectives.MAX_COMPARED_RANKS", compared)
+    monkeypatch.setattr("hpcai.torch.backend.collectives.MAX_COMPARED_RANKS", compared)
     monkeypatch.setattr(world, "_is_small", bool(compared))
     sizes = [70_001 * ((comm.rank + other) % 2) for other in range(comm.size)]
     x = torch.full([sum(sizes)], comm.rank)

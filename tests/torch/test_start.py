@@ -19,7 +19,7 @@ from tests.support.command import needs_mpirun
 torch = pytest.importorskip("torch")
 pytestmark = needs_mpirun
 
-from hpcai.torch import start, tensors  # noqa: E402
+from hpcai.torch.backend import start, tensors  # noqa: E402
 
 BEGIN = """
 import os, sys, torch, torch.distributed as dist

@@ -241,7 +241,7 @@ def test_extra_state_that_cannot_be_stored_is_named():
     net.extra = {"function": lambda: None}
     with pytest.warns(UserWarning, match="extra state of module has objects"):
         assert not any(
-            "extra" in name for name in hpcai.torch.module_state.access({"module": net}).names()
+            "extra" in name for name in hpcai.torch.fit.module_state.access({"module": net}).names()
         )
 
 
@@ -404,7 +404,7 @@ def test_extra_state_that_cannot_be_set_is_named():
             return 1
 
     with pytest.warns(UserWarning, match="extra state of module has no set_extra_state"):
-        assert not hpcai.torch.module_state.access({"module": ReadOnly(2, 2)}).names()
+        assert not hpcai.torch.fit.module_state.access({"module": ReadOnly(2, 2)}).names()
 
 
 def test_a_buffer_takes_the_shape_of_its_stored_value():
@@ -412,6 +412,6 @@ def test_a_buffer_takes_the_shape_of_its_stored_value():
     new = torch.nn.Linear(2, 2)
     grown.register_buffer("queue", torch.arange(5.0))
     new.register_buffer("queue", torch.zeros(2))
-    source, target = (hpcai.torch.module_state.access({"module": net}) for net in (grown, new))
+    source, target = (hpcai.torch.fit.module_state.access({"module": net}) for net in (grown, new))
     target.write(source.read(source.names()))
     assert new.queue.tolist() == [0, 1, 2, 3, 4]

@@ -8,7 +8,7 @@ torch = pytest.importorskip("torch")
 
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import LaunchError  # noqa: E402
-from hpcai.torch import versions  # noqa: E402
+from hpcai.torch.backend import versions  # noqa: E402
 
 
 def test_the_tested_range_includes_both_ends():

@@ -33,7 +33,7 @@ _WITHIN_CALL = (COMM, os.path.join(PACKAGE_DIR, "released.py"))
 _OF_TORCH = ("hpcai.torch.", "torch.distributed.")
 """The modules between a PyTorch program and the communicator."""
 
-_LAUNCHERS = ("hpcai/torch/__main__.py", "hpcai/torch/program.py")
+_LAUNCHERS = ("hpcai/torch/__main__.py", "hpcai/torch/launcher/program.py")
 """The files that run a PyTorch program, whose frames tell its user nothing."""
 
 PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep

@@ -17,9 +17,10 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core.commands import as_typed
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
-from hpcai.torch import ending, horovod
-from hpcai.torch.group import waits_limited
-from hpcai.torch.program import UserProgram
+from hpcai.torch import horovod
+from hpcai.torch.backend.group import waits_limited
+from hpcai.torch.launcher import ending
+from hpcai.torch.launcher.program import UserProgram
 
 OTHER_MODULES = ("horovod.common", "horovod.common.exceptions", "horovod.common.util")
 """Other Horovod modules from which programs import names that `horovod.torch` provides here."""

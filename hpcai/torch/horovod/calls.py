@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 import torch
 
 from hpcai.core.text import counted
+from hpcai.torch.backend.tensors import require_cpu
 from hpcai.torch.horovod.collectives import COLLECTIVES, REDUCE_OPS, Reduction
 from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation, PendingCall
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
-from hpcai.torch.tensors import require_cpu
 
 # The reduce operations, by Horovod's names.
 Average = "Average"

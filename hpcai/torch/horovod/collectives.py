@@ -14,9 +14,9 @@ import torch
 from torch.distributed import ReduceOp, ReduceScatterOptions
 
 from hpcai.comm import Communicator
-from hpcai.torch import reductions
-from hpcai.torch.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
-from hpcai.torch.tensors import (
+from hpcai.torch.backend import reductions
+from hpcai.torch.backend.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
+from hpcai.torch.backend.tensors import (
     array,
     contiguous,
     copy_of,

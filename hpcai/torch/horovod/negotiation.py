@@ -20,7 +20,7 @@ import torch
 
 from hpcai.comm import Communicator, checks, job
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
-from hpcai.torch.group import ProcessGroupHpcai
+from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.horovod import timeline
 from hpcai.torch.horovod.collectives import COLLECTIVES, HorovodCollective
 

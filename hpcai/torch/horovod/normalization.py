@@ -7,7 +7,7 @@ from functools import partial
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from hpcai.torch.batch_norm import normalize
+from hpcai.torch.backend.batch_norm import normalize
 from hpcai.torch.horovod.calls import Sum
 from hpcai.torch.horovod.gradients import allreduce
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from hpcai.core.text import counted
-from hpcai.torch.compressed import ParameterReducers, by_name
+from hpcai.torch.gradients.compressed import ParameterReducers, by_name
 from hpcai.torch.horovod.calls import Adasum, Average, grouped_allreduce_, reduction
 from hpcai.torch.horovod.collectives import COLLECTIVES, Reduction
 from hpcai.torch.horovod.compression import Compression

@@ -65,7 +65,7 @@ def model(name: str, data: Dataset) -> Model:
     flag = f"--model {name}"
     built = _build(flag, name, data)
     if is_module(built):
-        from hpcai.torch import modules  # needs PyTorch, which the user's module has imported
+        from hpcai.torch.fit import modules  # needs PyTorch, which the user's module has imported
 
         return modules.model(built)(data)
     return of_object(flag, built)

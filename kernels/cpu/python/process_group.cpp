@@ -1,4 +1,4 @@
-// The short way of a process group's blocking calls (hpcai/torch/group.py): from PyTorch's
+// The short way of a process group's blocking calls (hpcai/torch/backend/group.py): from PyTorch's
 // arguments to a call of the communicator, without checks in Python.
 //
 // Both functions return false if they have done nothing. They accept only what Python would accept,
@@ -21,7 +21,7 @@ namespace hpcai::cpu {
 namespace {
 
 // Only operands of fewer elements are copied, since Python may have to repeat the work.
-// As HEAD_ELEMENTS in hpcai/torch/collectives.py.
+// As HEAD_ELEMENTS in hpcai/torch/backend/collectives.py.
 constexpr npy_intp kShortElements = 1 << 14;
 
 PyObject *async_name, *op_name, *root_name, *no_op, *ident_name;

@@ -225,7 +225,7 @@ import sys, time, hpcai, numpy as np, torch
 from hpcai import ops
 from hpcai.comm.watchdog import background
 from hpcai.ops import threads
-from hpcai.torch.background import start
+from hpcai.torch.backend.background import start
 from pathlib import Path
 
 def fold():

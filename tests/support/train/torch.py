@@ -64,7 +64,7 @@ def one_by_one(net, x, target):
 
 
 def wrapped(net, x, **keywords):
-    from hpcai.torch import modules
+    from hpcai.torch.fit import modules
 
     return modules.model(net, **keywords)(
         SimpleNamespace(classes=3, context=CONTEXT * (x.dtype == np.int64))

@@ -35,7 +35,12 @@ def send_when_waiting(number, key):
     store.set(key, "sent")
 
 
-WAITING = ("torch/calls.py", "torch/shortcut.py", "torch/work.py", "autograd/graph.py")
+WAITING = (
+    "torch/backend/calls.py",
+    "torch/backend/shortcut.py",
+    "torch/backend/work.py",
+    "autograd/graph.py",
+)
 
 
 def files_of(thread):

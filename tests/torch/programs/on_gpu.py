@@ -16,7 +16,7 @@ import hpcai
 import hpcai.torch
 from hpcai.comm.gpu import nccl
 from hpcai.core.version import PACKAGE_DIR
-from hpcai.torch.other_groups import SharedStream
+from hpcai.torch.gradients.other_groups import SharedStream
 from tests.support import torch_on_gpu
 
 comm = hpcai.init()

@@ -105,7 +105,7 @@ def by_opacus(net, x, target):
 
 @pytest.mark.parametrize("name", KNOWN_TO_OPACUS | OTHERS)
 def test_the_clipped_sum_is_that_of_the_oracle(monkeypatch, name):
-    monkeypatch.setattr("hpcai.torch.per_sample.MAX_BYTES", 500)
+    monkeypatch.setattr("hpcai.torch.fit.per_sample.MAX_BYTES", 500)
     net, x, target = problem(*(KNOWN_TO_OPACUS | OTHERS)[name])
     rows = (by_opacus if name in KNOWN_TO_OPACUS else one_by_one)(net, x, target)
     model = wrapped(net, x)

@@ -1,0 +1,311 @@
+"""Decides which process groups use hpcai although the program asks for another backend.
+
+PyTorch makes every group in one function, which this module wraps. The wrapper passes "hpcai" on,
+and afterwards restores the name that the program gave, since programs and libraries choose their
+code by `torch.distributed.get_backend()`.
+
+    the program asks for    after `import hpcai.torch`    under `python -m hpcai.torch`
+    no backend              hpcai                         hpcai
+    "mpi"                   hpcai, unless PyTorch has it  hpcai
+    "ccl"                   hpcai, unless Intel has it    hpcai
+    "gloo"                  Gloo, with a warning          hpcai
+    "cpu:NAME,cuda:nccl"    as for NAME                   hpcai
+
+On a machine with a GPU the first and the last row stay with PyTorch: a group that is written in
+Python has one backend.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import os
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from hpcai.comm import stacks
+from hpcai.comm.launch import identity
+from hpcai.comm.launch.launcher import launch
+from hpcai.core import log
+from hpcai.core.commands import as_typed
+from hpcai.core.log import advisory
+from hpcai.core.text import counted
+from hpcai.errors import LaunchError
+from hpcai.torch.backend import start
+from hpcai.torch.backend.group import ProcessGroupHpcai, waits_limited
+from hpcai.torch.backend.work import seconds
+
+UNNAMED = "undefined"
+"""PyTorch's name for the backend of a group for which the program named none."""
+
+HAS_OWN_MPI = dist.is_mpi_available()
+"""Whether PyTorch was built with its own backend "mpi", which its wheels are not."""
+
+
+class NoGpu(LaunchError, RuntimeError, ValueError):
+    """NCCL was asked for without a GPU.
+
+    Programs that then try another backend catch one of PyTorch's two errors.
+    """
+
+    everywhere = True
+
+
+class _Replacement:
+    """Which backends this process replaces.
+
+    Attributes:
+        names: the backends that `substitute` replaces.
+        pid: this process; its forked children are not ranks, and replace nothing.
+        announces: whether rank 0 prints what was replaced.
+        has_group: whether the program has made a group.
+        has_mpi_order: whether the default group numbers all ranks as MPI does.
+        printed: the lines printed so far; none is repeated.
+        listeners: functions to call after the program has made its first group.
+    """
+
+    def __init__(self) -> None:
+        self.names: set[str] = set()
+        self.substitute = "hpcai"
+        self.pid = os.getpid()
+        self.announces = False
+        self.has_group = False
+        self.has_mpi_order = True
+        self.printed: set[str] = set()
+        self.listeners: list[Callable[[], object]] = []
+
+
+_replacement = _Replacement()
+
+
+def install() -> None:
+    """Wrap PyTorch's group creation, and offer the backend to libraries that choose their own."""
+    distributed_c10d._new_process_group_helper = _with_replaced_backend(
+        distributed_c10d._new_process_group_helper
+    )
+    if not HAS_OWN_MPI:
+        _replacement.names.add("mpi")
+        # PyTorch prints this on each rank for accelerate's arguments. The ranks are compared with
+        # MPI's instead.
+        warnings.filterwarnings("ignore", "For MPI backend, world_size")
+    if dist.is_initialized() and dist.get_rank() == 0 and dist.get_backend() == "gloo":
+        say(
+            "warning: the process group was made before hpcai.torch was imported, and runs over "
+            "Gloo: import it earlier"
+        )
+    if start.is_mpi_rank():
+        distributed_c10d._MPI_AVAILABLE = True  # accelerate and Trainer then ask for "mpi"
+        if not has_gpu():
+            _replacement.names.add(UNNAMED)
+            # Lightning asks for this entry
+            dist.Backend.default_device_backend_map["cpu"] = "hpcai"
+            _tell_accelerate_to_use_cpu(start.world_size())
+
+
+def replace_all(substitute: str, nccl_too: bool = False) -> None:
+    """Use this backend, "hpcai" or "gloo", for all CPU groups, whatever the program asks for.
+
+    nccl_too: whether it also replaces "nccl", as with --cuda-as-cpu.
+    """
+    _replacement.names = {"gloo", "mpi", "ccl"}
+    if not has_gpu():
+        _replacement.names.add(UNNAMED)
+    if nccl_too:
+        _replacement.names.add("nccl")
+    _replacement.substitute = substitute
+    _replacement.announces = True
+    start.ignoring_master_addr.add(os.getpid())
+    distributed_c10d._MPI_AVAILABLE = substitute == "hpcai"
+    dist.Backend.default_device_backend_map["cpu"] = "gloo"
+    if not has_gpu():
+        _tell_accelerate_to_use_cpu(start.all_ranks().size)
+
+
+def after_first_group(listener: Callable[[], object]) -> None:
+    """Call the function once, after the program has made a process group."""
+    _replacement.listeners.append(listener)
+
+
+def is_rank() -> bool:
+    """Return whether this process is a rank of MPI, and not a child or a worker of torchrun."""
+    # `hpcai torch` announces, and sets torchrun's variables for the program.
+    return os.getpid() == _replacement.pid and (_replacement.announces or start.is_mpi_rank())
+
+
+def has_made_group() -> bool:
+    """Return whether this process has ever made a process group."""
+    return _replacement.has_group
+
+
+def has_gpu() -> bool:
+    """Return whether PyTorch can use an accelerator here.
+
+    Counting devices does not start CUDA, which would forbid forks.
+    """
+    kind = torch._C._get_accelerator().type
+    return kind != "cpu" and getattr(torch, kind).device_count() > 0
+
+
+@advisory()
+def say(text: str) -> None:
+    """Print a line to stderr, unless it was printed before."""
+    if text not in _replacement.printed:
+        _replacement.printed.add(text)
+        if text.startswith("warning: "):
+            log.warn(text.removeprefix("warning: "), "hpcai.torch")
+        else:
+            print(f"hpcai.torch: {text}", file=sys.stderr, flush=True)
+
+
+def _tell_accelerate_to_use_cpu(ranks: int) -> None:
+    """Tell accelerate and Trainer to use the CPU.
+
+    Otherwise they make no group without a GPU, and each rank trains alone.
+    """
+    if ranks > 1:
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")
+
+
+def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]:
+    """Return PyTorch's function that makes a group and its store, with the backend replaced."""
+    signature = inspect.signature(make_group)
+
+    @functools.wraps(make_group)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        """Make the group with the substitute backend, if any; return the group and its store."""
+        arguments = signature.bind(*args, **kwargs).arguments
+        requested = arguments["backend"]
+        substitute = _choose_substitute(str(requested), arguments)
+        if substitute != "hpcai" and arguments["group_size"] != 1 and identity.encrypts():
+            advice = f'ask for the backend "hpcai", or run {command(launch().size)}'
+            raise identity.refusal(
+                f'a process group with the backend "{substitute or requested}"', advice
+            )
+        _announce(str(requested), substitute, arguments)
+        if substitute == "hpcai":
+            arguments["timeout"] = start.resolve_timeout(arguments["timeout"])
+        backend = dist.Backend(substitute) if substitute else requested
+        group, store = make_group(**arguments | {"backend": backend})
+        if store is not None:  # else this rank is not a member
+            pg_map = distributed_c10d._world.pg_map
+            _, group_store = pg_map[group]
+            # get_backend() reads this entry, and must return what the program asked for.
+            pg_map[group] = (requested, group_store)
+        if substitute != "hpcai":
+            stacks.details["collectives"] = _collectives_so_far
+        _replacement.has_group = True
+        while _replacement.listeners:
+            listener = _replacement.listeners.pop()
+            listener()
+        return group, store
+
+    return wrapper
+
+
+def _collectives_so_far() -> dict[str, int] | None:
+    """Return how many collectives each of PyTorch's own groups has begun, for a stall report."""
+    counts = {}
+    for group, name in list(distributed_c10d._world.pg_names.items()):
+        if isinstance(group, ProcessGroupHpcai):
+            continue
+        with contextlib.suppress(AttributeError, RuntimeError):  # not every backend tells
+            backends = map(group._get_backend, group._device_types)
+            counts[name] = sum(backend._get_sequence_number_for_group() for backend in backends)
+    return counts or None
+
+
+def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:
+    """Return the backend to use instead of `requested`; empty if PyTorch makes the group as asked.
+
+    For "mpi" PyTorch passes no store, rank and size; this function puts them into `arguments`.
+    Raises: NoGpu.
+    """
+    cpu_backend = _cpu_backend("nccl" if requested == "cuda:nccl" else requested)
+    if cpu_backend == "nccl" and "nccl" not in _replacement.names and not has_gpu():
+        advice = command(arguments["group_size"], "--cuda-as-cpu ")
+        raise NoGpu(
+            f'the program asks for the backend "{requested}", which needs a GPU, and PyTorch finds '
+            f"none. To train on CPUs, run {advice}"
+        )
+    if cpu_backend != requested and has_gpu() and "," in requested:
+        return ""
+    is_ccl_by_import = cpu_backend == "ccl" and "ccl" not in _replacement.names
+    if cpu_backend == "hpcai" or (is_ccl_by_import and start.serves_ccl()):
+        return "hpcai"
+    if cpu_backend not in _replacement.names or os.getpid() != _replacement.pid:
+        return ""
+    if arguments["group_size"] == -1:  # as PyTorch passes it for "mpi"
+        store, rank, size = start.rendezvous_by_mpi("", arguments["timeout"])
+        arguments["group_rank"] = rank
+        arguments["group_size"] = size
+        arguments["store"] = dist.PrefixStore("default_pg", store)
+    world = start.all_ranks()
+    rank, size = _position(arguments)
+    if size != world.size:
+        return "gloo"
+    if not arguments["global_ranks_in_group"]:  # this is the default group
+        with waits_limited(world, seconds(start.resolve_timeout(arguments["timeout"]))):
+            _replacement.has_mpi_order = start.has_mpi_order(rank, world)
+    if _replacement.has_mpi_order and rank == world.rank:
+        return _replacement.substitute
+    return "gloo"
+
+
+def _cpu_backend(requested: str) -> str:
+    """Return the CPU backend of a name or of a list such as "cpu:gloo,cuda:nccl"; else ""."""
+    if ":" not in requested:
+        return requested
+    for pair in requested.split(","):
+        if pair.startswith("cpu:"):
+            return pair.removeprefix("cpu:")
+    return ""
+
+
+def _position(arguments: dict[str, Any]) -> tuple[int, int]:
+    """Return the rank and size in PyTorch's default group, which may be the one being made."""
+    if arguments["global_ranks_in_group"]:
+        return dist.get_rank(), dist.get_world_size()
+    return arguments["group_rank"], arguments["group_size"]
+
+
+def _announce(requested: str, substitute: str, arguments: dict[str, Any]) -> None:
+    """On rank 0, print what was replaced, or warn that the default group falls back to Gloo."""
+    rank, size = _position(arguments)
+    if rank or arguments["global_ranks_in_group"] or os.getpid() != _replacement.pid:
+        return
+    name = "no backend" if requested == UNNAMED else f'"{requested}"'
+    if substitute == _replacement.substitute:
+        if _replacement.announces and requested != substitute:
+            say(
+                f"the program asks for {name}; {substitute} is used for this process group and all "
+                "later groups for CPU tensors"
+            )
+    elif substitute == "gloo":
+        ranks = counted(start.all_ranks().size, "rank")
+        say(
+            f"warning: a process group of {size} runs over Gloo, since MPI has {ranks}: pass rank "
+            "and world_size as in MPI"
+        )
+    elif size > 1 and not substitute and _cpu_backend(requested) in ("gloo", UNNAMED):
+        if has_gpu() and requested != "gloo":
+            say(
+                f"warning: with {name} and a GPU, hpcai is not used: for CPU tensors use "
+                'new_group(backend="hpcai")'
+            )
+        else:
+            say(
+                f"warning: the program asks for {name} and runs over Gloo. For hpcai: "
+                f"{command(size)}"
+            )
+
+
+def command(ranks: int, options: str = "") -> str:
+    """Return the command that runs a program over hpcai."""
+    return f"mpirun -n {ranks} {as_typed('hpcai.torch')} {options}PROGRAM.py ARGUMENTS"

@@ -1,0 +1,1 @@
+"""PyTorch modules as models of `hpcai.fit` and `hpcai.train`."""

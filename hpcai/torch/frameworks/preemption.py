@@ -1,0 +1,184 @@
+"""Preemption for frameworks that have a loop and checkpoints of their own.
+
+A signal is only recorded. After each step the ranks vote on it, the framework saves, and all exit
+with 85. for_lightning.py and for_transformers.py tie this into the frameworks' loops.
+
+A job of `hpcai submit` names a file in HPCAI_JOB_FILE. It tells the next allocation at which step
+the preempted training began, so that a program which never resumes is not requeued for ever.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from hpcai.comm import Communicator
+from hpcai.comm.launch.launcher import launch
+from hpcai.core import environment, files
+from hpcai.core.importing import after_import
+from hpcai.core.log import advisory
+from hpcai.errors import UsageError
+from hpcai.run import signals
+from hpcai.torch.backend import backends, start
+
+TRAINER_MODULES = (
+    "transformers.trainer",
+    "lightning.pytorch.trainer.trainer",
+    "pytorch_lightning.trainer.trainer",
+)
+
+_held = contextlib.ExitStack()
+
+
+@functools.cache
+def install() -> None:
+    """Adapt each framework, as soon as the program has imported it."""
+    for name in TRAINER_MODULES:
+        if hasattr(sys.modules.get(name), "Trainer"):
+            _adapt(name)
+        else:
+            after_import(name, functools.partial(_adapt, name))
+
+
+def _adapt(name: str) -> None:
+    if name.startswith("transformers"):
+        from hpcai.torch.frameworks import for_transformers
+
+        for_transformers.install(sys.modules[name])
+    else:
+        from hpcai.torch.frameworks import for_lightning
+
+        for_lightning.install(sys.modules[name])
+
+
+def hold_signal(world: Communicator) -> None:
+    """Record USR1 until the program has ended, and tell the job that it may be sent. Collective."""
+    job_file = environment.value_of("JOB_FILE")
+    if not job_file and launch().name == "srun":
+        return  # Lightning requeues the job itself, but only if nothing else handles USR1
+    _held.enter_context(signals.recording(["USR1"]))
+    atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
+    atexit.register(_held.close)
+    world.barrier()
+    if job_file and world.rank == 0:
+        with contextlib.suppress(OSError):  # the job does not wait for it for long
+            Path(f"{job_file}.ready").touch()
+        _warn_unless_answered()
+
+
+def _warn_unless_answered() -> None:
+    """Warn at the first step of an optimizer if nothing but `hold_signal` handles USR1."""
+
+    @functools.cache
+    @advisory()
+    def check() -> None:
+        if signals.is_only_recorded(signal.SIGUSR1):
+            backends.say(
+                "warning: nothing in this program answers USR1, so at the time limit it gets no "
+                "checkpoint and is not requeued. Put its loop into hpcai.Run"
+            )
+
+    register_optimizer_step_pre_hook(lambda *_: check())
+
+
+class WatchedTraining(contextlib.ExitStack):
+    """One call of a framework's `fit` or `train`. It records the signals until it is closed.
+
+    The ranks vote in the framework's own group, whose backend may be NCCL.
+
+    Attributes:
+        is_leaving: whether the ranks have agreed to leave.
+    """
+
+    def __init__(self, ranks: int, device: Any, folder: str, step: int, how_to_resume: str):
+        """`ranks` and `device` are the framework's, and `step` is the one at which it begins."""
+        super().__init__()
+        self.is_leaving = False
+        self._ranks = ranks
+        self._device = device
+        self._folder = folder
+        self._first_step = step
+        self._how_to_resume = how_to_resume
+        self._is_root = ranks == 1 or dist.get_rank() == 0
+        self._job_file = environment.value_of("JOB_FILE")
+        self._answers = False
+        self._has_stepped = False
+        self._repeats = False
+
+    def answer_signals(self, replaces_handler: bool = False) -> None:
+        """Take the signals, unless the program has a handler of USR1 to keep. Collective."""
+        handler = signal.getsignal(signal.SIGUSR1)
+        is_free = handler in (signal.SIG_DFL, None, signals.record) or replaces_handler
+        if self._ranks == 1 and (launched := start.world_size()) > 1:
+            if not launch().rank:
+                backends.say(
+                    f"warning: the Trainer's world has 1 rank, but {launched:,} were started. Each "
+                    "trains by itself, and USR1 writes no checkpoint. Give Lightning devices= and "
+                    "num_nodes=, and import hpcai.torch before you make TrainingArguments"
+                )
+        elif not self._on_any_rank(not is_free):
+            self._answers = True
+            self.enter_context(signals.recording(["USR1", "TERM"] if self._job_file else ["USR1"]))
+
+    def vote(self) -> None:
+        """Set `is_leaving`, at the end of a step. Collective."""
+        if self._answers and not self._has_stepped and self._job_file and self._is_root:
+            self._compare_with_last_allocation()
+        self._has_stepped = True
+        self.is_leaving = self._answers and self._on_any_rank(signals.was_recorded())
+
+    def leave(self, step: int, checkpoint: str) -> NoReturn:
+        """Exit, once all ranks have written their part of this checkpoint. Collective.
+
+        It raises SystemExit, since a program such as Hydra turns any Exception into exit code 1.
+        """
+        if self._job_file and self._is_root and not self._repeats:
+            with contextlib.suppress(OSError), files.atomic_write(Path(self._job_file)) as path:
+                path.write_bytes(os.fsencode(f"{self._first_step} {self._folder}"))
+        if self._on_any_rank(self._repeats):
+            self._say(
+                f"error: expected the program to resume, but it began at step {self._first_step:,} "
+                f"again, so the job is not requeued; {self._how_to_resume}"
+            )
+            sys.exit(UsageError.exit_code)
+        self._say(
+            f"preempted: saved {checkpoint} after step {step:,}; a new start can resume from it "
+            f"(exit code {signals.REQUEUE})"
+        )
+        sys.exit(signals.REQUEUE)
+
+    def _compare_with_last_allocation(self) -> None:
+        """Warn if this training begins no later than the one that was preempted. On rank 0."""
+        path = Path(self._job_file)
+        with contextlib.suppress(OSError, ValueError):
+            step, _, folder = os.fsdecode(path.read_bytes()).partition(" ")
+            self._repeats = self._first_step <= int(step)
+            if self._repeats:
+                self._say(
+                    f"warning: the last allocation wrote a checkpoint for {folder}, but this "
+                    f"training begins at step {self._first_step:,}. If it is preempted too, the "
+                    f"job is not requeued; {self._how_to_resume}"
+                )
+            elif folder == self._folder:
+                path.unlink()
+
+    def _on_any_rank(self, flag: bool) -> bool:
+        if self._ranks == 1:
+            return flag
+        count = torch.tensor([float(flag)], device=self._device)
+        dist.all_reduce(count)
+        return bool(count.item())
+
+    def _say(self, text: str) -> None:
+        if self._is_root:
+            backends.say(text)

@@ -1,0 +1,94 @@
+"""Compresses the gradients of `fully_shard` (FSDP2), as PyTorch's custom reduce-scatter."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from hpcai.core import arena
+from hpcai.core.text import short_repr
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, advice, bucket_reducers
+from hpcai.torch.backend.group import ProcessGroupHpcai
+from hpcai.torch.backend.tensors import array
+
+
+class ShardedHook:
+    """The reduce-scatter of a sharded model. It keeps no residuals."""
+
+    def __init__(self, compress: Any, smallest: int, seed: int):
+        """Use `hook` to make and register one. Raises: UsageError."""
+        if compress not in (*FOR_SHARDS, "auto"):
+            raise UsageError(
+                f"fully_shard keeps no residuals: expected {', '.join(FOR_SHARDS)} or auto as the "
+                f"codec, got {short_repr(compress)}"
+            )
+        self._compress = compress
+        self._smallest = smallest
+        self._seed = seed
+        self._calls = 0
+        self._choice = ""
+        self._reducers: dict[int, BucketReducer] = {}
+
+    def allocate(self, size: Sequence[int], **options: Any) -> torch.Tensor:
+        """Return a buffer for PyTorch."""
+        return torch.empty(size, **options)
+
+    def __call__(
+        self, output_tensor: Any, input_tensor: Any, group: Any, op: Any, async_op: bool = False
+    ) -> None:
+        """Write this rank's chunk of the reduced input to the output. Collective."""
+        if not isinstance(group, ProcessGroupHpcai):
+            warnings.warn('gradients are compressed only over the backend "hpcai"', stacklevel=1)
+            dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group)
+            return
+        comm = group.enter()
+        n = input_tensor.numel()
+        codec = self._compress
+        if codec == "auto" and len(comm.layout.nodes) > 1:
+            dtype = array(input_tensor).dtype
+            codec = self._choice = self._choice or advice.fastest_format(comm, n, dtype=dtype)
+
+        x = input_tensor
+        if codec in ("none", "auto") or x.dtype == torch.float64 or x.is_complex() or not n:
+            comm.reduce_scatter(array(x), "mean")
+        else:
+            x = x.float()
+            reducer = self._reducers.get(n) or self._new_reducer(FOR_SHARDS[codec], n, comm.size)
+            reducer.steps = self._calls
+            reducer.reduce(array(x), comm)
+            self._calls += 1
+        factor = 1 if op == dist.ReduceOp.AVG else comm.size
+        if op == dist.ReduceOp.PREMUL_SUM:
+            factor *= op.__getstate__()[1]
+        torch.mul(x[comm.chunk(n)], factor, out=output_tensor)
+
+    def _new_reducer(self, codec: str, n: int, ranks: int) -> BucketReducer:
+        compression = BucketCompression(
+            lambda name: codec,
+            self._smallest,
+            error_feedback=False,
+            seed=self._seed,
+            is_sharded=True,
+        )
+        layout = arena.layout({"gradients": (n,)})
+        (self._reducers[n],) = bucket_reducers(compression, layout, [slice(0, n)], ranks)
+        return self._reducers[n]
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of stochastic rounding and of "auto", which is equal on all ranks."""
+        return {"calls": self._calls, "choice": self._choice}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Continue from `state_dict`, on any number of ranks. Raises: CheckpointError."""
+        if saved.keys() != {"calls", "choice"}:
+            raise CheckpointError(
+                f"expected the state of a sharded model's hook, got {short_repr(list(saved))}"
+            )
+        self._calls = saved["calls"]
+        self._choice = saved["choice"]
+        self._reducers.clear()

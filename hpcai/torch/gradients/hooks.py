@@ -1,0 +1,309 @@
+"""A communication hook that reduces DistributedDataParallel's gradients with hpcai's reducers.
+
+Gradients can be compressed with error feedback, and lie in memory that the ranks share.
+
+DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step.
+Compression has buckets of its own, which never change, so that a resumed run continues bit for bit.
+Without compression on three or more nodes, an element's position decides the order of its sum, so
+the first step after a resume may round differently.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+
+from hpcai.comm import background
+from hpcai.compress.codec import Codec
+from hpcai.core.xp import Array
+from hpcai.errors import UsageError
+from hpcai.ops import wire
+from hpcai.torch.backend import ddp, reductions
+from hpcai.torch.backend.calls import profiled, refusals_as_invalid_call
+from hpcai.torch.backend.group import SUM, ProcessGroupHpcai
+from hpcai.torch.backend.tensors import array
+from hpcai.torch.gradients import other_groups
+from hpcai.torch.gradients.compressed import ParameterReducers, ReducerFactory, by_name, views
+from hpcai.torch.gradients.fsdp import ShardedHook
+from hpcai.torch.gradients.symmetric import BucketMover
+
+CODED_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.complex64)
+
+
+def hook(
+    model: torch.nn.Module,
+    compress: str | Codec | ReducerFactory | None = "none",
+    *,
+    smallest: int = 1024,
+    feedback: bool = True,
+    seed: int = 0,
+) -> Hook | ShardedHook:
+    """Register a communication hook with which hpcai reduces the gradients of `model`.
+
+    With "none" the hook computes the same mean as DistributedDataParallel, without its copies:
+    buckets move into memory that the ranks of a node share. Construct the model with
+    gradient_as_bucket_view=True, so that gradients are not copied either.
+
+    Args:
+        model: a DistributedDataParallel over any backend, or a model of `fully_shard` over the
+            backend "hpcai". GPU tensors need cupy.
+        compress: as for `GradientReducer`, such as "int8" or "auto"; or a function that returns a
+            reducer (see hpcai.reduce) for a parameter's name and shape. A sharded model keeps no
+            residuals, and takes bf16, fp16, fp8, and int8 or int4 with stochastic rounding.
+        smallest: parameters of fewer elements are not compressed; if sharded, such modules.
+        feedback: use error feedback: add the residual of earlier steps to each gradient.
+        seed: of random choices.
+    Returns: the hook, whose `state_dict` goes into checkpoints.
+    Raises: UsageError (no such compression; a model that has a hook; ranks without MPI).
+    """
+    is_ddp = isinstance(model, DistributedDataParallel)
+    if not is_ddp and isinstance(model, torch.nn.Module):
+        sharded = [part for part in model.modules() if hasattr(part, "set_custom_reduce_scatter")]
+        if sharded:
+            sharded_hook = ShardedHook(compress or "none", smallest, seed)
+            for module in sharded:
+                module.set_custom_reduce_scatter(sharded_hook)
+            return sharded_hook
+    if not is_ddp:
+        raise UsageError(
+            "hook expected a DistributedDataParallel, or a model of fully_shard with "
+            f"set_custom_reduce_scatter, got {type(model).__name__}; wrap the model first"
+        )
+    group = model.process_group
+    on_gpu = model.device.type != "cpu"
+    if on_gpu and callable(compress):
+        raise UsageError("compress: expected a name or a Codec for GPU tensors, got a function")
+    if callable(compress):
+        factory = compress
+        smallest = 0  # the function decides what to compress
+    else:
+        factory = by_name(compress, group.size(), seed=seed, feedback=feedback)
+    if not isinstance(group, ProcessGroupHpcai):
+        # Other codecs would call collectives on a part of the ranks, which the group cannot carry.
+        is_wire = isinstance(compress, str) and compress in (*wire.BITS, "auto")
+        group = other_groups.twin(group, model.device, is_flat=on_gpu and not is_wire)
+    names = {parameter: name for name, parameter in model.module.named_parameters()}
+    reducers = ParameterReducers(group.enter, names, factory, smallest, model.bucket_bytes_cap)
+    plain = compress in (None, "none") or (compress == "auto" and len(group.comm.layout.nodes) == 1)
+    kind = GpuHook if on_gpu else Hook
+    new_hook = kind(group, reducers, plain, model, regroups=not callable(compress))
+    try:
+        model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
+    except RuntimeError as error:
+        raise UsageError(f"hook: {error}") from None
+    return new_hook
+
+
+class Hook:
+    """A communication hook, with this rank's residuals of compression."""
+
+    _array = staticmethod(array)
+
+    def __init__(
+        self,
+        group: ProcessGroupHpcai,
+        compressed: ParameterReducers,
+        plain: bool,
+        model: Any,
+        regroups: bool,
+    ):
+        """Use `hook` to make and register one.
+
+        Args:
+            plain: whether compression is off.
+            regroups: whether compression may have buckets of its own.
+        """
+        self._ddp_reducer = weakref.ref(model.reducer)  # which owns this hook
+        self._parameter_count = model._get_ddp_logging_data()["num_parameter_tensors"]
+        # Then a step may lack its last bucket, so none can wait. They are never rebuilt.
+        self._skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)
+        self._group = group
+        self._compressed = compressed
+        self._is_uncompressed = plain
+        self._buckets = BucketMover()
+        self._regroups = regroups and not self._skips_buckets
+        self._own_buckets: list[list[torch.Tensor]] = []
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        self._waiting: list[tuple[Future, torch.Tensor, list[torch.Tensor]]] = []
+        self._ready: dict[torch.Tensor, Array] = {}
+        self._started: list[Future] = []
+        self._submitted: list[Future] = []
+        self._seen: set[int] = set()
+
+    def reduce(self, bucket: Any) -> Future:
+        """Replace the gradients in a bucket by their mean over the ranks.
+
+        DistributedDataParallel calls this method. Without a background thread, all buckets are
+        reduced after the last one, so that ranks wait for each other only once a step.
+        """
+        with (
+            refusals_as_invalid_call(),
+            profiled(self._group, "allreduce_", "all_reduce", [bucket.buffer()]),
+        ):
+            return self._start(bucket)
+
+    def _start(self, bucket: Any) -> Future:
+        """Start a bucket's reduction, or queue it until the last bucket; return its future."""
+        x = bucket.buffer()
+        parameters = bucket.parameters()
+        if self._skips_buckets:
+            return self._submit(self._reduce, x, parameters, self._divisor())
+        if id(parameters[0]) in self._seen:  # a backward pass has failed
+            self._begin_step()
+        self._seen.update(map(id, parameters))
+        # In the first step of a static graph, every bucket claims to be the first.
+        is_last = bucket.is_last() or len(self._seen) == self._parameter_count
+        self._buckets.move(self._group, x, is_last)
+        is_regrouped = self._regroups and self._compresses(x, parameters)
+        if is_regrouped:
+            self._ready |= views(self._array(x), parameters)
+        if is_regrouped or not self._group.uses_thread:
+            future = Future()
+            self._waiting.append((future, x, parameters))
+        else:
+            future = self._submit(self._reduce, x, parameters, self._divisor())
+        if self._ready and (self._group.uses_thread or is_last):
+            self._start_own_buckets(is_last)
+        if is_last:
+            if self._waiting:
+                self._submit(self._finish, self._waiting, self._started, self._divisor())
+            submitted = self._submitted
+            self._begin_step()
+            background.of_this_thread().take_over(submitted)  # backward has freed the cores
+        return future
+
+    def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
+        future = self._group.submit(partial(call, written, *arguments), written).get_future()
+        if not self._skips_buckets:
+            self._submitted.append(future)
+        return future
+
+    def _start_own_buckets(self, has_all: bool) -> None:
+        """Start the next buckets of compression, as far as their gradients are ready."""
+        if has_all and not self._own_buckets:
+            self._own_buckets = self._compressed.buckets(self._ready)
+        for parameters in self._own_buckets[len(self._started) :]:
+            if not all(parameter in self._ready for parameter in parameters):
+                break
+            gradients = {parameter: self._ready[parameter] for parameter in parameters}
+            self._started.append(self._submit(self._compressed.mean, gradients))
+
+    def _finish(self, waiting: list[Any], started: list[Future], divisor: int) -> None:
+        """Complete the queued buckets and their futures, which also get any error."""
+        try:
+            for future in started:
+                future.wait()
+            for _, x, parameters in waiting:
+                self._reduce(x, parameters, divisor)
+        except Exception as error:
+            for future, _, _ in waiting:
+                future.set_exception(error)
+            raise
+        for future, x, _ in waiting:
+            future.set_result(x)
+
+    def _compresses(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> bool:
+        is_coded = parameters[0].dtype in CODED_DTYPES  # a complex bucket has pairs of reals
+        return is_coded and not self._is_uncompressed and not x.is_sparse
+
+    def _divisor(self) -> int:
+        return ddp.divisor(self._ddp_reducer(), self._group.comm.size)
+
+    def _reduce(self, x: torch.Tensor, parameters: list[torch.Tensor], divisor: int) -> None:
+        """Replace the gradients by their sum over the ranks, divided by `divisor`."""
+        self._average(x, parameters)
+        if divisor != self._group.comm.size:
+            x.mul_(self._group.comm.size / divisor)
+
+    def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
+        """Replace a bucket by its mean over the ranks, unless `_start_own_buckets` does that."""
+        if not self._compresses(x, parameters):
+            self._average_exactly(x)
+        elif not self._regroups:
+            x_f32 = x.float()
+            self._compressed.reduce(self._array(x_f32), parameters)
+            if x_f32 is not x:
+                x.copy_(x_f32)
+
+    def _average_exactly(self, x: torch.Tensor) -> None:
+        if x.is_sparse:
+            reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
+        else:
+            self._group.enter().allreduce(array(x), "mean")
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the residuals of all ranks, by parameter.
+
+        The result is equal on all ranks, so that one rank can save it. Collective.
+
+        Cost: as many elements as all ranks' gradients have together; with compression by node, as
+            one gradient for each node.
+        """
+        return self._compressed.state_dict()
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Continue with the residuals from `state_dict`.
+
+        On another number of ranks each rank starts with their mean.
+
+        Raises: CheckpointError (residuals of parameters that the model does not have).
+        """
+        self._compressed.load_state_dict(saved)
+
+
+class GpuHook(Hook):
+    """A hook for GPU tensors, whose reductions run on a stream of their own.
+
+    They are queued by autograd's thread, so that they have one order with the program's other
+    collectives on all ranks. Before it compresses, the host waits to learn whether the gradients
+    are finite. So each reduction is queued one bucket late, and the GPU has work meanwhile.
+    """
+
+    def __init__(
+        self,
+        group: ProcessGroupHpcai,
+        compressed: ParameterReducers,
+        plain: bool,
+        model: Any,
+        regroups: bool,
+    ):
+        """As for `Hook`. group: the twin of the model's."""
+        super().__init__(group, compressed, plain, model, regroups)
+        group.uses_thread = True  # so buckets are submitted as they come
+        self._program_group = model.process_group
+        self._stream = other_groups.SharedStream(model.device)
+        self._array = self._stream.cupy.from_dlpack
+        self._queued: deque[tuple[Any, Callable[[], None], Future, Any]] = deque()
+
+    def _start(self, bucket: Any) -> Future:
+        if id(bucket.parameters()[0]) in self._seen:  # a backward pass has failed
+            self._queued.clear()
+        future = super()._start(bucket)
+        has_step_ended = not self._seen
+        while len(self._queued) > (0 if has_step_ended else 1):
+            ready, call, call_future, written = self._queued.popleft()
+            with self._stream.after(ready):
+                call()
+            call_future.set_result(written)
+        if has_step_ended:
+            self._stream.join()
+        return future
+
+    def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
+        future: Future = Future()
+        ready = self._stream.mark()
+        self._queued.append((ready, partial(call, written, *arguments), future, written))
+        return future
+
+    def _average_exactly(self, x: torch.Tensor) -> None:
+        dist.all_reduce(x.div_(self._group.comm.size), group=self._program_group)

@@ -1,0 +1,138 @@
+"""Lets hpcai reduce the gradients of a model whose process group is another backend's, as NCCL's.
+
+The group gets a *twin*: a group of hpcai with the same ranks. In it the hosts compare their calls,
+and CPU tensors are reduced. GPU tensors travel through the program's own group, since a second
+communicator of NCCL would take memory, and could deadlock with the first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from hpcai.comm import Communicator, device_of
+from hpcai.errors import UsageError
+from hpcai.ops.gpu.device import import_cupy
+from hpcai.torch.backend import backends, start
+from hpcai.torch.backend.group import ProcessGroupHpcai
+
+OPERATIONS = {
+    "sum": dist.ReduceOp.SUM,
+    "prod": dist.ReduceOp.PRODUCT,
+    "max": dist.ReduceOp.MAX,
+    "min": dist.ReduceOp.MIN,
+    "mean": dist.ReduceOp.AVG,
+}
+
+
+def twin(group: dist.ProcessGroup, device: torch.device, is_flat: bool) -> ProcessGroupHpcai:
+    """Return a group of hpcai with the same ranks. Collective.
+
+    is_flat: whether each rank counts as a node, so that all its collectives have all ranks.
+    Raises: UsageError, on all ranks, if MPI has not started them, or they cannot use the device.
+    """
+    size = dist.get_world_size()
+    mpi_size = start.world_size() if backends.is_rank() else 1
+    if size != mpi_size:
+        raise UsageError(
+            f"expected ranks that MPI has started, got {size} in PyTorch and {mpi_size} in MPI; "
+            f"run {backends.command(size)}"
+        )
+    world = start.all_ranks()
+    members = torch.zeros(group.size(), dtype=torch.int64, device="cpu")
+    members[group.rank()] = world.rank  # the program may number its ranks otherwise
+    members = members.to(device)
+    dist.all_reduce(members, group=group)
+    tag = zlib.crc32(group.group_name.encode()) % start.TAGS
+    transport = world.transport.among(members.cpu().tolist(), tag)
+    comm = Communicator(transport, world, -1 - tag, is_flat=is_flat)
+    hpcai_group = ProcessGroupHpcai(comm, None, owns=False)
+    hpcai_group.set_timeout(_timeout(group, device))
+    if device.type != "cpu":
+        cupy = comm.on_all(lambda: _cupy_for(device))
+        with cupy.cuda.Device(device.index):
+            if comm.size > 1 and dist.get_backend(group) != "gloo":  # which sends no GPU tensors
+                device_of(comm, cupy, GroupCarrier(group))
+    return hpcai_group
+
+
+def _timeout(group: dist.ProcessGroup, device: torch.device) -> Any:
+    """Return the timeout that the user has set for hpcai, else that of the group."""
+    timeout = start.resolve_timeout(dist.default_pg_timeout)
+    if timeout is dist.default_pg_timeout:
+        with contextlib.suppress(AttributeError, RuntimeError):  # not every backend tells
+            return group._get_backend(device).options._timeout
+    return timeout
+
+
+def _cupy_for(device: torch.device) -> Any:
+    """Return cupy. Raises: UsageError unless its kernels can work on this device."""
+    if torch.version.hip or device.type in ("xpu", "hpu", "mps"):
+        raise UsageError(f"expected tensors on a CPU or on a GPU of NVIDIA, got them on {device}")
+    return import_cupy()
+
+
+class GroupCarrier:
+    """Carries cupy's arrays through a process group, on PyTorch's current stream.
+
+    It is a `Carrier` of comm/gpu/nccl.py. Only PyTorch notices a failure of the group.
+    """
+
+    def __init__(self, group: dist.ProcessGroup):
+        self._group = group
+
+    def collective(self, kind: str, x: Any, op: str) -> None:
+        """Run an all-reduce, a reduce-scatter or an all-gather in place, on equal chunks."""
+        group = self._group
+        whole = torch.from_dlpack(x)
+        if kind == "allgather":
+            chunk = whole.view(group.size(), -1)[group.rank()]
+            group._allgather_base(whole, chunk).wait()
+        else:  # no codec takes a reduce-scatter, and an all-reduce gives its result too
+            dist.all_reduce(whole, OPERATIONS[op], group)
+
+    def exchange(self, sends: Sequence[Any], receives: Sequence[Any]) -> None:
+        """Move these messages as one batch, which takes the communicator of the whole group."""
+        group = self._group
+        batch = [
+            dist.P2POp(move, torch.from_dlpack(x), dist.get_global_rank(group, peer), group)
+            for move, messages in ((dist.irecv, receives), (dist.isend, sends))
+            for x, peer in messages
+        ]
+        for work in dist.batch_isend_irecv(batch):
+            work.wait()
+
+    def check(self) -> None:
+        """Do nothing."""
+
+
+class SharedStream:
+    """A stream of PyTorch and cupy, whose work overlaps with backward."""
+
+    def __init__(self, device: torch.device):
+        self.cupy = import_cupy()
+        self._device = device
+        self._gpu = self.cupy.cuda.Device(device.index)
+        with self._gpu:
+            self._of_cupy = self.cupy.cuda.Stream(non_blocking=True, priority=-1)
+        self._of_torch = torch.cuda.ExternalStream(self._of_cupy.ptr, device)
+
+    def mark(self) -> Any:
+        """Return an event behind the work of PyTorch's current stream."""
+        return torch.cuda.current_stream(self._device).record_event()
+
+    @contextlib.contextmanager
+    def after(self, event: Any) -> Iterator[None]:
+        """Make this the current stream of both libraries, whose work waits for the event."""
+        self._of_torch.wait_event(event)
+        with torch.cuda.stream(self._of_torch), self._gpu, self._of_cupy:
+            yield
+
+    def join(self) -> None:
+        """Make PyTorch's current stream wait for all work on this one."""
+        torch.cuda.current_stream(self._device).wait_event(self._of_torch.record_event())

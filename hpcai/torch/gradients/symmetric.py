@@ -1,0 +1,75 @@
+"""Tensors and gradient buckets in symmetric memory, on which collectives copy nothing."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+import torch.distributed as dist
+
+from hpcai.errors import UsageError
+from hpcai.torch.backend.group import ProcessGroupHpcai
+from hpcai.torch.backend.tensors import array
+
+CAN_MOVE = hasattr(torch.UntypedStorage, "_swap_data_ptr_")
+"""Whether PyTorch can swap a storage's memory. Otherwise buckets stay in ordinary memory."""
+
+
+class BucketMover:
+    """Moves buckets into symmetric memory.
+
+    That happens in the second step, since DistributedDataParallel rebuilds them after the first.
+    Views of a bucket move with it: they share its storage, whose memory is swapped.
+    """
+
+    def __init__(self) -> None:
+        self._steps = 0
+        self._out_of_memory = False
+
+    def move(self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool) -> None:
+        """Move the memory of a bucket. is_last: whether it is the last bucket of its step.
+
+        Collective in the second step, even on a rank without data, which contributes zeros.
+        """
+        step = self._steps
+        if is_last:
+            self._steps += 1
+        if x.is_sparse or not x.is_cpu or not CAN_MOVE:
+            return
+        storage = x.untyped_storage()
+        if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch
+            return
+        if step != 1 or self._out_of_memory or not group.comm.shares_memory:
+            return
+        comm = group.enter()
+        shared = torch.from_numpy(comm.symmetric_empty(storage.nbytes(), "u1"))
+        self._out_of_memory = comm.addresses(array(shared)) is None  # the same on all ranks
+        if not self._out_of_memory:
+            shared.copy_(torch.from_numpy(array(x).view("u1")))
+            storage._swap_data_ptr_(shared.untyped_storage())
+
+
+def symmetric_empty(
+    *shape: int, dtype: torch.dtype = torch.float32, group: ProcessGroupHpcai | None = None
+) -> torch.Tensor:
+    """Return an uninitialized tensor in memory that the ranks of a node share.
+
+    Its group's collectives then copy nothing. Collective.
+
+    Args:
+        shape: its lengths.
+        dtype: a dtype that numpy also has, or bfloat16.
+        group: a process group of the backend "hpcai". Default: the group of all ranks.
+    Returns: the tensor; an ordinary tensor if the ranks share no memory. It shares the array of
+        `Communicator.symmetric_empty`.
+    Raises: UsageError (another backend); ValueError (no such shape).
+    """
+    process_group = dist.group.WORLD if group is None else group
+    if not isinstance(process_group, ProcessGroupHpcai):
+        raise UsageError(
+            'symmetric_empty expected a process group of the backend "hpcai"; call '
+            'init_process_group("hpcai") first'
+        )
+    comm = process_group.enter()
+    raw = torch.from_numpy(comm.symmetric_empty(math.prod(shape) * dtype.itemsize, "u1"))
+    return raw.view(dtype).view(shape)

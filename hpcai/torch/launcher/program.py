@@ -1,0 +1,266 @@
+"""Runs a program that was written for torchrun, on the ranks that MPI started."""
+
+from __future__ import annotations
+
+import argparse
+import atexit
+import builtins
+import functools
+import importlib.util
+import io
+import os
+import pkgutil
+import re
+import runpy
+import socket
+import sys
+import traceback
+import types
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoader
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from hpcai.comm import Communicator
+from hpcai.comm.launch.launcher import launch
+from hpcai.core.log import advisory
+from hpcai.core.text import short_repr
+from hpcai.errors import UsageError
+from hpcai.reduce import has_made_reducer
+from hpcai.torch.backend import backends, start
+
+LAUNCHERS = re.compile(
+    r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|launch)|accelerate\.commands\.\w+"
+)
+"""Programs and modules that start ranks themselves."""
+
+CCL_BINDINGS = ("oneccl_bindings_for_pytorch", "torch_ccl")
+"""The names of Intel's module for the backend "ccl"."""
+
+LOCAL_RANK_OPTION = re.compile(r"""add_argument\([^)]*?["'](--local[-_]rank)["']""")
+"""Finds the option by which torch.distributed.launch told a program its rank on the node."""
+
+TORCHRUN_DEFAULTS = {
+    "ROLE_NAME": "default",
+    "TORCHELASTIC_ERROR_FILE": "",
+    "TORCHELASTIC_MAX_RESTARTS": "0",
+    "TORCHELASTIC_RESTART_COUNT": "0",
+    "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
+}
+"""Variables that torchrun sets to constants, and that the user may set instead."""
+
+_replaced_mains: list[types.ModuleType] = []
+"""Keeps the command's own module alive."""
+
+
+class UserProgram(NamedTuple):
+    """A script's path or a module's name, and its arguments."""
+
+    name: str
+    is_module: bool
+    arguments: Sequence[str]
+
+    def check(self) -> None:
+        """Raise UsageError unless this is a readable training program that all ranks can run."""
+        if LAUNCHERS.fullmatch(self.name if self.is_module else os.path.basename(self.name)):
+            raise UsageError(
+                f"expected a training program, got the launcher {self.name}: mpirun starts the "
+                "ranks, so omit it"
+            )
+        if self.is_module and not _finds_module(self.name):
+            raise UsageError(
+                f"expected a module after -m, got {short_repr(self.name)}, which Python does not "
+                "find"
+            )
+        if re.fullmatch(r"python[\d.]*", os.path.basename(self.name)):
+            raise UsageError(
+                f"expected a training program, got {self.name}: this command starts Python "
+                "itself, so omit it"
+            )
+        if not self.is_module:
+            self._check_file()
+        for word in self.arguments:
+            if re.fullmatch(r"--local[-_]rank(=.*)?", word):
+                raise UsageError(
+                    f"{word} would be equal on all ranks: omit it, and put --pass-local-rank "
+                    "before the program"
+                )
+
+    def _check_file(self) -> None:
+        """Raise UsageError unless the name is a readable file, or a folder with a __main__.py."""
+        main_in_folder = os.path.join(self.name, "__main__.py")
+        if not os.path.isfile(self.name) and not os.path.isfile(main_in_folder):
+            raise UsageError(
+                f"expected a Python file, got {short_repr(self.name)}, which is not a file; for "
+                "a module use -m"
+            )
+        if not os.access(self.name, os.R_OK):
+            raise UsageError(
+                f"expected a Python file, got {short_repr(self.name)}, which you may not read"
+            )
+
+    def local_rank_option(self) -> str:
+        """Return the script's option for the local rank, unless it reads LOCAL_RANK; else ""."""
+        source = self._script_text()
+        found = LOCAL_RANK_OPTION.search(source)
+        return found[1] if found and "LOCAL_RANK" not in source else ""
+
+    def _script_text(self) -> str:
+        """Return a script's text without comment lines; nothing for a module or a folder."""
+        if self.is_module or os.path.isdir(self.name):
+            return ""
+        return re.sub(r"(?m)^\s*#.*$", "", Path(self.name).read_text(errors="replace"))
+
+    def _stand_in_for_ccl_bindings(self) -> None:
+        """Let the script import Intel's bindings, which it does only to register "ccl".
+
+        DeepSpeed would take the module as a sign that it can compile against oneCCL.
+        """
+        source = self._script_text()
+        for name in () if "deepspeed" in source else CCL_BINDINGS:
+            if name in source and not _finds_module(name):
+                sys.modules[name] = importlib.util.module_from_spec(ModuleSpec(name, None))
+
+    def run(self) -> None:
+        """Run the program as `python` would."""
+        main = types.ModuleType("__main__")
+        vars(main).update(__builtins__=builtins, __annotations__={})
+        _replaced_mains.append(sys.modules["__main__"])
+        # Never restored: threads and exit functions may pickle the program's classes.
+        sys.modules.update(__main__=main, __mp_main__=main)
+        sys.argv = [self.name, *self.arguments]
+        self._stand_in_for_ccl_bindings()
+        try:
+            if self.is_module:
+                sys.argv[0] = "-m"
+                runpy._run_module_as_main(self.name)  # type: ignore[attr-defined]
+            else:
+                _run_path(os.path.abspath(self.name), main)
+        except Exception as error:
+            frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+            if frames[-1].f_globals.get("__name__") == "torch.cuda" and not backends.has_gpu():
+                error.add_note(
+                    "The program asks for a GPU, and PyTorch finds none: put --cuda-as-cpu before "
+                    "the program."
+                )
+            if isinstance(error, ModuleNotFoundError) and error.name in CCL_BINDINGS:
+                error.add_note('Delete this import: hpcai serves the backend "ccl" without it.')
+            raise
+
+
+def _run_path(path: str, main: types.ModuleType) -> None:
+    """Run a script, a compiled script, or a folder or archive with a __main__.py, in `main`."""
+    is_archive = pkgutil.get_importer(path) is not None
+    if not sys.flags.safe_path and os.getcwd() in sys.path:
+        sys.path.remove(os.getcwd())  # `python -m` or `hpcai` has put it there
+    sys.path.insert(0, path if is_archive else os.path.dirname(os.path.realpath(path)))
+    if is_archive:
+        runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]
+    elif path.endswith(".pyc"):
+        loader = SourcelessFileLoader("__main__", path)
+        vars(main).update(__file__=path, __cached__=None, __loader__=loader)
+        loader.exec_module(main)
+    else:
+        vars(main).update(
+            __file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path)
+        )
+        exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(main))
+
+
+def _finds_module(name: str) -> bool:
+    """Return whether the module's top package exists.
+
+    Finding a module inside would import the package on one rank too early.
+    """
+    top = name.partition(".")[0]
+    return top.isidentifier() and (top in sys.modules or importlib.util.find_spec(top) is not None)
+
+
+def set_variables(world: Communicator) -> None:
+    """Set the variables that torchrun sets. Collective."""
+    layout = world.layout
+    node, local_rank = layout.locate(world.rank)
+    local_size = len(layout.nodes[node])
+    address = start.reachable_address(world)
+    address, port = world.on_root(lambda: (address, _free_port(address)))
+    start.set_rank_variables(world.rank, world.size, local_rank, local_size)
+    variables = {
+        "GROUP_RANK": node,
+        "GROUP_WORLD_SIZE": len(layout.nodes),
+        "ROLE_RANK": world.rank,
+        "ROLE_WORLD_SIZE": world.size,
+        "MASTER_ADDR": address,
+        "MASTER_PORT": port,
+        "TORCHELASTIC_USE_AGENT_STORE": False,  # no agent serves a store at MASTER_PORT
+    }
+    # With this variable Lightning reads the others. Without it Lightning reads Slurm's, which are
+    # right only under srun, where Lightning also requeues the job.
+    if launch().name != "srun":
+        variables["TORCHELASTIC_RUN_ID"] = "none"
+    os.environ.update({name: str(setting) for name, setting in variables.items()})
+    # DeepSpeed leaves 66 MiB for each rank and port, and each job gets another port.
+    leftover = f"/dev/shm/deepspeed_allreduce_buffer_{os.getuid()}_{address}_{port}_{world.rank}"
+    atexit.register(_remove_at_exit, os.getpid(), leftover)
+    for name, setting in TORCHRUN_DEFAULTS.items():
+        os.environ.setdefault(name, setting)
+    if not backends.has_gpu() and layout.smallest == layout.largest:
+        # The defaults of Lightning's Trainer, which otherwise takes one CPU device, so that each
+        # rank trains alone.
+        os.environ.setdefault("PL_TRAINER_DEVICES", str(local_size))
+        os.environ.setdefault("PL_TRAINER_NUM_NODES", str(len(layout.nodes)))
+
+
+def _remove_at_exit(rank_pid: int, path: str) -> None:
+    if os.getpid() == rank_pid:  # not in a forked child
+        Path(path).unlink(missing_ok=True)
+
+
+def _free_port(address: str) -> int:
+    """Return a port for programs that open a store of their own at MASTER_ADDR."""
+    with socket.create_server((address, 0)) as listener:
+        return listener.getsockname()[1]
+
+
+def print_lines_at_once() -> None:
+    """Write each line of stdout at once, as under torchrun, which starts `python -u`."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)
+
+
+def pass_local_rank_to_parsers(option: str) -> None:
+    """Pass the local rank by this option to each argparse parser or subparser that has it."""
+    parse = argparse.ArgumentParser.parse_known_args
+
+    @functools.wraps(parse)
+    def parse_known_args(
+        parser: argparse.ArgumentParser, args: Any = None, namespace: Any = None
+    ) -> Any:
+        if option in parser._option_string_actions:
+            if args is None:
+                args = sys.argv[1:]
+            args = [f"{option}={os.environ['LOCAL_RANK']}", *args]
+        return parse(parser, args, namespace)
+
+    parser_class: Any = argparse.ArgumentParser
+    parser_class.parse_known_args = parse_known_args
+
+
+def warn_if_ranks_train_alone(world: Communicator) -> None:
+    """Warn on rank 0 at an optimizer's first step before there is a process group."""
+
+    @advisory()
+    def warn(*_: Any) -> None:
+        if has_made_reducer():  # it needs no process group
+            return
+        backends.say(
+            f"warning: an optimizer steps without a process group, so each of the {world.size} "
+            "ranks trains alone. Call init_process_group; in Lightning pass "
+            f"devices={os.environ['LOCAL_WORLD_SIZE']}, in accelerate cpu=True"
+        )
+
+    if world.rank == 0 and world.size > 1:
+        # Making a group removes the hook, so that it runs only while there is none.
+        backends.after_first_group(register_optimizer_step_pre_hook(warn).remove)
