@@ -17,9 +17,10 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from multiprocessing import process, util
+from multiprocessing import process
 from typing import Any
 
+from hpcai.core import patches
 from hpcai.errors import Preempted
 
 Handler = Callable[[int, Any], object]
@@ -34,6 +35,9 @@ _filtered: set[int] = {
 
 _inherited_table: str = getattr(sys, "hpcai_signal_table", "")
 """In a rank's descendants, the path of its table. A spawned one has it from _PRELUDE."""
+
+_filter_arguments: tuple[list[int], int, str] | None = None
+"""In a child, what `_filter` was last called with."""
 
 _forking = threading.local()
 
@@ -145,20 +149,32 @@ class _ChildFilter:
 
     def __setstate__(self, arguments: tuple[list[int], int, str]) -> None:
         _filter(*arguments)
+        _keep_filter_in_loaders()
 
 
 def _filter(numbers: list[int], parent: int, table: str) -> None:
     """In a new child, put the filter before the present handlers of these signals."""
-    global _inherited_table
+    global _inherited_table, _filter_arguments
     _inherited_table = table
+    _filter_arguments = (numbers, parent, table)
     if kernels := _kernels():
-        install = functools.partial(kernels.install_filter, numbers, parent, table)
-        install()
-        # A DataLoader's worker sets a handler for TERM, in place of the filter.
-        of_torch: Any = sys.modules.get("torch.utils.data._utils.signal_handling")
-        if set_handlers := getattr(of_torch, "_set_worker_signal_handlers", None):
-            set_both = _blocking(numbers)(lambda: (set_handlers(), install()))
-            of_torch._set_worker_signal_handlers = set_both
+        kernels.install_filter(numbers, parent, table)
+
+
+def _keep_filter_in_loaders() -> None:
+    """Have a DataLoader's workers put the filter back, after they have set a handler for TERM."""
+    if hasattr(sys.modules.get("torch.utils.data"), "DataLoader"):
+        patches.apply(
+            "signals of DataLoader workers",
+            _set_worker_signal_handlers=lambda original: functools.partial(_refilter, original),
+        )
+
+
+def _refilter(set_handlers: Callable[[], None]) -> None:
+    with _blocking(_filtered if _filter_arguments is None else _filter_arguments[0]):
+        set_handlers()
+        if _filter_arguments is not None:
+            _filter(*_filter_arguments)
 
 
 @contextlib.contextmanager
@@ -202,6 +218,7 @@ def _spawn(start: Callable[..., int], path: Any, words: list[Any], descriptors: 
 def _before_fork() -> None:
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _filtered)
     _forking.arguments = _for_new_child()
+    _keep_filter_in_loaders()
 
 
 def _in_forked_child() -> None:
@@ -214,6 +231,7 @@ def _in_forked_child() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask - _blocked_by_launcher)
 
 
+@functools.cache
 def watch_children() -> None:
     """Give all later children of fork and of multiprocessing the filter."""
     os.register_at_fork(
@@ -221,7 +239,10 @@ def watch_children() -> None:
         after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask),
         after_in_child=_in_forked_child,
     )
-    util.spawnv_passfds = functools.partial(_spawn, util.spawnv_passfds)
-    # Workers of spawn and forkserver unpickle their parent's config after they have imported the
-    # program, which may have set handlers or loaded PyTorch.
-    vars(process.current_process())["_config"]["hpcai"] = _ChildFilter()
+    patches.apply(
+        "signals of spawned workers",
+        spawnv_passfds=lambda original: functools.partial(_spawn, original),
+        # Workers of spawn and forkserver unpickle their parent's config after they have imported
+        # the program, which may have set handlers or loaded PyTorch.
+        _config=lambda config: config | {"hpcai": _ChildFilter()},
+    )

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+from hpcai.core import patches
 from hpcai.core.handlers import Handler
 
 UNINTERRUPTED = frozenset(
@@ -58,9 +59,12 @@ class _Wrapped:
 def install() -> None:
     """Wrap the present handlers and all later ones. `signal.getsignal` still returns their own."""
     # The module `signal` looks these up at each call, however the program has imported it.
-    _signal.signal = _set_wrapped
-    _signal.getsignal = lambda number: _unwrapped(_get_handler(number))
-    if threading.current_thread() is threading.main_thread():
+    is_applied = patches.apply(
+        "delayed signal handlers",
+        signal=lambda _: _set_wrapped,
+        getsignal=lambda _: lambda number: _unwrapped(_get_handler(number)),
+    )
+    if is_applied and threading.current_thread() is threading.main_thread():
         for number in signal.valid_signals() - {signal.SIGINT}:
             if callable(handler := _get_handler(number)):
                 _set_wrapped(number, handler)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 from hpcai.comm import ENDLESS_S, job, library, stacks
+from hpcai.core import patches
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError
 
@@ -24,8 +25,6 @@ OTHER_RANKS_GRACE_S = 5.0
 
 CLEANUP_GRACE_S = 30.0
 """How long a program's threads and exit functions may run after an uncaught exception."""
-
-MPI_LIFECYCLE = ("Init", "Init_thread", "Finalize")
 
 _exit = os._exit
 
@@ -47,7 +46,6 @@ class _Ending:
         in_worker: whether `os._exit` ends only a spawned function.
         finished: set after the program's exit functions.
         release: if other ranks wait for this rank's orders, the function that ends them.
-        mpi_functions: mpi4py's own functions of MPI_LIFECYCLE.
         exit_functions: those that the program itself has registered, not a library.
     """
 
@@ -57,7 +55,6 @@ class _Ending:
         self.in_worker = False
         self.finished = threading.Event()
         self.release: Callable[[], object] | None = None
-        self.mpi_functions: dict[str, Any] = {}
         self.exit_functions: list[Callable[..., Any]] = []
 
 
@@ -70,10 +67,10 @@ def supervised() -> Iterator[None]:
     _ending.pid = os.getpid()
     _take_over_mpi_lifecycle()
     atexit.register(_finish)  # runs after the program's exit functions, and before hpcai's
-    atexit.register = _recording_register(atexit.register)
+    patches.apply("exit functions", register=_recording_register)
     sys.excepthook = _main_excepthook(sys.excepthook)
     threading.excepthook = _thread_excepthook(threading.excepthook)
-    os._exit = _exit_immediately  # type: ignore[assignment]
+    patches.apply("immediate exit", _exit=lambda _: _exit_immediately)
     try:
         yield
     except SystemExit as stop:
@@ -184,10 +181,12 @@ def _has_other_ranks() -> bool:
 def _take_over_mpi_lifecycle() -> None:
     """Make the program's MPI.Init and MPI.Finalize no-ops: MPI runs before and after it."""
     MPI = library.load()
-    _ending.mpi_functions = {name: getattr(MPI, name) for name in MPI_LIFECYCLE}
-    MPI.Init = lambda: None
-    MPI.Init_thread = lambda required=MPI.THREAD_MULTIPLE: MPI.Query_thread()
-    MPI.Finalize = lambda: None
+    patches.apply(
+        "MPI's start and end",
+        Init=lambda _: lambda: None,
+        Init_thread=lambda _: lambda required=MPI.THREAD_MULTIPLE: MPI.Query_thread(),
+        Finalize=lambda _: lambda: None,
+    )
 
 
 def _finish() -> None:
@@ -197,7 +196,7 @@ def _finish() -> None:
     """
     if os.getpid() != _ending.pid:
         return
-    vars(library.load()).update(_ending.mpi_functions)
+    patches.undo("MPI's start and end")
     _ending.finished.set()
     if _ending.has_raised:
         flush()
