@@ -155,7 +155,7 @@ def compare_ddp(comm: Communicator, count: int, rounds: int) -> None:
     torch.distributed.init_process_group("hpcai")
     group: Any = torch.distributed.group.WORLD
     pretend_peer(group.comm)
-    group.uses_thread = True  # as between nodes
+    group.queue.overlaps = True  # as between nodes
     x = torch.randn(64, 1024)
     print_header("DDP", "hpcai on 1 thread", f"on {count} threads", "gain")
     for codec in ("none", "fp8"):

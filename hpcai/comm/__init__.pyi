@@ -56,6 +56,7 @@ from hpcai.comm.watchdog.background import Background as Background
 from hpcai.comm.watchdog.background import Deferred as Deferred
 from hpcai.comm.watchdog.background import Request as Request
 from hpcai.comm.watchdog.background import outstanding as outstanding
+from hpcai.comm.watchdog.background import queued as queued
 from hpcai.comm.watchdog.timeouts import ENDLESS_S as ENDLESS_S
 from hpcai.comm.work_group import ALIGNMENT as ALIGNMENT
 from hpcai.comm.work_group import SHARED_BYTES as SHARED_BYTES

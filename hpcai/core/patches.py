@@ -72,6 +72,14 @@ PATCHES = {
         tested=PYTHON,
         without="a signal handler that makes a collective may fail or deadlock",
     ),
+    "order of DDP hooks": Patch(
+        targets=("torch.distributed:_register_comm_hook",),
+        when="`import hpcai.torch`",
+        reason="The collectives in the callbacks of a communication hook, such as PowerSGD, run "
+        "before those of the next bucket on all ranks",
+        tested=TORCH,
+        without="a DDP hook whose callbacks make collectives may sum the wrong tensors",
+    ),
     "MPI's start and end": Patch(
         targets=("mpi4py.MPI:Init", "mpi4py.MPI:Init_thread", "mpi4py.MPI:Finalize"),
         when=COMMAND,

@@ -1,56 +1,274 @@
-"""The handles of calls that run on the background thread."""
+"""The queue of a group: the order of its calls, their handles, callbacks and messages."""
 
+import gc
+import signal
 import threading
+import time
+import weakref
 from datetime import timedelta
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
+import torch.distributed as dist  # noqa: E402
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook  # noqa: E402
+from torch.futures import collect_all  # noqa: E402
+
+from hpcai.errors import RankMismatch  # noqa: E402
 from hpcai.torch.backend import background  # noqa: E402
+from tests.support.pytorch import random_programs  # noqa: E402
+
+pytestmark = pytest.mark.mpi(min_size=2)
 
 LIMIT = timedelta(seconds=60)
 
 
-@pytest.fixture(autouse=True)
-def no_call_is_left():
-    yield
-    background.wait_for_submitted()
+@pytest.fixture(params=["as placed", "across nodes"])
+def group(request, world):
+    """The default group. On one node it queues a call only if a rank is late."""
+    world.set_timeout(LIMIT)
+    world.queue.overlaps |= request.param == "across nodes"
+    return world
 
 
-def test_a_handle_is_complete_only_after_its_call():
-    x = torch.zeros(2)
-    released = threading.Event()
+class Gate:
+    """Makes all ranks but the first late, until that one opens it."""
 
-    def call():
-        released.wait(LIMIT.total_seconds())
-        x.add_(1)
+    def __init__(self, group, name="gate"):
+        self._store = group.get_group_store()
+        self._name = name
+        if dist.get_rank():
+            self._store.wait([name], LIMIT)
 
-    work = background.start(call, [x])
-    before = work.is_completed(), work.is_success()
-    released.set()
-    assert before == (False, False)
+    def open(self):
+        self._store.set(self._name, "")
+
+
+def random_groups(world, backend="hpcai"):
+    """Return the whole job twice, and a part of it."""
+    everybody = list(range(world.size()))
+    parts = [everybody, everybody, everybody[-2:]]
+    groups = [dist.new_group(members, LIMIT, backend) for members in parts]
+    if backend == "hpcai":
+        groups[0] = world
+        for group in groups:
+            if isinstance(group, type(world)):
+                group.queue.overlaps |= world.queue.overlaps
+    return list(zip(parts, groups, strict=True))
+
+
+@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.long_except("as placed-0", "across nodes-1")
+def test_random_programs_give_the_sums_of_a_serial_computation(group, seed, monkeypatch):
+    monkeypatch.setattr(background, "_warn_once", lambda *_: None)  # of chains, which are right
+    assert random_programs.Program(seed, random_groups(group)).run(steps=60) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(5))
+def test_the_random_programs_are_right_over_gloo(world, gloo, seed):
+    assert random_programs.Program(seed, random_groups(world, "gloo")).run(steps=60) == []
+    dist.barrier(gloo)
+
+
+@pytest.mark.long
+def test_random_programs_notice_a_callback_that_overtakes(group, comm, monkeypatch):
+    next_place = background._next_place
+    monkeypatch.setattr(
+        background, "_next_place", lambda: -1 if background._within.completed else next_place()
+    )
+    groups = random_groups(group)
+    programs = [random_programs.Program(seed, groups, ["all_reduce"]) for seed in range(5)]
+    assert comm.allreduce(sum(len(program.run(steps=60)) for program in programs))
+
+
+SPELLINGS = {
+    "then": lambda futures, callback: futures[0].then(callback),
+    "chain": lambda futures, callback: futures[0].then(lambda _: None).then(callback),
+    "collect_all": lambda futures, callback: collect_all(futures).then(callback),
+}
+
+
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_a_call_in_a_callback_follows_the_calls_made_before(group, comm, spelling, capfd):
+    loss, count = torch.tensor([10.0]), torch.tensor([100.0])
+    gate = Gate(group)
+    futures = [dist.all_reduce(torch.ones(n), async_op=True).get_future() for n in (5, 7)]
+    loss_work = dist.all_reduce(loss, async_op=True)
+    if comm.rank:
+        loss_work.wait()
+    counted = SPELLINGS[spelling](futures, lambda _: dist.all_reduce(count))
+    gate.open()
+    counted.wait()
+    assert (loss.item(), count.item()) == (10 * comm.size, 100 * comm.size)
+    assert not capfd.readouterr().err
+
+
+def test_a_callback_that_races_with_the_program_gets_a_warning(group, comm, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(background, "_warn_once", lambda text, _: warnings.append(text))
+    gate = Gate(group)
+    first = dist.all_reduce(torch.ones(1), async_op=True).get_future()
+    second = first.then(lambda _: dist.all_reduce(torch.ones(1)))
+    if comm.rank:
+        second.wait()
+    third = dist.all_reduce(torch.ones(1), async_op=True)
+    gate.open()
+    second.wait()
+    third.wait()
+    assert warnings == [background.RACE] * (comm.rank == 0)
+
+
+def test_the_queue_moves_on_while_a_callback_waits(group, comm):
+    x, y = torch.ones(1), torch.ones(1)
+    gate = Gate(group)
+    first, second = (dist.all_reduce(z, async_op=True).get_future() for z in (x, y))
+    both = first.then(lambda _: x + second.wait()[0])
+    gate.open()
+    assert both.wait().item() == 2 * comm.size
+
+
+@pytest.mark.parametrize("is_subgroup", [False, True])
+@pytest.mark.parametrize("length", [1, 1 << 16])
+def test_a_message_passes_a_collective(group, comm, is_subgroup, length):
+    stages = random_groups(group)[is_subgroup][1]
+    result, activations = torch.zeros(1), torch.full([length], float(comm.rank == 0))
+    if comm.rank == 1:
+        dist.recv(activations, 0, stages)
+        result += activations.sum()
+    announced = dist.broadcast(result, 1, stages, async_op=True)
+    if comm.rank == 0:
+        dist.send(activations, 1, stages)
+    announced.wait()
+    assert result.item() == length
+
+
+def test_a_call_follows_a_blocking_call_that_another_thread_is_in(group, comm):
+    x, y = torch.ones(1), torch.full([1], 10.0)
+    dist.all_reduce(x)  # the next one takes the kernels' short way
+    gate = Gate(group)
+    first = threading.Thread(target=dist.all_reduce, args=[x])
+    first.start()
+    while first.is_alive() and not group.queue.holder:
+        time.sleep(0.001)
+    second = dist.all_reduce(y, async_op=True)
+    gate.open()
+    second.wait()
+    first.join()
+    assert (x.item(), y.item()) == (comm.size**2, 10 * comm.size)
+
+
+def test_a_handle_is_complete_only_after_its_call(group, comm):
+    gate = Gate(group)
+    work = dist.all_reduce(x := torch.ones(1), async_op=True)
+    future = work.get_future()
+    before = work.is_completed(), work.is_success(), future.done()
+    gate.open()
+    assert comm.rank or before == (False, False, False)
     assert work.wait(LIMIT)
-    assert work.is_completed()
-    assert work.is_success()
-    assert work.result()[0].tolist() == [1, 1]
+    assert (work.is_completed(), work.is_success(), work.exception()) == (True, True, None)
+    assert work.result()[0] is future.value()[0] is x
 
 
-def test_a_failed_call_raises_in_each_wait_but_not_in_the_next_call():
-    work = background.start(lambda: 1 / 0, [])
-    for _ in range(2):
-        with pytest.raises(ZeroDivisionError):
-            work.wait(LIMIT)
-    background.wait_for_submitted()
+def test_a_node_runs_a_call_at_once_if_the_others_come_to_a_blocking_one(world, comm, monkeypatch):
+    if not comm.shares_memory:
+        pytest.skip("needs one node")
+    monkeypatch.setattr(background, "LATE_S", LIMIT.total_seconds())
+    for blocking_rank in (None, 0, 1):
+        work = dist.all_reduce(torch.ones(1), async_op=comm.rank != blocking_rank)
+        assert not isinstance(work, background.BackgroundWork)
 
 
-def test_a_call_that_the_background_thread_starts_runs_at_once():
-    x = torch.zeros(1)
-    seen = []
+def test_ctrl_c_ends_the_wait_for_a_call_which_goes_on(group, comm):
+    gate = Gate(group)
+    work = dist.all_reduce(x := torch.ones(1), async_op=True)
+    try:
+        for wait in [] if comm.rank else [work.wait, dist.barrier, comm.barrier]:
+            main = threading.main_thread().ident
+            threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT)).start()
+            with pytest.raises(KeyboardInterrupt):
+                wait()
+        if comm.rank == 0:
+            future = work.get_future()
+            background.fail_futures()
+            with pytest.raises(RuntimeError, match="Ctrl-C"):
+                future.wait()
+    finally:
+        gate.open()
+    work.wait()
+    assert x.item() == comm.size
 
-    def outer():
-        inner = background.start(lambda: x.add_(1), [x])
-        seen.extend([inner.is_completed(), inner.result()[0].item()])
 
-    background.start(outer, []).wait(LIMIT)
-    assert seen == [True, 1]
+def power_sgd_gradients(group, lateness_s, bucket_mb):
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(*(torch.nn.Linear(32, 32) for _ in range(4)))
+    model = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=bucket_mb)
+    state = powerSGD_hook.PowerSGDState(group, 2, start_powerSGD_iter=2)
+    model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    for layer in net:  # a slow backward pass, in which calls end before the next bucket is ready
+        layer.weight.register_hook(lambda _: time.sleep(lateness_s))
+    for step in range(5):
+        model.zero_grad()
+        model(torch.arange(32.0).sin() * (step + dist.get_rank())).square().sum().backward()
+    return [parameter.grad for parameter in net.parameters()]
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_power_sgd_has_one_order_though_its_callbacks_make_calls(group, comm, monkeypatch):
+    overlaps = group.queue.overlaps
+    with monkeypatch.context() as serial:
+        serial.setattr(background.CallQueue, "_is_anybody_late", lambda _: False)
+        serial.setattr(group.queue, "overlaps", False)
+        expected = power_sgd_gradients(group, 0, bucket_mb=0.004)
+    assert group.queue.overlaps == overlaps
+    monkeypatch.setattr(background, "LATE_IN_BACKWARD_S", 0)
+    gradients = power_sgd_gradients(group, 0.005 * comm.rank, bucket_mb=0.004)
+    torch.testing.assert_close(gradients, expected, rtol=0, atol=0)
+
+
+def unequal_sum(x):
+    dist.all_reduce(x[: 1 + dist.get_rank()])
+
+
+def unequal_sum_by_handle(x, wait=lambda work: work.wait()):
+    wait(dist.all_reduce(x[: 1 + dist.get_rank()], async_op=True))
+
+
+def long_message(x):
+    if dist.get_rank() == 0:
+        dist.send(x, 1)
+    if dist.get_rank() == 1:
+        dist.recv(x[:1], 0)
+    raise RankMismatch
+
+
+FAILURES = {
+    "blocking": unequal_sum,
+    "handle": unequal_sum_by_handle,
+    "future": lambda x: unequal_sum_by_handle(x, lambda work: work.get_future().wait()),
+    "next call": lambda x: unequal_sum_by_handle(x, lambda work: dist.barrier()),
+    "all-to-all": lambda x: dist.all_to_all(
+        [x[: 1 + dist.get_rank()]] * dist.get_world_size(),
+        [x[: 1 + dist.get_rank()]] * dist.get_world_size(),
+    ),
+    "refused": lambda x: dist.all_to_all_single(x[:1], x, async_op=True),
+    "message": long_message,
+}
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+def test_a_failed_call_is_raised_once_and_keeps_no_tensors(group, failure):
+    x = torch.ones(64)
+    memory = weakref.ref(x.untyped_storage())
+    gc.disable()
+    try:
+        try:
+            FAILURES[failure](x)
+        except RuntimeError:
+            del x
+        dist.barrier()
+        background.wait_for_submitted()
+        assert memory() is None
+    finally:
+        gc.enable()

@@ -93,8 +93,8 @@ def test_ranks_may_take_different_ways(world, n):
 @pytest.mark.parametrize("kind", [torch.nn.Parameter, of_inference])
 @pytest.mark.each_value
 def test_an_asynchronous_call_returns_before_the_other_ranks_join(world, monkeypatch, kind):
-    assert world.uses_thread != world.comm.shares_memory or not native.is_native()
-    monkeypatch.setattr(world, "uses_thread", True)
+    assert world.queue.overlaps != world.comm.shares_memory or not native.is_native()
+    monkeypatch.setattr(world.queue, "overlaps", True)
     store = world.get_group_store()
     expected = calls(5)
     for name, call in calls(5, kind).items():
@@ -115,7 +115,7 @@ def tells_of_async_op(name):
 
 
 def test_a_background_call_keeps_the_memory_that_it_was_given(world, monkeypatch):
-    monkeypatch.setattr(world, "uses_thread", True)
+    monkeypatch.setattr(world.queue, "overlaps", True)
     store = world.get_group_store()
     x = torch.ones(1 << 16)
     gathered = torch.zeros(dist.get_world_size() << 16)
@@ -128,25 +128,8 @@ def test_a_background_call_keeps_the_memory_that_it_was_given(world, monkeypatch
     assert gathered.all()
 
 
-def test_a_callback_takes_its_turn_when_it_is_added(world, comm, monkeypatch):
-    """Rank 0 adds it while the first call waits, and the others after that call has ended."""
-    monkeypatch.setattr(world, "uses_thread", True)
-    store = world.get_group_store()
-    x, y, z = torch.ones(4), torch.ones(4), torch.full([4], 100.0)
-    if comm.rank:
-        store.wait(["added"], LIMIT)
-    first = dist.all_gather_into_tensor(torch.ones(4 * comm.size), x, async_op=True)
-    second = dist.all_reduce(y, async_op=True)
-    if comm.rank:
-        first.wait()
-    future = first.get_future().then(lambda _: second.wait() and dist.all_reduce(z))
-    store.set("added", "")
-    future.wait()
-    assert (y[0], z[0]) == (comm.size, 100 * comm.size)
-
-
 def test_a_call_follows_those_that_another_thread_has_started(world, comm, monkeypatch):
-    monkeypatch.setattr(world, "uses_thread", True)
+    monkeypatch.setattr(world.queue, "overlaps", True)
     dist.all_reduce(y := torch.ones(4))
     for _ in range(20):
         x = torch.full([4], comm.rank)
@@ -179,7 +162,7 @@ def test_a_rank_without_parts_may_pass_any_dtype(world, comm, kind):
 
 @pytest.mark.parametrize("device", [None, torch.device("cpu")])
 def test_coalesced_calls_have_ended_after_their_wait(world, monkeypatch, device):
-    monkeypatch.setattr(world, "uses_thread", True)
+    monkeypatch.setattr(world.queue, "overlaps", True)
     tensors = [torch.ones(1 << 18), torch.ones(3)]
     with dist._coalescing_manager(device=device, async_ops=True) as manager:
         for x in tensors:

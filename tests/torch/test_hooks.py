@@ -255,7 +255,7 @@ class Sums(torch.nn.Module):
 @pytest.mark.parametrize("how", [None, "int8"])
 @pytest.mark.each_value
 def test_unusual_buckets_get_their_means(world, how, uses_thread, monkeypatch):
-    monkeypatch.setattr(world, "uses_thread", uses_thread)
+    monkeypatch.setattr(world.queue, "overlaps", uses_thread)
     cases = [
         (Sums(torch.float32, torch.bfloat16, torch.float64), {"static_graph": True}, 0),
     ]

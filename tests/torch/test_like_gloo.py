@@ -342,7 +342,7 @@ def test_errors_of_communication_are_runtime_errors(error):
 def test_a_failed_background_call_is_raised_once_and_later_calls_end(world):
     if dist.get_world_size() == 1:
         return
-    world.uses_thread = True
+    world.queue.overlaps = True
     x = torch.ones(2)
     minute = timedelta(minutes=1)
     uneven = torch.ones(1 + dist.get_rank())
@@ -559,8 +559,8 @@ def test_gradients_of_uneven_inputs(world, gloo, hook, by_initial_size):
     expected = gradients_under_join(
         gloo, hook if hook.startswith("built-in") else "no hook", by_initial_size
     )
-    for uses_thread in (world.uses_thread, True):
-        world.uses_thread = uses_thread
+    for uses_thread in (world.queue.overlaps, True):
+        world.queue.overlaps = uses_thread
         torch.testing.assert_close(
             gradients_under_join(world, hook, by_initial_size), expected, rtol=0.01, atol=0
         )

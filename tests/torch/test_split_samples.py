@@ -93,7 +93,7 @@ def test_the_example_equals_its_serial_run():
 def test_a_halo_costs_two_requests_for_each_neighbor(call, monkeypatch):
     guard = SimpleNamespace(ident=threading.get_ident())
     comm = mock.Mock(rank=500, size=1024, shares_memory=False, guard=guard)
-    p2p = PointToPoint(comm, lambda: None)
+    p2p = PointToPoint(comm)
     request = mock.Mock()
     tagged = SimpleNamespace(send=request, receive=request, max_tag=lambda transport: 1 << 20)
     monkeypatch.setattr("hpcai.torch.backend.work.tagged", tagged)

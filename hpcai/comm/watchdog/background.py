@@ -47,7 +47,15 @@ deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
 )
 """Maps a background or heartbeat thread (heartbeat.py) to the thread for which it makes calls."""
 
+queued: dict[threading.Thread, Callable[[threading.Thread], None]] = {}
+"""Threads that have calls in another library's queues, each with the function that waits for them.
+
+That library's users cannot call `Background.wait`, so the next call on a communicator waits.
+"""
+
 _workers = weakref.WeakSet[threading.Thread]()
+
+_updating = threading.RLock()
 
 
 class Background:
@@ -79,8 +87,6 @@ class Background:
         self._thread: threading.Thread | None = None
         self._caller: threading.Thread | None = None
         self._pid = os.getpid()
-        self.waits_implicitly = False
-        self.unreported: list[Exception] = []
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
         """Queue `call(*arguments)` for the background thread. Its result is dropped.
@@ -108,28 +114,9 @@ class Background:
                 acts_as[thread.ident] = 0
                 acts_as[self._thread.ident] = thread.ident
                 _update_fast_path()
-            if thread is self._caller:
-                self.waits_implicitly = False
             self._pending += 1
         run = partial(self._run_call, call, arguments, streams.mark(arguments))
         self._calls.put((run, self._finish_call))
-
-    def submit(self, call: Callable[[], Any]) -> None:
-        """As `start`, but the caller's next call on a communicator waits instead of being refused.
-
-        It is for libraries with handles of their own, whose users cannot call `wait`. That next
-        call raises the first error that the library has left in the list `unreported`.
-        """
-        self.start(call)
-        self.waits_implicitly = True
-
-    def settle(self) -> None:
-        """As `wait`; also raise the first error in `unreported`, and empty that list."""
-        self.wait()
-        if self.unreported:
-            first = self.unreported[0]
-            self.unreported.clear()
-            raise first
 
     def wait(self) -> None:
         """Wait until all calls have run. If a call fails, the later calls are skipped.
@@ -218,8 +205,7 @@ class Background:
             )
         if self.abandoned is not None:
             raise UsageError(f"start() {why_abandoned(self.abandoned)}") from self.abandoned
-        if outstanding.get(thread, self) is not self:
-            settle_submitted(thread)
+        wait_for_queued(acting_for(thread))
         if outstanding.get(thread, self) is not self:
             raise UsageError(
                 "start() while another Background runs calls of this thread: wait() for it "
@@ -264,8 +250,8 @@ class OwnBackground(Background):
     def take_over(self, handles: Iterable[Any]) -> None:
         """Run the calls that have not begun on this thread, where they get OpenMP's threads.
 
-        handles: the requests or futures of the caller's own calls, which also get their errors.
-        While any other call is pending, nothing is taken: its callbacks may depend on the thread.
+        handles: the requests of the caller's own calls, which also get their errors.
+        While any other call is pending, nothing is taken: it may depend on the thread.
         """
         is_main = threading.current_thread() is threading.main_thread()
         if not (threads.team.openmp and is_main and self._pending) or "cupy" in sys.modules:
@@ -291,7 +277,7 @@ class OwnBackground(Background):
             except BaseException:
                 self._idle.wait_for(lambda: not calls or self.idle())
                 for call in calls:
-                    self.submit(call)
+                    self.start(call)
                 raise
             finally:
                 self._handed_back = None
@@ -313,15 +299,20 @@ Calls = queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None
 
 def _run_calls(calls: Calls) -> None:
     """Run the calls of a Background, without keeping it alive between calls."""
-    threads.use_all_cpus()
-    if native.is_native():
-        native.kernels().mark_as_background()
+    prepare_thread()
     while (entry := calls.get()) is not None:
         run, finish = entry
         error = run()
         del entry, run  # an idle thread must not keep the reduced arrays alive
         finish(error)
         del finish, error
+
+
+def prepare_thread() -> None:
+    """Let this new thread run beside the program's, and leave it the kernels' threads."""
+    threads.use_all_cpus()
+    if native.is_native():
+        native.kernels().mark_as_background()
 
 
 class Deferred:
@@ -419,11 +410,41 @@ def of_this_thread() -> OwnBackground:
 _thread_local = threading.local()
 
 
-def settle_submitted(thread: threading.Thread) -> None:
-    """Wait for the thread's background calls if the last one came from `Background.submit`."""
-    pending = outstanding.get(thread)
-    if pending is not None and pending.waits_implicitly and pending.abandoned is None:
-        pending.settle()
+def set_queued(thread: threading.Thread, wait: Callable[[threading.Thread], None] | None) -> None:
+    """Enter a thread in `queued`, or remove it if `wait` is None."""
+    if wait is not None:
+        queued[thread] = wait
+    else:
+        queued.pop(thread, None)
+        if not (queued or outstanding):
+            _set_computing(False)
+    _update_fast_path()
+
+
+def wait_for_queued(*callers: threading.Thread) -> None:
+    """Wait for the calls that these threads have in another library's queues."""
+    for thread in callers:
+        if (wait := queued.get(thread)) is not None:
+            wait(thread)
+
+
+@contextlib.contextmanager
+def acting(caller: threading.Thread, with_fast_path: bool = False) -> Iterator[None]:
+    """Within this context, this thread makes its calls for `caller`.
+
+    with_fast_path: whether they may skip the guard, since it is their turn.
+    """
+    thread = threading.current_thread()
+    deputies[thread] = caller
+    if with_fast_path:
+        acts_as[thread.ident] = caller.ident
+        _update_fast_path()
+    try:
+        yield
+    finally:
+        deputies.pop(thread, None)
+        if acts_as.pop(thread.ident, None):
+            _update_fast_path()
 
 
 def why_abandoned(error: BaseException) -> str:
@@ -445,15 +466,23 @@ def only_waits() -> None:
     _set_computing(False)
 
 
+def only_computes() -> None:
+    """Say that the program computes beside its background calls, if this is its thread."""
+    if threading.current_thread() not in deputies:
+        _set_computing(True)
+
+
 @contextlib.contextmanager
 def waiting() -> Iterator[None]:
     """Within this context the program only waits for a call, so the background gets its cores."""
-    was_computing = computing
+    if not computing or threading.current_thread() in deputies:
+        yield
+        return
     only_waits()
     try:
         yield
     finally:
-        _set_computing(was_computing and bool(outstanding))
+        _set_computing(bool(outstanding or queued))
 
 
 def _set_computing(is_computing: bool) -> None:
@@ -464,15 +493,19 @@ def _set_computing(is_computing: bool) -> None:
 
 
 def _update_fast_path() -> None:
-    """Give the kernels a copy of `acts_as`."""
+    """Give the kernels a copy of `acts_as`, in which threads with queued calls have no path."""
     if (kernels := native.kernels()) is not None:
-        kernels.set_acts_as(acts_as)
+        with _updating:
+            kernels.set_acts_as({thread.ident: 0 for thread in list(queued)} | acts_as)
 
 
 def _reset_after_fork() -> None:
     """Forget the background threads, which a forked child does not inherit."""
+    global _updating
+    _updating = threading.RLock()
     _set_computing(False)
     outstanding.clear()
+    queued.clear()
     acts_as.clear()
     _update_fast_path()
     _workers.clear()

@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from hpcai.comm.watchdog import background, stacks
+from hpcai.comm.watchdog.background import outstanding, queued
 from hpcai.errors import HpcaiError, StallError, UsageError
 
 P = ParamSpec("P")
@@ -91,15 +92,15 @@ class CallGuard:
 
     def enter(self, call_name: str) -> None:
         """Begin a call. Raises: UsageError, as `check`."""
-        if self.inside or background.outstanding or threading.get_ident() != self.ident:
+        if self.inside or outstanding or queued or threading.get_ident() != self.ident:
             self.check(call_name)
         self.inside = call_name
         self._collective_error_id = 0
         self._shut_fast_path()
 
     def admit(self, call_name: str) -> None:
-        """As `check`, but with only three comparisons for the thread that made the last call."""
-        if self.inside or background.outstanding or threading.get_ident() != self.ident:
+        """As `check`, but with only four comparisons for the thread that made the last call."""
+        if self.inside or outstanding or queued or threading.get_ident() != self.ident:
             self.check(call_name)
 
     def leave(self) -> None:
@@ -177,19 +178,19 @@ class CallGuard:
 
     def check(self, call_name: str) -> None:
         """Raise UsageError, with the reason, if this thread may not begin the call."""
-        if background.outstanding:
-            caller_ident = background.acts_as.get(threading.get_ident())
-            if not caller_ident:
-                background.settle_submitted(threading.current_thread())
-                background.settle_submitted(self.owner)
-            elif caller_ident == self.ident and not self.inside:
-                return  # the owner's background thread
+        if queued:
+            background.wait_for_queued(
+                background.acting_for(threading.current_thread()), self.owner
+            )
+        caller_ident = background.acts_as.get(threading.get_ident())
+        if caller_ident and caller_ident == self.ident and not self.inside:
+            return  # the owner's background thread
         if self.closed:
             raise UsageError(f"{call_name} {self.closed}")
         thread = threading.current_thread()
         if thread is self._lender:
             raise nested_error(call_name, LOADING)
-        pending = background.outstanding.get(thread)
+        pending = outstanding.get(thread)
         if pending is not None and pending.abandoned is not None:
             reason = background.why_abandoned(pending.abandoned)
             raise UsageError(f"{call_name} {reason}") from pending.abandoned
@@ -221,7 +222,7 @@ class CallGuard:
             if thread is not last_caller:
                 # before the check, so that the other thread's next call is checked too
                 self._set_caller(thread)
-                if last_caller in background.outstanding or stacks.is_calling(last_caller):
+                if last_caller in outstanding or stacks.is_calling(last_caller):
                     self._set_caller(last_caller)
                     raise UsageError(
                         f"{call_name} on thread {thread.name!r} while thread {last_caller.name!r} "
@@ -273,7 +274,7 @@ class CallGuard:
             return
         owner_frame = stacks.of_all_threads().get(self.ident or 0)
         is_calling = stacks.current(owner_frame, []) is not None
-        if not is_calling and self.owner not in background.outstanding:
+        if not is_calling and self.owner not in outstanding and self.owner not in queued:
             self.hand_over()
 
     def _shut_fast_path(self) -> None:

@@ -1,150 +1,679 @@
-"""A background thread that runs collectives in order, so that they overlap with computation.
+"""The queue of a group's collectives, whose thread lets them overlap with computation.
 
-On one node a call finishes before another thread would have started it. Across nodes
-DistributedDataParallel computes the next gradients while the earlier gradients are sent.
+The rule is Gloo's. A call takes its place when it is made, from whichever thread or callback, and
+waits only for the earlier calls of its group. Messages pass beside the queue.
+
+    a blocking call              runs on the caller's thread, when its turn has come
+    async_op=True, across nodes  runs on the queue's thread
+    async_op=True, on one node   runs at once, which is faster, unless another rank is late
+
+One order is added. The callbacks of a DDP hook such as PowerSGD make collectives while the backward
+pass starts the next bucket, and the ranks would order these two by chance. So all calls for one
+bucket share its place.
 """
 
 from __future__ import annotations
 
+import bisect
+import contextlib
+import itertools
+import operator
 import threading
-from collections.abc import Callable
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from functools import cache, partial
+from typing import Any, TypeVar
 
 import torch
 from torch.distributed import Work
+from torch.futures import Future
 
-from hpcai.comm import Background, Communicator, background
-from hpcai.torch.backend.calls import CompletedWork, refusals_as_invalid_call
-from hpcai.torch.backend.work import seconds, wait_at_most
+from hpcai.comm import Communicator, background, outstanding, queued
+from hpcai.core import log
+from hpcai.ops import threads
+from hpcai.torch.backend.callbacks import completions
+from hpcai.torch.backend.calls import CompletedWork, kept_error, raise_again
+from hpcai.torch.backend.tensors import unwrapped
+from hpcai.torch.backend.work import seconds, timed_out, wait_for_requests
+
+T = TypeVar("T")
+Operands = tuple[list[torch.Tensor], ...]
+
+LATE_S = 0.01
+"""How long an asynchronous call on one node waits for the other ranks, before it is queued."""
+
+LATE_IN_BACKWARD_S = 1.0
+"""The same in a backward pass, from which the queue's thread would take the core."""
+
+IDLE_S = 10.0
+"""A queue's thread ends after so long without a call."""
+
+RACE = (
+    "a future's callback makes a collective, and the program has started another one on that group "
+    "since it added the callback. As over Gloo, the ranks may make the two in different orders and "
+    "sum the wrong tensors. Wait for the callback's future first, or give the callback its own "
+    "group from dist.new_group()"
+)
+
+_lock = threading.RLock()  # reentrant, since a handler of Ctrl-C may make calls
+_changed = threading.Condition(_lock)
+_warn_once = cache(log.warn)
+_places = itertools.count()
+_queues = weakref.WeakSet["CallQueue"]()
+
+_unfinished = Counter[threading.Thread]()
+"""For each thread, its calls that are queued, run their callbacks, or have an unreported error."""
 
 
-class OrderedFuture(torch.futures.Future):
-    """The future of a background call. Its callbacks take their turn when they are added.
+@dataclass(eq=False)
+class _Bucket:
+    """One call of a DDP hook. Until it is closed, no later call of its groups begins.
 
-    A callback may make collectives. If it ran as soon as the call has ended, these would come
-    before later calls on one rank, and after them on another.
+    Attributes:
+        unfinished: the hook itself, and its calls that are queued or run their callbacks.
     """
 
-    def __init__(self, executor: Background):
-        super().__init__()
-        self._executor = executor
+    place: int
+    unfinished: int = 1
+    is_open: bool = True
+    queues: set[CallQueue] = field(default_factory=set)
 
-    def then(self, callback: Callable[[Any], Any]) -> Any:
-        """Return the future of `callback(self)`, which runs after the calls started so far."""
-        is_caller = background.outstanding.get(threading.current_thread()) is self._executor
-        if not is_caller or self._executor.idle():
-            return super().then(callback)
-        turn: torch.futures.Future = torch.futures.Future()
-        result = turn.then(lambda _: callback(self))
-        self._executor.submit(lambda: turn.set_result(None))
-        return result
+    def finish_part(self) -> None:
+        with _lock:
+            self.unfinished -= 1
+            if not self.unfinished:
+                self.close()
 
-    def add_done_callback(self, callback: Callable[[Any], Any]) -> None:
-        """As `then`, without a result. PyTorch logs the callback's error."""
-        self.then(callback).add_done_callback(lambda result: result.wait())
+    def close(self, *_: Any) -> None:
+        with _lock:
+            self.is_open = False
+            while self.queues:
+                self.queues.pop().forget_bucket(self)
+
+
+@dataclass(eq=False)
+class _QueuedCall:
+    """A call in a queue.
+
+    Attributes:
+        run: None for a blocking call, which its own thread runs, and after the call has ended.
+        caller: the program's thread for which it is made.
+        is_urgent: whether a callback may be waiting for it.
+        future: the one that `get_future` has given out, until it is complete.
+        complete: the function that completes this future, while it waits for a thread.
+        is_done: whether the call has ended, and its future has the result.
+        has_early_callbacks: whether callbacks may be to come that are older than a later call.
+    """
+
+    queue: CallQueue
+    place: int
+    run: Callable[[], Any] | None
+    tensors: Any
+    caller: threading.Thread
+    bucket: _Bucket | None
+    is_urgent: bool
+    future: Future | None = None
+    complete: Callable[[], None] | None = None
+    error: Exception | None = None
+    has_ended: bool = False
+    is_done: bool = False
+    has_early_callbacks: bool = False
+
+    def raise_error(self, *_: Any) -> None:
+        """Raise the error of a failed call, which no later call then raises."""
+        if self.error is not None:
+            self.queue.forget_failure(self)
+            raise_again(self.error)
+
+    def set_outcome(self, future: Future) -> None:
+        """Complete a future of this call, which has ended. That runs its callbacks."""
+        if self.error is None:
+            future.set_result(self.tensors)
+        else:
+            # `set_exception` raises one object, whose traceback would keep the future for ever.
+            future._set_unwrap_func(self.raise_error)
+            future.set_result(self.error)
+
+    def notice_future(self, future: Future) -> None:
+        """Wake those who wait for the call. This is the first callback of its future."""
+        with _lock:
+            self.is_done = self.has_ended
+            _changed.notify_all()
+
+    def pass_early_callbacks(self, future: Future) -> None:
+        self.has_early_callbacks = False
+
+
+class _ThreadState(threading.local):
+    """What this thread is within: a DDP hook or its callbacks, and the callbacks of a call."""
+
+    bucket: _Bucket | None = None
+    completed: _QueuedCall | None = None
+
+
+_within = _ThreadState()
 
 
 class BackgroundWork(Work):
-    """The handle of a call that runs on the background thread."""
+    """The handle of a queued call."""
 
-    def __init__(self, future: torch.futures.Future, unreported: list[Exception]):
+    def __init__(self, call: _QueuedCall):
         super().__init__()
-        self._future = future
-        self._unreported = unreported
+        self._call = call
+        self._future: Future | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the call has finished.
 
         Raises: the call's error; WaitTimeout after `timeout`.
         """
-        limit_s = seconds(timeout)
-        try:
-            with background.waiting():
-                if limit_s:
-                    wait_at_most(limit_s, self._future.done, "a collective")
-                self._future.wait()
-        except Exception as error:
-            if error in self._unreported:
-                self._unreported.remove(error)
-            raise
+        call = self._call
+        if not call.is_done:
+            limit_s = seconds(timeout)
+            with background.waiting(), _lock:
+                if _within.completed is not None:
+                    _hurry(call)
+                if not _changed.wait_for(lambda: call.is_done, limit_s):
+                    raise timed_out(limit_s or 0, "a collective")
+        call.raise_error()
         return True
 
     def is_completed(self) -> bool:
         """Return whether the call has finished."""
-        return self._future.done()
+        return self._call.is_done
 
     def is_success(self) -> bool:
         """Return whether the call has finished successfully. Raises: the call's error."""
         return self.is_completed() and self.wait()
 
+    def exception(self) -> Any:
+        """Return the error of a call that has failed; else None."""
+        return self._call.error
+
     def result(self) -> Any:
         """Return the tensors that the call wrote."""
-        return self._future.wait()
+        self.wait()
+        return self._call.tensors
 
-    def get_future(self) -> torch.futures.Future:
+    def get_future(self) -> Future:
         """Return the future of the tensors."""
-        if (
-            torch._C._current_graph_task_id() >= 0
-        ):  # DDP, which waits for it after the backward pass
+        if _is_in_backward():  # DDP, which waits for it after the backward pass
             torch.autograd.Variable._execution_engine.queue_callback(background.only_waits)
+        call = self._call
+        with _lock:
+            if self._future is None:
+                self._future = Future()
+                if call.has_ended:
+                    call.set_outcome(self._future)
+                else:
+                    self._future.add_done_callback(call.notice_future)
+                    call.future = self._future
+                    call.queue.watch_callbacks(call)
         return self._future
 
 
+class CallQueue:
+    """The order of a group's collectives.
+
+    Attributes:
+        overlaps: whether each asynchronous call is queued, as across nodes.
+        holder: the thread that runs a call; 0 if there is none.
+        has_work: whether a new call must look at the queue.
+    """
+
+    def __init__(self, comm: Communicator):
+        self.overlaps = should_overlap(comm)
+        self.holder = 0
+        self.has_work = False
+        self._comm = comm
+        self._calls: list[_QueuedCall] = []
+        self._buckets: set[_Bucket] = set()
+        self._unreported: list[_QueuedCall] = []
+        self._with_futures: dict[_QueuedCall, None] = {}
+        self._thread: threading.Thread | None = None
+        self._thread_may_go = threading.Condition(_lock)
+        self._is_taken_over = False
+        with _lock:
+            _queues.add(self)
+
+    def if_idle(self, kernel: Callable[..., bool], *arguments: Any) -> bool:
+        """Return `kernel(*arguments)`, or False if it would have to wait for other calls."""
+        ident = threading.get_ident()
+        if self.holder or self.has_work:  # no other thread can run from here to the next line
+            return False
+        self.holder = ident
+        try:
+            return kernel(*arguments)
+        finally:
+            self.holder = 0
+            if self.has_work:
+                self._notify()
+
+    def run(self, call: Callable[..., T], *arguments: Any) -> T:
+        """Return `call(*arguments)`, after the earlier calls.
+
+        Raises: the error of an earlier call for which nobody has waited.
+        """
+        ident = threading.get_ident()
+        if self.holder == ident:  # it is part of another call
+            return call(*arguments)
+        if outstanding:
+            wait_for_requests()
+        if not queued:
+            return self._run_in_turn(ident, call, arguments)
+        self._warn_of_race()
+        with background.waiting():
+            return self._run_in_turn(ident, call, arguments)
+
+    def submit(self, call: Callable[[], Any], tensors: Any, operands: Operands = ()) -> Work:
+        """Start a call that writes `tensors`, and return its handle.
+
+        operands: the lists from which the call takes its tensors. If it is queued, they get
+        detached ones, which keep their memory even if the program assigns to `x.data`.
+        """
+        ident = threading.get_ident()
+        if self.holder == ident or background.acts_as.get(ident):
+            self.run(call)  # on a thread that runs calls, which the program will not wait for
+            return CompletedWork(tensors)
+        if outstanding:
+            wait_for_requests()
+        if queued:
+            self._warn_of_race()
+        place = _next_place()
+        if self.overlaps or self.holder or self._calls or self._buckets:
+            return self._start(place, call, tensors, operands)
+        self.holder = ident
+        try:
+            if self._is_anybody_late():
+                return self._start(place, call, tensors, operands)
+            self._claim_communicator(ident)
+            call()
+            return CompletedWork(tensors)
+        finally:
+            self.holder = 0
+            if self.has_work:
+                self._notify()
+
+    def wait(self) -> None:
+        """Wait for the calls made so far. Raises: as `run`."""
+        self.run(lambda: None)
+
+    def take_over(self) -> None:
+        """Run the queued calls on this thread, if they get OpenMP's threads only here."""
+        is_main = threading.current_thread() is threading.main_thread()
+        if not (threads.team.openmp and is_main and self._calls):
+            return
+        self._is_taken_over = True
+        try:
+            with background.waiting():
+                while self._calls:
+                    with _lock:
+                        _changed.wait_for(lambda: not self._calls or self._can_run_first())
+                        call = self._take_first()
+                    if call is not None:
+                        self._run_queued(call)
+        finally:
+            self._is_taken_over = False
+            self._notify()
+
+    def close(self) -> None:
+        """End the thread, and let go of the communicator. No call may be left or follow."""
+        with _lock:
+            thread, self._thread = self._thread, None
+            self._thread_may_go.notify()
+            _queues.discard(self)
+        if thread is not None:
+            thread.join()
+        del self._comm
+
+    # Taking a place.
+
+    def _run_in_turn(self, ident: int, call: Callable[..., T], arguments: tuple[Any, ...]) -> T:
+        try:
+            if self.holder or self.has_work:
+                self._wait_for_turn(ident)
+            else:
+                self.holder = ident
+            self._claim_communicator(ident)
+            return call(*arguments)
+        finally:
+            if self.holder == ident:
+                self.holder = 0
+            if self.has_work:
+                self._notify()
+
+    def _wait_for_turn(self, ident: int) -> None:
+        """Make this thread the holder, after the earlier calls. Raises: their unreported error."""
+        with _lock:
+            call = self._insert(_next_place(), None, None)
+            try:
+                _changed.wait_for(lambda: self._first() is call)
+                self.holder = ident
+            finally:
+                self._calls.remove(call)
+                self._notify()
+            self.raise_unreported()
+
+    def _is_anybody_late(self) -> bool:
+        """Wait a little for the ranks of the node. Return whether the call must be queued."""
+        memory = self._comm.dispatch.memory
+        if memory is None or self._comm.guard.closed:
+            return False
+        if memory.await_ranks(LATE_IN_BACKWARD_S if _is_in_backward() else LATE_S):
+            return False
+        transport: Any = self._comm.transport
+        return transport.serves_threads(concurrently=True)
+
+    def _claim_communicator(self, ident: int) -> None:
+        guard = self._comm.guard
+        if guard.ident != ident:
+            guard.hand_over()
+
+    def _start(self, place: int, run: Callable[[], Any], tensors: Any, operands: Operands) -> Work:
+        for operand in operands:
+            operand[:] = map(unwrapped, operand)
+        with _lock:
+            call = self._insert(place, run, tensors)
+            _hold(call.caller)
+            if call.bucket is not None:
+                call.bucket.unfinished += 1
+                call.bucket.queues.add(self)
+                self._buckets.add(call.bucket)
+            if self._thread is None or not self._thread.is_alive():
+                self._thread = threading.Thread(
+                    target=self._serve, daemon=True, name="hpcai background"
+                )
+                self._thread.start()
+            background.only_computes()
+            self._thread_may_go.notify()
+        return BackgroundWork(call)
+
+    def _insert(self, place: int, run: Callable[[], Any] | None, tensors: Any) -> _QueuedCall:
+        is_in_callback = _within.completed is not None
+        call = _QueuedCall(self, place, run, tensors, caller(), _open_bucket(), is_in_callback)
+        bisect.insort(self._calls, call, key=operator.attrgetter("place"))
+        self.has_work = True
+        return call
+
+    # Running.
+
+    def _first(self) -> _QueuedCall | None:
+        """Return the call whose turn it is, if it may begin."""
+        if self.holder or not self._calls:
+            return None
+        call = self._calls[0]
+        return None if any(bucket.place < call.place for bucket in self._buckets) else call
+
+    def _can_run_first(self) -> bool:
+        call = self._first()
+        return call is not None and call.run is not None
+
+    def _take_first(self) -> _QueuedCall | None:
+        """Return the asynchronous call that may begin, if any, with this thread as the holder."""
+        if not self._can_run_first():
+            return None
+        self.holder = threading.get_ident()
+        return self._calls[0]
+
+    def _serve(self) -> None:
+        background.prepare_thread()
+        while (call := self._wait_for_call()) is not None:
+            with background.acting(call.caller, with_fast_path=True):
+                self._run_queued(call)
+            del call  # an idle thread keeps no tensors
+
+    def _wait_for_call(self) -> _QueuedCall | None:
+        """Return the next call for the queue's thread; None if that thread is to end."""
+        with _lock:
+            while self._thread is threading.current_thread():
+                if not self._is_taken_over and (call := self._take_first()) is not None:
+                    return call
+                if not self._thread_may_go.wait(IDLE_S) and not self._calls:
+                    self._thread = None
+        return None
+
+    def _run_queued(self, call: _QueuedCall) -> None:
+        error: Exception | None = RuntimeError("the collective was interrupted")
+        try:
+            error = self._error_of(call)
+            if error is not None:
+                error = kept_error(error)
+        finally:
+            self._end(call, error)
+
+    def _error_of(self, call: _QueuedCall) -> Exception | None:
+        """Run a call, and return its error."""
+        assert call.run is not None
+        try:
+            self._claim_communicator(call.caller.ident or 0)
+            call.run()
+        except Exception as error:
+            return error
+        return None
+
+    def _end(self, call: _QueuedCall, error: Exception | None) -> None:
+        with _lock:
+            self._calls.remove(call)
+            self._with_futures.pop(call, None)
+            self.holder = 0
+            call.run = None
+            call.has_ended = True
+            if error is not None:
+                call.error = error
+                call.tensors = None
+                self._unreported.append(call)
+                _hold(call.caller)
+            if call.future is None:
+                call.is_done = True
+                _finish(call)
+            else:
+                call.complete = partial(_complete, call)
+                completions.add(call.complete, call.is_urgent)
+            self._notify()
+
+    def _notify(self) -> None:
+        with _lock:
+            self.has_work = bool(self._calls or self._buckets or self._unreported)
+            if self._calls:
+                self._thread_may_go.notify()
+            _changed.notify_all()
+
+    # For the other parts of this module.
+
+    def forget_bucket(self, bucket: _Bucket) -> None:
+        """Let the calls after this bucket begin."""
+        self._buckets.discard(bucket)
+        self._notify()
+
+    def forget_failure(self, call: _QueuedCall) -> None:
+        """Take a call's error as reported."""
+        with _lock:
+            if call in self._unreported:
+                self._unreported.remove(call)
+                _release(call.caller)
+                self._notify()
+
+    def failures_of(self, thread: threading.Thread) -> int:
+        """Return how many of a thread's calls have an unreported error."""
+        return sum(call.caller is thread for call in self._unreported)
+
+    def raise_unreported(self) -> None:
+        """Raise the first error for which nobody has waited, and forget the others."""
+        if self._unreported:
+            first, *others = self._unreported
+            for call in others:
+                self.forget_failure(call)
+            first.raise_error()
+
+    def has_call(self, thread: threading.Thread, place: int) -> bool:
+        """Return whether a thread has an asynchronous call up to this place."""
+        return any(
+            call.caller is thread and call.place <= place and call.run for call in self._calls
+        )
+
+    def fail_futures(self) -> None:
+        """Give an error to the futures of the queued calls, which themselves go on."""
+        for call in self._calls:
+            if call.future is not None:
+                error = RuntimeError("Ctrl-C has ended the wait for a collective")
+                completions.add(partial(call.future.set_exception, error), is_urgent=True)
+                call.future = None
+
+    def watch_callbacks(self, call: _QueuedCall) -> None:
+        """Note a call whose future may get callbacks, for `_warn_of_race`."""
+        if call.bucket is None:
+            self._with_futures[call] = None
+
+    def _warn_of_race(self) -> None:
+        """Warn if a callback makes a call now, and the program has made one since adding it.
+
+        The program's call adds a callback to the earlier futures, which runs after the older ones.
+        """
+        completed = _within.completed
+        if completed is not None:
+            if completed.has_early_callbacks and completed.queue is self:
+                _warn_once(RACE, "hpcai.torch")
+            return
+        with _lock:
+            for call in self._with_futures:
+                if call.future is not None:
+                    call.has_early_callbacks = True
+                    call.future.add_done_callback(call.pass_early_callbacks)
+            self._with_futures.clear()
+
+
 def should_overlap(comm: Communicator) -> bool:
-    """Return whether to use the background thread: across nodes, with MPI_THREAD_MULTIPLE."""
+    """Return whether to queue each asynchronous call: across nodes, with MPI_THREAD_MULTIPLE."""
     transport: Any = comm.transport
     return comm.size > 1 and not comm.shares_memory and transport.serves_threads(concurrently=True)
 
 
-def start(call: Callable[[], Any], tensors: Any) -> Work:
-    """Submit the call to the background thread, and return its handle.
-
-    On that thread itself, run the call at once, since it would wait for itself.
-    tensors: the call's outputs.
-    """
-    if background.acts_as.get(threading.get_ident()):
-        call()
-        return CompletedWork(tensors)
-    executor = background.of_this_thread()
-    future = OrderedFuture(executor)
-
-    def run() -> None:
-        """Complete the future.
-
-        An error that left this function would skip the later calls, whose futures would never end.
-        """
-        try:
-            with refusals_as_invalid_call():
-                call()
-        except Exception as error:
-            executor.unreported.append(error)
-            future.set_exception(error)
-        else:
-            future.set_result(tensors)
-
-    executor.submit(run)
-    return BackgroundWork(future, executor.unreported)
-
-
-def wait_for_submitted() -> None:
-    """Wait for this thread's submitted calls, before the thread makes a call itself.
-
-    Raises: the error of a failed call.
-    """
-    if threading.current_thread() in background.outstanding:
-        background.of_this_thread().settle()
-
-
 def caller() -> threading.Thread:
-    """Return this thread; on a background thread, the one whose calls it runs."""
+    """Return this thread; on a thread of hpcai, the one for which it acts."""
     return background.acting_for(threading.current_thread())
 
 
-def wait_for_other_thread(thread: threading.Thread) -> None:
-    """Wait for the calls that a thread has submitted, unless this one runs them.
+def in_bucket_order(hook: Callable[[], Any]) -> Any:
+    """Return the future from a DDP hook. Its calls and those of its callbacks share one place."""
+    bucket = _Bucket(next(_places))
+    try:
+        with _in_bucket(bucket):
+            future = hook()
+        if bucket.queues and isinstance(future, torch.Future):
+            future.add_done_callback(bucket.close)
+        return future
+    finally:
+        bucket.finish_part()
 
-    Raises: the error of a failed call.
+
+def wait_for_submitted(*others: threading.Thread) -> None:
+    """Wait for this thread's and the others' asynchronous calls in all groups, and their callbacks.
+
+    Raises: the error of a call for which nobody has waited.
     """
-    if thread is not caller():
-        background.settle_submitted(thread)
+    wait_for_requests()
+    background.wait_for_queued(caller(), *others)
+
+
+def fail_futures() -> None:
+    """End the waits for futures, which are in C++ and do not notice Ctrl-C."""
+    with _lock:
+        for queue in _queues:
+            queue.fail_futures()
+
+
+def _is_in_backward() -> bool:
+    return torch._C._current_graph_task_id() >= 0
+
+
+def _open_bucket() -> _Bucket | None:
+    bucket = _within.bucket
+    return bucket if bucket is not None and bucket.is_open else None
+
+
+def _next_place() -> int:
+    bucket = _open_bucket()
+    return next(_places) if bucket is None else bucket.place
+
+
+@contextlib.contextmanager
+def _in_bucket(bucket: _Bucket | None) -> Iterator[None]:
+    outer = _within.bucket
+    _within.bucket = bucket
+    try:
+        yield
+    finally:
+        _within.bucket = outer
+
+
+def _hurry(call: _QueuedCall) -> None:
+    """Let a call's future pass the earlier ones, since a callback waits for the call."""
+    call.is_urgent = True
+    if call.complete is not None:
+        completions.hurry(call.complete)
+
+
+def _complete(call: _QueuedCall) -> None:
+    """Complete the future of a call that has ended, and run its callbacks."""
+    future = call.future
+    assert future is not None
+    call.future = call.complete = None
+    _within.completed = call
+    try:
+        with background.acting(call.caller), _in_bucket(call.bucket):
+            if future.done():  # the program has set it
+                call.notice_future(future)
+            else:
+                call.set_outcome(future)
+    finally:
+        _within.completed = None
+        _finish(call)
+
+
+def _finish(call: _QueuedCall) -> None:
+    with _lock:
+        if call.bucket is not None:
+            call.bucket.finish_part()
+        _release(call.caller)
+        _changed.notify_all()
+
+
+def _hold(thread: threading.Thread) -> None:
+    """Make a thread's own calls on communicators wait for one more thing."""
+    _unfinished[thread] += 1
+    if _unfinished[thread] == 1:
+        background.set_queued(thread, _wait_for_calls_of)
+
+
+def _release(thread: threading.Thread) -> None:
+    _unfinished[thread] -= 1
+    if not _unfinished[thread]:
+        del _unfinished[thread]
+        background.set_queued(thread, None)
+
+
+def _wait_for_calls_of(thread: threading.Thread) -> None:
+    """Wait for a thread's asynchronous calls, before a call that does not go through a queue.
+
+    Raises: the error of a call for which nobody has waited.
+    """
+    ident = threading.get_ident()
+    with _lock:
+        queues = list(_queues)
+        if any(queue.holder == ident for queue in queues):
+            return  # the call is part of one that has its turn
+        place = _next_place()
+
+        def has_ended() -> bool:
+            if _within.completed is not None:  # a callback must not wait for itself
+                return not any(queue.has_call(thread, place) for queue in queues)
+            return _unfinished[thread] == sum(queue.failures_of(thread) for queue in _queues)
+
+        with background.waiting():
+            _changed.wait_for(has_ended)
+        for queue in queues:
+            if queue.failures_of(thread):
+                queue.raise_unreported()

@@ -5,6 +5,8 @@ It uses the store, so that ranks that are in another collective do not disturb i
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import time
 from datetime import timedelta
 from typing import Any
@@ -18,75 +20,100 @@ from hpcai.torch.backend import progress
 VERDICT_GRACE_S = 5.0
 """How much longer than rank 0 the other ranks wait, for rank 0's verdict."""
 
+MAX_NAP_S = 0.1
+"""The longest time between two looks into the store."""
+
 
 class BarrierTimeout(StallError):
     """Ranks did not reach `monitored_barrier`. PyTorch programs expect PyTorch's wording."""
 
 
-def monitored_barrier(
-    store: Any, rank: int, size: int, timeout: timedelta | None, wait_all_ranks: bool
-) -> None:
-    """Wait until all ranks have arrived. Rank 0 checks each of the other ranks in turn.
+class MonitoredBarriers:
+    """The monitored barriers of a group. Only one that fails leaves keys, for the late ranks."""
 
-    Raises: BarrierTimeout on all ranks that arrived. It names the first rank that was late, or all
-        late ranks if `wait_all_ranks`.
-    """
-    limit_s = (dist.default_pg_timeout if timeout is None else timeout).total_seconds()
-    if not limit_s:
-        raise BarrierTimeout(f"Rank {rank} timed out in monitoredBarrier: its time limit is 0")
-    # counts this rank's barriers, so that each one has keys of its own
-    generation = store.add(f"barrier/{rank}", 1)
-    verdict_key = f"barrier/{generation}/verdict"
-    deadline = time.monotonic() + limit_s
-    if rank == 0:
-        late = _late_ranks(store, size, generation, deadline, wait_all_ranks)
-        if late:
+    def __init__(self, store: Any, rank: int, size: int):
+        self._store = store
+        self._rank = rank
+        self._size = size
+        self._count = 0
+
+    def wait(self, timeout: timedelta | None, wait_all_ranks: bool) -> None:
+        """Wait until all ranks have arrived. Rank 0 checks each of the other ranks in turn.
+
+        Raises: BarrierTimeout on all ranks that arrived. It names the first rank that was late, or
+            all late ranks if `wait_all_ranks`.
+        """
+        limit_s = (dist.default_pg_timeout if timeout is None else timeout).total_seconds()
+        if not limit_s:
+            raise BarrierTimeout(
+                f"Rank {self._rank} timed out in monitoredBarrier: its time limit is 0"
+            )
+        # An earlier group of the same name may have left the keys of a failed barrier.
+        last_failure = f"barrier/failed/{self._rank}"
+        if not self._count and self._store.check([last_failure]):
+            self._count = int(self._store.get(last_failure))
+        self._count += 1
+        prefix = f"barrier/{self._count}"
+        if self._rank == 0:
+            problem = self._judge(prefix, limit_s, wait_all_ranks)
+        else:
+            problem = self._report(prefix, limit_s)
+        if problem:
+            with contextlib.suppress(dist.DistError):  # rank 0 may have closed the store
+                self._store.set(last_failure, str(self._count))
+            raise BarrierTimeout(problem)
+
+    def _judge(self, prefix: str, limit_s: float, wait_all_ranks: bool) -> str:
+        """On rank 0, wait for the others and tell them the verdict. Return the problem, or ""."""
+        store = self._store
+        others = range(1, self._size)
+        deadline = time.monotonic() + limit_s
+        missing = (rank for rank in others if not _wait_for(store, f"{prefix}/{rank}", deadline))
+        if late := list(missing if wait_all_ranks else itertools.islice(missing, 1)):
             ranks = ("Ranks " if len(late) > 1 else "Rank ") + ", ".join(map(str, late))
             verdict = f"{ranks} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms"
-            store.set(verdict_key, verdict)
-            raise BarrierTimeout(verdict)
-        store.set(verdict_key, "fine")
+            store.set(f"{prefix}/verdict", verdict)
+            return verdict
+        store.set(f"{prefix}/verdict", "fine")
         # Rank 0 serves the store, and may close it next, so the others must have read the verdict.
         deadline = time.monotonic() + VERDICT_GRACE_S
-        for other in range(1, size):
-            _wait_for(store, f"barrier/{generation}/{other}/left", deadline)
-        return
-    store.set(f"barrier/{generation}/{rank}", "here")
-    verdict = f"it did not come within {limit_s:g} s"
-    if _wait_for(store, verdict_key, deadline + VERDICT_GRACE_S):
-        verdict = store.get(verdict_key).decode()
-    store.set(f"barrier/{generation}/{rank}/left", "left")
-    if verdict != "fine":
-        raise BarrierTimeout(
-            f"Rank {rank} successfully reached monitoredBarrier, but received errors while "
+        if all(_wait_for(store, f"{prefix}/{rank}/left", deadline) for rank in others):
+            names = ["verdict", *others, *(f"{rank}/left" for rank in others)]
+            with contextlib.suppress(RuntimeError):  # a program's own store may not delete
+                for name in names:
+                    store.delete_key(f"{prefix}/{name}")
+        return ""
+
+    def _report(self, prefix: str, limit_s: float) -> str:
+        """On another rank, arrive and wait for the verdict. Return the problem, or ""."""
+        store = self._store
+        deadline = time.monotonic() + limit_s + VERDICT_GRACE_S
+        store.set(f"{prefix}/{self._rank}", "here")
+        verdict = f"it did not come within {limit_s:g} s"
+        if _wait_for(store, f"{prefix}/verdict", deadline):
+            verdict = store.get(f"{prefix}/verdict").decode()
+        store.set(f"{prefix}/{self._rank}/left", "left")
+        if verdict == "fine":
+            return ""
+        return (
+            f"Rank {self._rank} successfully reached monitoredBarrier, but received errors while "
             f"waiting for send/recv from rank 0: {verdict}"
         )
-
-
-def _late_ranks(
-    store: Any, size: int, generation: int, deadline: float, wait_all_ranks: bool
-) -> list[int]:
-    """Return the ranks that did not arrive in time; only the first unless `wait_all_ranks`."""
-    late = []
-    for rank in range(1, size):
-        if not _wait_for(store, f"barrier/{generation}/{rank}", deadline):
-            late.append(rank)
-            if not wait_all_ranks:
-                break
-    return late
 
 
 def _wait_for(store: Any, key: str, deadline: float) -> bool:
     """Return whether the key is set before time.monotonic() reaches `deadline`.
 
-    Messages move meanwhile, even without a thread.
+    Ctrl-C would not end the store's own wait, and no message would move in it without a thread.
     """
+    began = time.monotonic()
     try:
-        while progress.in_flight and time.monotonic() < deadline and not store.check([key]):
+        while not store.check([key]):
+            now = time.monotonic()
+            if now > deadline:
+                return False
             progress.poll()
-            time.sleep(NAP_S)
-        # Wait at least 1 ms, since PyTorch takes a timeout of 0 for none.
-        store.wait([key], timedelta(seconds=max(0.001, deadline - time.monotonic())))
+            time.sleep(NAP_S if progress.in_flight else min((now - began) / 8, MAX_NAP_S))
     except dist.DistError:
         return False
     return True

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import sys
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, NoReturn, TypeVar, cast
 
 import torch
 from torch.autograd import profiler
 from torch.distributed import Work, distributed_c10d
 
-from hpcai.errors import UsageError
+from hpcai.errors import HpcaiError, UsageError
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -84,6 +86,26 @@ def _as_invalid_call(error: UsageError) -> UsageError:
     return invalid.with_traceback(error.__traceback__)
 
 
+def kept_error(error: Exception) -> Exception:
+    """Return the error of a call as PyTorch's programs expect it, and holding no tensors.
+
+    The frames of its traceback have the tensors, and may have the error itself.
+    """
+    cause: BaseException | None = error
+    while cause is not None:
+        for frame, _ in traceback.walk_tb(cause.__traceback__):
+            if frame.f_globals.get("__name__", "").startswith("hpcai."):
+                with contextlib.suppress(RuntimeError):  # of a function that is still running
+                    frame.clear()
+        cause = cause.__context__
+    return _as_invalid_call(error) if isinstance(error, UsageError) else error
+
+
+def raise_again(error: Exception) -> NoReturn:
+    """Raise a copy of a kept error, whose own traceback would keep the program's frames."""
+    raise copy.copy(error).with_traceback(error.__traceback__) from error.__cause__
+
+
 def backend_call(
     operator: str, collective: str, input_at: int | None = 0, kind: str = ""
 ) -> Callable[[Method], Method]:
@@ -112,8 +134,8 @@ def backend_call(
                     work = COMPLETED
                 else:
                     work = method(group, *args, **kwargs)
-            except UsageError as error:
-                raise _as_invalid_call(error) from error.__cause__
+            except HpcaiError as error:
+                raise kept_error(error) from error.__cause__
             # Only other callers than torch.distributed may ask a blocking call for its outputs.
             if work is not COMPLETED or sys._getframe(1).f_globals is _OF_TORCH:
                 return work

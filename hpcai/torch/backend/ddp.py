@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+
+from hpcai.core import patches
+from hpcai.torch.backend import background
 
 
 class _JoinCount(NamedTuple):
@@ -57,3 +61,20 @@ def adapt(group_class: type) -> None:
 
     dist.Reducer._set_forward_pass_work_handle = keep_handle
     DistributedDataParallel._register_builtin_comm_hook = register
+
+
+def order_hooks() -> None:
+    """Let the calls that a hook and its callbacks make for a bucket precede the next bucket's."""
+    patches.apply("order of DDP hooks", _register_comm_hook=_registering_in_order)
+
+
+def _registering_in_order(register: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(register)
+    def register_in_order(reducer: Any, state: Any, comm_hook: Any) -> None:
+        def in_order(state: Any, bucket: Any) -> Any:
+            return background.in_bucket_order(functools.partial(comm_hook, state, bucket))
+
+        is_own = getattr(comm_hook, "__module__", "").startswith("hpcai.")  # it has no callbacks
+        register(reducer, state, comm_hook if is_own else in_order)
+
+    return register_in_order

@@ -1,9 +1,9 @@
 """A PyTorch process group whose collectives run on hpcai's communicator.
 
 A blocking call on plain tensors tries the kernels first (kernels/cpu/python/process_group.cpp).
-Otherwise a method checks its tensors, and collectives.py does the work. Between nodes an
-asynchronous call runs on the background thread. On one node it runs at once, so its handle is
-already complete. PyTorch 2.13 has new names for several collectives; the earlier ones are aliases.
+Otherwise a method checks its tensors, and collectives.py does the work when the group's queue
+(background.py) gives the call its turn. PyTorch 2.13 has new names for several collectives; the
+earlier ones are aliases.
 
 No call writes its inputs or casts a tensor. The version of an output increases in the calls in
 which it does over Gloo.
@@ -24,7 +24,7 @@ from torch._C import _increment_version as increment_version
 from torch._C._dynamo import eval_frame
 from torch.distributed import ReduceOp, Work
 
-from hpcai.comm import ENDLESS_S, Communicator, outstanding
+from hpcai.comm import ENDLESS_S, Communicator, outstanding, queued
 from hpcai.core.text import counted, short_repr
 from hpcai.ops import native
 from hpcai.torch.backend import (
@@ -36,7 +36,7 @@ from hpcai.torch.backend import (
     reductions,
     versions,
 )
-from hpcai.torch.backend.barrier import monitored_barrier
+from hpcai.torch.backend.barrier import MonitoredBarriers
 from hpcai.torch.backend.calls import (
     COMPLETED,
     CompletedWork,
@@ -56,7 +56,6 @@ from hpcai.torch.backend.tensors import (
     require_like,
     require_rank,
     single_tensor,
-    unwrapped,
 )
 from hpcai.torch.backend.work import PointToPoint, seconds
 
@@ -159,10 +158,9 @@ LONG_MESSAGE_ELEMENTS = 1 << 14
 
 
 def ready_for_call(comm: Communicator) -> Communicator:
-    """Return the communicator, ready for a call from this thread."""
-    if outstanding:
-        background.wait_for_submitted()
-        background.wait_for_other_thread(comm.guard.owner)
+    """Return the communicator, ready for a call from this thread outside of a group's queue."""
+    if outstanding or queued:
+        background.wait_for_submitted(comm.guard.owner)
     if comm.guard.ident != threading.get_ident():
         comm.guard.hand_over()
     return comm
@@ -212,6 +210,32 @@ def _run_on_copies(
             overwrite(x, buffer)
 
 
+def _run_on_views(
+    collective: Callable[..., None],
+    comm: Communicator,
+    outputs: list[torch.Tensor],
+    inputs: list[torch.Tensor],
+    arguments: Sequence[Any],
+) -> None:
+    """Run a function of collectives.py on views of the tensors, or else on copies."""
+    written = outputs and flat_views(outputs)
+    read = inputs and flat_views(inputs)
+    if written is None or read is None:
+        _run_on_copies(collective, comm, outputs, inputs, arguments)
+    else:
+        collective(comm, written, read, *arguments)
+
+
+class _Destroyed:
+    """Stands in for what a destroyed group has let go of."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise InvalidCall(
+            "expected a process group that is in use, got one that destroy_process_group has "
+            "ended; make a new one with new_group"
+        )
+
+
 def _without_kernels(*arguments: Any) -> bool:
     return False
 
@@ -241,7 +265,7 @@ class GroupMessages:
         """Collective."""
         self._world_route = getattr(world.transport, "route", None)
         self.comm = world.group(range(world.size))
-        self.p2p = PointToPoint(self.comm.transport, functools.partial(ready_for_call, world))
+        self.p2p = PointToPoint(self.comm.transport)
 
     def end(self) -> None:
         """Give up the communicator. Call it after the group has ended on all ranks."""
@@ -262,7 +286,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     Attributes:
         comm: the communicator, for direct calls.
         run_even: run_even(kind, arguments) returns whether the kernels have run that call.
-        uses_thread: whether a background thread runs collectives while the program computes.
+        queue: the order of its collectives.
     """
 
     def __init__(
@@ -278,8 +302,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self.comm = comm
         self._owns = owns
         self._message_comm = messages.comm if messages else comm
-        self._p2p = messages.p2p if messages else PointToPoint(comm.transport, self.enter)
-        self.uses_thread = background.should_overlap(comm)
+        self._p2p = messages.p2p if messages else PointToPoint(comm.transport)
+        self.queue = background.CallQueue(comm)
+        self._monitored_barriers = MonitoredBarriers(store, comm.rank, comm.size)
         self._is_small = comm.size <= collectives.MAX_COMPARED_RANKS
         self.run_even: Callable[..., bool] = _without_kernels
         self._run_uneven: Callable[..., bool] = _without_kernels
@@ -287,22 +312,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if kernels and comm.dispatch.algorithm == "auto":
             place = (comm.rank, comm.size)
             exchange = functools.partial(collectives.uneven, comm)
-            self.run_even = functools.partial(
+            if_idle = functools.partial(functools.partial, self.queue.if_idle)
+            self.run_even = if_idle(
                 kernels.run_even, comm.repeat, reductions.NAMES, increment_version, *place
             )
-            self._run_uneven = functools.partial(kernels.run_uneven, exchange, comm.guard, *place)
-
-    def submit(self, call: Callable[[], Any], tensors: Any) -> Work:
-        """Run a call that writes `tensors`, and return its handle.
-
-        Across nodes the call overlaps with computation.
-        """
-        if self.uses_thread:
-            if self.comm.guard.owner is not background.caller():
-                self.enter()  # so that the next thread's call follows this one
-            return background.start(call, tensors)
-        call()
-        return CompletedWork(tensors)
+            self._run_uneven = if_idle(kernels.run_uneven, exchange, comm.guard, *place)
 
     def _run(
         self,
@@ -319,20 +333,12 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             is_async: None if the caller has not said. The call then ends at once, with a result.
             result: the tensors of the handle's future; by default the outputs.
         """
-        if is_async and self.uses_thread:
-            # Detached tensors keep their memory, even if the program assigns to `x.data` meanwhile.
-            kept = list(map(unwrapped, outputs)), list(map(unwrapped, inputs))
-            call = functools.partial(self._run, collective, *kept, arguments, False)
-            return self.submit(call, result or outputs)
-        comm = self.comm
-        if outstanding or comm.guard.ident != threading.get_ident():
-            ready_for_call(comm)
-        written = outputs and flat_views(outputs)
-        read = inputs and flat_views(inputs)
-        if written is None or read is None:
-            _run_on_copies(collective, comm, outputs, inputs, arguments)
-        else:
-            collective(comm, written, read, *arguments)
+        if is_async:
+            call = functools.partial(
+                _run_on_views, collective, self.comm, outputs, inputs, arguments
+            )
+            return self.queue.submit(call, result or list(outputs), (outputs, inputs))
+        self.queue.run(_run_on_views, collective, self.comm, outputs, inputs, arguments)
         return COMPLETED if is_async is False else CompletedWork(result or outputs)
 
     # In-place collectives.
@@ -351,9 +357,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         return self._run(collectives.allreduce, [x], [], (operation(op, x.dtype),), is_async)
 
     def _allreduce_sparse(self, x: torch.Tensor, op: Any, is_async: bool) -> Work:
+        call = functools.partial(reductions.reduce_sparse, self.comm, x, op)
         if is_async:
-            return self.submit(lambda: self._allreduce_sparse(x, op, False), [x])
-        reductions.reduce_sparse(self.enter(), x, op)
+            return self.queue.submit(call, [x])
+        self.queue.run(call)
         return COMPLETED
 
     @backend_call("allreduce_coalesced_", "all_reduce")
@@ -568,7 +575,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self, timeout: timedelta | None = None, wait_all_ranks: bool = False
     ) -> None:
         """Implement torch.distributed.monitored_barrier."""
-        monitored_barrier(self._store, self.comm.rank, self.comm.size, timeout, wait_all_ranks)
+        self._monitored_barriers.wait(timeout, wait_all_ranks)
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Limit the waits of this group."""
@@ -578,11 +585,20 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @refusals_as_invalid_call()
     def shutdown(self) -> None:
         """End the group. Collective, except for the default group, whose communicator stays."""
-        self.enter()  # waits for this thread's background calls
+        if isinstance(self.comm, _Destroyed):
+            return
+        if not self._owns:
+            self.enter()
+            self._p2p.cancel_receives()
+            return
+        self.queue.wait()
         self._p2p.cancel_receives()
-        if self._owns:
-            self._owns = False
-            ended_groups.add(self._name, self._p2p.transport, self._p2p.balance)
+        ended_groups.add(self._name, self._p2p.transport, self._p2p.balance)
+        # The program may keep this object, but not the communicator's memory and files.
+        self.queue.close()
+        self.run_even = self._run_uneven = _without_kernels
+        destroyed: Any = _Destroyed()
+        self.comm = self._message_comm = self._p2p = self.queue = destroyed
 
     abort = shutdown
 
@@ -591,14 +607,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     def _end_coalescing(self, device: torch.device) -> Work:
         """Wait for the calls, whose own handles PyTorch drops."""
-        self.enter()
+        self.queue.wait()
         return COMPLETED
 
     def enter(self) -> Communicator:
-        """Return the communicator, ready for a call from this thread.
-
-        Several threads may use a PyTorch group, one at a time.
-        """
+        """Return the communicator for direct calls, after this thread's asynchronous ones."""
         return ready_for_call(self.comm)
 
     def _is_root(self, root: int) -> bool:
@@ -647,3 +660,4 @@ for _name in CALLED_BY_TORCH:
 
 versions.adapt(ProcessGroupHpcai)
 ddp.adapt(ProcessGroupHpcai)
+ddp.order_hooks()

@@ -23,6 +23,9 @@ from hpcai.torch.backend.reductions import NAMES
 _OPTIONS = {number: SimpleNamespace(asyncOp=False, reduceOp=number) for number in NAMES}
 """The options of a blocking call, by the hash of its operation."""
 
+_SUM = dist.ReduceOp.SUM
+_SUM_OPTIONS = _OPTIONS[hash(_SUM)]  # hashing takes a tenth of a short call
+
 
 def install() -> None:
     """Put the shortcut inside the decorator of `all_reduce`, which logs errors.
@@ -56,8 +59,10 @@ def _with_shortcut(original: Callable[..., Any]) -> Callable[..., Any]:
             and not tensor.is_complex()  # which PyTorch sends as pairs
             and "allreduce" not in target.__dict__
         )
-        if is_plain and target.run_even("allreduce", (tensor, _OPTIONS.get(hash(op)))):
-            return None
+        if is_plain:
+            options = _SUM_OPTIONS if op is _SUM else _OPTIONS.get(hash(op))
+            if target.run_even("allreduce", (tensor, options)):
+                return None
         return original(tensor, op, group, async_op, **others)
 
     exclude_from_tracing(all_reduce)

@@ -13,12 +13,12 @@ from typing import Any
 import torch
 from torch.distributed import Work
 
-from hpcai.comm import NAP_S, tagged
+from hpcai.comm import NAP_S, background, outstanding, queued, tagged
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.ops import native
 from hpcai.torch.backend import progress
-from hpcai.torch.backend.calls import CompletedWork, InvalidCall
+from hpcai.torch.backend.calls import CompletedWork, InvalidCall, kept_error, raise_again
 from hpcai.torch.backend.tensors import (
     array,
     contiguous,
@@ -43,12 +43,17 @@ def seconds(timeout: timedelta | None) -> float | None:
     return timeout.total_seconds() if timeout is not None and timeout > timedelta(0) else None
 
 
+def timed_out(limit_s: float, subject: str) -> WaitTimeout:
+    """Return the error of a wait that has reached its timeout, in PyTorch's words."""
+    return WaitTimeout(f"Timed out waiting {limit_s * 1000:.0f}ms for {subject} to complete")
+
+
 def wait_at_most(limit_s: float, is_done: Callable[[], bool], subject: str) -> None:
     """Poll until a call is done. Raises: WaitTimeout."""
     deadline = time.monotonic() + limit_s
     while not is_done():
         if time.monotonic() > deadline:
-            raise WaitTimeout(f"Timed out waiting {limit_s * 1000:.0f}ms for {subject} to complete")
+            raise timed_out(limit_s, subject)
         time.sleep(NAP_S)
 
 
@@ -107,10 +112,13 @@ class MessageWork(CompletedWork):
         if limit_s:
             wait_at_most(limit_s, self.is_completed, "a message")
         with self._polling:
-            if not self._ended:
+            if not self._ended and queued:
+                with background.waiting():
+                    self._wait_and_end()
+            elif not self._ended:
                 self._wait_and_end()
         if self._error is not None:
-            raise self._error
+            raise_again(self._error)
         return True
 
     def get_future(self) -> torch.futures.Future:
@@ -154,9 +162,18 @@ class MessageWork(CompletedWork):
     def _end(self, error: Exception | None = None) -> None:
         if self._copies_back and error is None:
             overwrite(self._tensors[0], self._buffer)
-        self._error = error
+        if error is not None:
+            self._error = kept_error(error).with_traceback(None)
+            self._tensors = []
+            del self._buffer
         self._ended = True
         progress.in_flight.pop(self, None)
+
+
+def wait_for_requests() -> None:
+    """Wait for the calls that this thread has started by hpcai's own `iallreduce`."""
+    if threading.current_thread() in outstanding:
+        background.of_this_thread().wait()
 
 
 def _apart_from(inputs: dict[int, Array], outputs: Iterable[Array]) -> dict[int, Array]:
@@ -179,11 +196,12 @@ class PointToPoint:
     that nobody has received.
     """
 
-    def __init__(self, transport: Any, enter: Callable[[], Any]):
-        """enter: called before each message, so that this thread may use the communicator."""
+    def __init__(
+        self,
+        transport: Any,
+    ):
         self.transport = transport
         self.balance = 0
-        self._enter = enter
         self._exchanges = 0
         self._in_use: list[Any] = []  # after an error MPI may still use an exchange's tensors
         self._high_tags: dict[int, int] = {}
@@ -192,7 +210,8 @@ class PointToPoint:
         """Start to send a tensor."""
         require_rank("destination", to, self.transport.size)
         buffer = x.detach() if is_viewable(x) else contiguous(x)
-        self._enter()
+        if outstanding:
+            wait_for_requests()
         request = tagged.send(self.transport, array(buffer), to, self._mpi_tag(tag))
         self.balance += 1
         if buffer.nbytes <= EAGER_BYTES and request.done():
@@ -207,7 +226,8 @@ class PointToPoint:
         if source is not None:
             require_rank("source", source, self.transport.size)
         buffer = x if is_viewable(x) else contiguous(x)
-        self._enter()
+        if outstanding:
+            wait_for_requests()
         request = tagged.receive(
             self.transport, array(buffer), source, self._mpi_tag(tag), exact=False
         )
@@ -237,7 +257,8 @@ class PointToPoint:
         senders = [other for other in outputs if other != rank]
         requests = [tagged.send(transport, inputs[other], other, tag) for other in receivers]
         requests += [tagged.receive(transport, outputs[other], other, tag) for other in senders]
-        self.balance += len(receivers) - len(senders)
+        surplus = len(receivers) - len(senders)
+        self.balance += surplus  # in one step, since the program's thread may send meanwhile
         if own is not None:
             outputs[rank][:] = own
         mismatch = None
@@ -245,10 +266,10 @@ class PointToPoint:
             try:
                 request.wait()
             except RankMismatch as error:  # the other messages still end
-                mismatch = error
+                mismatch = error.with_traceback(None)
         self._in_use.pop()
         if mismatch:
-            raise mismatch
+            raise_again(mismatch)
 
     def cancel_receives(self) -> None:
         """Withdraw the receives that no message has matched."""

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from hpcai.comm import Communicator
 from hpcai.core import arena
 from hpcai.core.text import short_repr
 from hpcai.errors import CheckpointError, UsageError
@@ -46,7 +47,11 @@ class ShardedHook:
             warnings.warn('gradients are compressed only over the backend "hpcai"', stacklevel=1)
             dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group)
             return
-        comm = group.enter()
+        group.queue.run(self._reduce_scatter, output_tensor, input_tensor, group.comm, op)
+
+    def _reduce_scatter(
+        self, output_tensor: Any, input_tensor: Any, comm: Communicator, op: Any
+    ) -> None:
         n = input_tensor.numel()
         codec = self._compress
         if codec == "auto" and len(comm.layout.nodes) > 1:

@@ -21,7 +21,6 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcai.comm import background
 from hpcai.compress.codec import Codec
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
@@ -102,6 +101,18 @@ def hook(
     return new_hook
 
 
+def _complete(waiting: list[Any], finished: Future) -> None:
+    """Complete the futures of the buckets that have waited for the last one."""
+    try:
+        finished.wait()
+    except Exception as error:
+        for future, _, _ in waiting:
+            future.set_exception(error)
+    else:
+        for future, x, _ in waiting:
+            future.set_result(x)
+
+
 class Hook:
     """A communication hook, with this rank's residuals of compression."""
 
@@ -137,7 +148,6 @@ class Hook:
         self._waiting: list[tuple[Future, torch.Tensor, list[torch.Tensor]]] = []
         self._ready: dict[torch.Tensor, Array] = {}
         self._started: list[Future] = []
-        self._submitted: list[Future] = []
         self._seen: set[int] = set()
 
     def reduce(self, bucket: Any) -> Future:
@@ -167,26 +177,24 @@ class Hook:
         is_regrouped = self._regroups and self._compresses(x, parameters)
         if is_regrouped:
             self._ready |= views(self._array(x), parameters)
-        if is_regrouped or not self._group.uses_thread:
+        overlaps = self._group.queue.overlaps
+        if is_regrouped or not overlaps:
             future = Future()
             self._waiting.append((future, x, parameters))
         else:
             future = self._submit(self._reduce, x, parameters, self._divisor())
-        if self._ready and (self._group.uses_thread or is_last):
+        if self._ready and (overlaps or is_last):
             self._start_own_buckets(is_last)
         if is_last:
             if self._waiting:
-                self._submit(self._finish, self._waiting, self._started, self._divisor())
-            submitted = self._submitted
+                finished = self._submit(self._finish, self._waiting, self._started, self._divisor())
+                finished.add_done_callback(partial(_complete, self._waiting))
             self._begin_step()
-            background.of_this_thread().take_over(submitted)  # backward has freed the cores
+            self._group.queue.take_over()  # backward has freed the cores
         return future
 
     def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
-        future = self._group.submit(partial(call, written, *arguments), written).get_future()
-        if not self._skips_buckets:
-            self._submitted.append(future)
-        return future
+        return self._group.queue.submit(partial(call, written, *arguments), written).get_future()
 
     def _start_own_buckets(self, has_all: bool) -> None:
         """Start the next buckets of compression, as far as their gradients are ready."""
@@ -199,18 +207,11 @@ class Hook:
             self._started.append(self._submit(self._compressed.mean, gradients))
 
     def _finish(self, waiting: list[Any], started: list[Future], divisor: int) -> None:
-        """Complete the queued buckets and their futures, which also get any error."""
-        try:
-            for future in started:
-                future.wait()
-            for _, x, parameters in waiting:
-                self._reduce(x, parameters, divisor)
-        except Exception as error:
-            for future, _, _ in waiting:
-                future.set_exception(error)
-            raise
-        for future, x, _ in waiting:
-            future.set_result(x)
+        """Reduce the buckets that have waited for the last one."""
+        for future in started:
+            future.wait()
+        for _, x, parameters in waiting:
+            self._reduce(x, parameters, divisor)
 
     def _compresses(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> bool:
         is_coded = parameters[0].dtype in CODED_DTYPES  # a complex bucket has pairs of reals
@@ -279,7 +280,7 @@ class GpuHook(Hook):
     ):
         """As for `Hook`. group: the twin of the model's."""
         super().__init__(group, compressed, plain, model, regroups)
-        group.uses_thread = True  # so buckets are submitted as they come
+        group.queue.overlaps = True  # so buckets are submitted as they come
         self._program_group = model.process_group
         self._stream = other_groups.SharedStream(model.device)
         self._array = self._stream.cupy.from_dlpack

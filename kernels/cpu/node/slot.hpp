@@ -73,7 +73,7 @@ struct Slot {
     Announcement announcements[2];
     Report report;
     Report verdict;  // a leader's copy for its group
-    alignas(4096) unsigned char unused[kRingOffset];
+    alignas(4096) unsigned char unused[kRingOffset];  // but for a word of Python's `await_ranks`
     unsigned char ring[kRing];
 };
 

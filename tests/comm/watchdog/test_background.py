@@ -323,18 +323,16 @@ def test_the_background_thread_takes_the_fast_path_instead_of_its_caller(comm):
 @pytest.mark.parametrize(
     "call", [lambda c: c.barrier(), lambda c: c.iallreduce(1).wait(), lambda c: c.on_root(int)]
 )
-def test_the_next_call_waits_for_submitted_calls_and_raises_their_first_error(call):
+def test_the_next_call_waits_for_the_queues_of_another_library_and_raises_their_error(call):
+    def fail(thread):
+        background.set_queued(thread, None)
+        raise KeyError
+
     def program(comm):
-        runner = Background()
-        runner.submit(lambda: runner.unreported.extend([KeyError(), OSError()]))
+        background.set_queued(threading.current_thread(), fail)
         with pytest.raises(KeyError):
             call(comm)
-        runner.submit(comm.barrier)
         call(comm)
-        runner.start(comm.barrier)
-        with pytest.raises(UsageError, match="Background runs calls of this thread"):
-            call(comm)
-        runner.abandon(KeyError())
 
     threads.run(2, program)
     assert not background.computing

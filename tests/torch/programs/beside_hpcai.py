@@ -20,7 +20,7 @@ dist.init_process_group("hpcai")
 hvd.init()
 comm = hpcai.init()
 subgroup = dist.new_group([0, 1])
-assert subgroup.uses_thread
+assert subgroup.queue.overlaps
 assert os.environ["RANK"] == str(comm.rank)
 
 

@@ -80,7 +80,7 @@ class Tagged:
         return all(canceled)
 
     def _end(self) -> None:
-        """Count the message as ended. Raises: RankMismatch if it was too short."""
+        """Count the message as ended. Raises: RankMismatch if it had a wrong length."""
         self._ended = True
         self._transport.in_flight[0] -= 1
         nbytes = sum(piece.transferred_bytes() for piece in self._pieces)
@@ -93,48 +93,63 @@ class Tagged:
             )
 
 
+class _StatusKeeper:
+    """Stands in for mpi4py's request, and keeps the status of its message."""
+
+    mpi_request: Any
+    is_truncated = False
+
+    def __init__(self, MPI: Any):
+        self._MPI = MPI
+        self.status = MPI.Status()
+
+    def Test(self) -> bool:
+        """Call MPI_Test. A receive that was too short for its message has ended too."""
+        try:
+            return self.mpi_request.Test(self.status)
+        except self._MPI.Exception as error:
+            if error.Get_error_class() != self._MPI.ERR_TRUNCATE:
+                raise
+            self.is_truncated = True
+            return True
+
+
 class _Piece:
-    """An MPI request that keeps the status of its message."""
+    """A piece that MPI carries."""
 
     def __init__(self, transport: MpiTransport, x: Array, peer: int, tag: int, receives: bool):
         self._transport = transport
         self._nbytes = x.nbytes
         self._receives = receives
-        self.status = transport.MPI.Status()
-        self.request = MpiRequest(self, transport, "a receive" if receives else "a send", None, x)
+        self._keeper = keeper = _StatusKeeper(transport.MPI)
+        self.request = MpiRequest(keeper, transport, "a receive" if receives else "a send", None, x)
         start = transport.comm.Irecv if receives else transport.comm.Isend
-        self._mpi_request = start([x, transport.MPI.BYTE], peer, tag)
-
-    def Test(self) -> bool:
-        """Call MPI_Test and keep the status.
-
-        MpiRequest calls this method as if the piece were mpi4py's request.
-        """
-        try:
-            return self._mpi_request.Test(self.status)
-        except self._transport.MPI.Exception as error:
-            if error.Get_error_class() != self._transport.MPI.ERR_TRUNCATE:
-                raise
-            rank = self._transport.ranks[self._transport.rank]
-            raise RankMismatch(
-                f"rank {rank} receives {counted(self._nbytes, 'byte')}, but a longer message came"
-            ) from None
+        keeper.mpi_request = start([x, transport.MPI.BYTE], peer, tag)
 
     def cancel(self) -> bool:
         """Withdraw the receive by MPI_Cancel, and return whether that has succeeded."""
         if self.request.done():
             return False
-        self._mpi_request.Cancel()
+        self._keeper.mpi_request.Cancel()
         self.request.wait()
-        return self.status.Is_cancelled()
+        return self._keeper.status.Is_cancelled()
 
     def transferred_bytes(self) -> int:
-        """Return the number of bytes that were sent or received."""
-        return self.status.Get_count(self._transport.MPI.BYTE) if self._receives else self._nbytes
+        """Return the number of bytes that were sent or received.
+
+        Raises: RankMismatch if a longer message came.
+        """
+        transport = self._transport
+        if self._keeper.is_truncated:
+            raise RankMismatch(
+                f"rank {transport.ranks[transport.rank]} receives {counted(self._nbytes, 'byte')}, "
+                "but a longer message came"
+            )
+        return self._keeper.status.Get_count(transport.MPI.BYTE) if self._receives else self._nbytes
 
     def source(self) -> int:
         """Return the rank that sent the received piece."""
-        return self._transport.members.index(self.status.Get_source())
+        return self._transport.members.index(self._keeper.status.Get_source())
 
 
 class _TlsPiece:

@@ -50,6 +50,10 @@ IDLE_ROUNDS = 32
 MAX_RING_WIDTH = 16
 """Segments grow with the threads of a rank up to this factor, at which its ring has 6 MiB."""
 
+ARRIVALS_OFFSET = 0
+INTENT_OFFSET = 4096
+"""Where a slot (kernels/cpu/node/slot.hpp) counts its barriers, and where it has unused bytes."""
+
 STATUSES = (
     "DONE",
     "MISMATCH",
@@ -108,6 +112,8 @@ class Node:
         self.slots = slots
         self.domains = domains
         self.given_up = False
+        self._arrivals = self._words_at(ARRIVALS_OFFSET)
+        self._intents = self._words_at(INTENT_OFFSET)
         ranks_on_node = max(launch().local_size, transport.size)
         is_oversubscribed = ranks_on_node > host.node_cores()
         self.native = native.node(
@@ -140,6 +146,27 @@ class Node:
         self.stage(limits)
         self.follow(plan)
         self.take(tuning.ways)
+
+    def _words_at(self, offset: int) -> memoryview:
+        """Return the 32 bits that each rank's slot has at this offset."""
+        shape = (self.transport.size,)
+        return np.ndarray(shape, np.uint32, self.slots, offset, (native.slot_bytes(),)).data
+
+    def await_ranks(self, limit_s: float) -> bool:
+        """Return whether all ranks come to their next collective in time, without beginning it.
+
+        A rank has come if it is in that collective, or has called this method before it.
+        """
+        rank = self.transport.rank
+        barrier = (self._arrivals[rank] + 1) % 2**32
+        self._intents[rank] = barrier
+        deadline = time.monotonic() + limit_s
+        for other in range(self.transport.size):
+            while self._intents[other] != barrier and self._arrivals[other] != barrier:
+                if time.monotonic() > deadline:
+                    return False
+                os.sched_yield()
+        return True
 
     def _probe_abilities(self, may_interrupt: bool) -> None:
         """Find whether all ranks can attach to each other, see each other end, and use membarrier.
