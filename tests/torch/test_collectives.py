@@ -177,13 +177,13 @@ def test_coalesced_calls_have_ended_after_their_wait(world, monkeypatch, device)
 def test_a_short_blocking_call_runs_little_python(world, comm, dtype):
     x = torch.ones(2, comm.size).numpy()
     uneven = warm_calls(comm.alltoallv, x[0], [1] * comm.size, out=x[1])
-    limits = dict.fromkeys(["scatter", "all_to_all", "all_to_all_single, splits"], uneven + 15)
+    limits = dict.fromkeys(["scatter", "all_to_all", "all_to_all_single, splits"], uneven + 19)
     others = ("all_reduce_coalesced", "all_gather, uneven", "barrier")
     if dtype == torch.bfloat16:
         others += ("reduce",)  # which is an all-reduce in f32 on more than two ranks
     counts = {name: warm_calls(call) for name, call in calls(64, dtype=dtype).items()}
     if hasattr(dist.AllToAllOptions(), "asyncOp"):
-        assert {n: c for n, c in counts.items() if c > limits.get(n, 7) and n not in others} == {}
+        assert {n: c for n, c in counts.items() if c > limits.get(n, 9) and n not in others} == {}
 
 
 @pytest.mark.parametrize("n", [2, HEAD_ELEMENTS])

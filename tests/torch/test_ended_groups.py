@@ -1,13 +1,18 @@
-"""Ended groups' communicators are freed, unless they hold messages."""
+"""A long job leaks nothing: ended groups are freed, unless they hold messages."""
 
 import collections
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-pytest.importorskip("torch")
+from tests.support import command
 
-from hpcai.torch.backend import ended_groups
+torch = pytest.importorskip("torch")
+
+from hpcai.torch.backend import ended_groups  # noqa: E402
+
+LONG_JOB = Path(__file__).with_name("programs") / "long_job.py"
 
 
 def test_only_a_communicator_with_unreceived_messages_stays(monkeypatch):
@@ -26,3 +31,28 @@ def test_only_a_communicator_with_unreceived_messages_stays(monkeypatch):
         SimpleNamespace(allreduce_object=lambda own, combine: combine(of_other_rank, own))
     )
     assert freed == ["oldest", "received"]
+
+
+@pytest.mark.mpi
+def test_a_destroyed_group_refuses_calls(world):
+    group = torch.distributed.new_group()
+    torch.distributed.destroy_process_group(group)
+    with pytest.raises(RuntimeError, match="destroy_process_group has ended"):
+        torch.distributed.all_reduce(torch.ones(1), group=group)
+
+
+@command.needs_mpirun
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks_per_node", ["2", "1"])
+@pytest.mark.parametrize("calls, groups", [(1000, 80), (1_000_000, 3000)])
+@pytest.mark.long_except("1000-80-2")
+def test_calls_and_destroyed_groups_leave_nothing(calls, groups, ranks_per_node):
+    arguments = str(calls), str(groups)
+    code, out, err = command.run(
+        2, *arguments, program=[LONG_JOB], limit=1200, HPCAI_RANKS_PER_NODE=ranks_per_node
+    )
+    assert code == 0, err
+    memory_mb, files, mappings, threads, keys = map(float, out.split())
+    assert memory_mb < 20
+    assert (files, mappings, keys) == (0, 0, 0)
+    assert threads <= 2

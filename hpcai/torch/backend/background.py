@@ -239,14 +239,14 @@ class CallQueue:
         with _lock:
             _queues.add(self)
 
-    def if_idle(self, kernel: Callable[..., bool], *arguments: Any) -> bool:
-        """Return `kernel(*arguments)`, or False if it would have to wait for other calls."""
+    def if_idle(self, kernel: Callable[[T, Any], bool], kind: T, arguments: Any) -> bool:
+        """Return `kernel(kind, arguments)`, or False if it would have to wait for other calls."""
         ident = threading.get_ident()
         if self.holder or self.has_work:  # no other thread can run from here to the next line
             return False
         self.holder = ident
         try:
-            return kernel(*arguments)
+            return kernel(kind, arguments)
         finally:
             self.holder = 0
             if self.has_work:

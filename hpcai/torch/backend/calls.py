@@ -130,7 +130,7 @@ def backend_call(
                     inputs = () if input_at is None else args[input_at : input_at + 1]
                     with profiled(group, operator, collective, inputs):
                         work = method(group, *args, **kwargs)
-                elif kind and group.run_even(kind, args):
+                elif kind and group.queue.if_idle(group.run_even, kind, args):
                     work = COMPLETED
                 else:
                     work = method(group, *args, **kwargs)

@@ -285,7 +285,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     Attributes:
         comm: the communicator, for direct calls.
-        run_even: run_even(kind, arguments) returns whether the kernels have run that call.
+        run_even: run_even(kind, arguments) returns whether the kernels have run that call. Call it
+            through `queue.if_idle`.
         queue: the order of its collectives.
     """
 
@@ -312,11 +313,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if kernels and comm.dispatch.algorithm == "auto":
             place = (comm.rank, comm.size)
             exchange = functools.partial(collectives.uneven, comm)
-            if_idle = functools.partial(functools.partial, self.queue.if_idle)
-            self.run_even = if_idle(
+            self.run_even = functools.partial(
                 kernels.run_even, comm.repeat, reductions.NAMES, increment_version, *place
             )
-            self._run_uneven = if_idle(kernels.run_uneven, exchange, comm.guard, *place)
+            uneven = functools.partial(kernels.run_uneven, exchange, comm.guard, *place)
+            self._run_uneven = lambda as_bytes, arguments: uneven(*arguments, as_bytes)
 
     def _run(
         self,
@@ -473,7 +474,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             nothing: list[Any] = [None] * self.comm.size
             received = nothing[:root] + outputs + nothing[root + 1 :]
             sent = inputs if is_root else [nothing]
-            if self._run_uneven(sent, None, [received], None, opts, False):
+            if self.queue.if_idle(self._run_uneven, False, (sent, None, [received], None, opts)):
                 return COMPLETED
         parts = self._joined("tensors to scatter", inputs, outputs) if is_root else []
         return self._run(collectives.scatter, outputs, parts, (root, self._p2p), _is_async(opts))
@@ -521,12 +522,13 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         """Send each rank some rows of `x`: equal parts, or the numbers of rows in `sizes`."""
         if output_sizes or sizes:
             is_collective = self._is_small or self.comm.shares_memory
-            if is_collective and self._run_uneven(x, sizes, output, output_sizes, opts, True):
+            operands = (x, sizes, output, output_sizes, opts)
+            if is_collective and self.queue.if_idle(self._run_uneven, True, operands):
                 return COMPLETED
             require_dtype([output], x.dtype)
             arguments = (self._rows(output, output_sizes), self._rows(x, sizes), self._p2p)
             return self._run(collectives.alltoall_rows, [output], [x], arguments, _is_async(opts))
-        if self.run_even("alltoall", (output, x, opts)):
+        if self.queue.if_idle(self.run_even, "alltoall", (output, x, opts)):
             return COMPLETED
         require_like([output], x)
         if x.numel() % self.comm.size:
@@ -540,7 +542,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @backend_call("alltoall_", "all_to_all", 1)
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Send each rank a tensor, of any length."""
-        if self._is_small and self._run_uneven([inputs], None, [outputs], None, opts, True):
+        operands = ([inputs], None, [outputs], None, opts)
+        if self._is_small and self.queue.if_idle(self._run_uneven, True, operands):
             increment_version(outputs)
             return COMPLETED
         require_count("tensors to receive", len(outputs), self.comm.size)

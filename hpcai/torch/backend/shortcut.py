@@ -61,7 +61,7 @@ def _with_shortcut(original: Callable[..., Any]) -> Callable[..., Any]:
         )
         if is_plain:
             options = _SUM_OPTIONS if op is _SUM else _OPTIONS.get(hash(op))
-            if target.run_even("allreduce", (tensor, options)):
+            if target.queue.if_idle(target.run_even, "allreduce", (tensor, options)):
                 return None
         return original(tensor, op, group, async_op, **others)
 
