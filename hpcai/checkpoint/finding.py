@@ -17,6 +17,7 @@ from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerChe
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import CHECKPOINT_NAME, MANIFEST
 from hpcai.checkpoint.pretrained import hub
+from hpcai.checkpoint.retention import LOGGER
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
 from hpcai.comm import Communicator
@@ -93,10 +94,17 @@ def search(
 
     def attempt(candidate: str) -> T:
         reader = on_root(lambda: format.open_checkpoint(store, candidate))
-        return use(reader) if comm is None else comm.on_all(lambda: use(reader))
+        if comm is None:
+            return use(reader)
+        reason = "the one that was named" if name else f"the newest of {len(candidates)}"
+        if failures:
+            reason += f" apart from {len(failures)} broken"
+        path = store.path(candidate)
+        log.info("resuming from %s, %s", path, reason, program=LOGGER, speaks=comm.rank == 0)
+        return comm.on_all(lambda: use(reader))
 
     candidates = [name] if name else on_root(store.names)[::-1]
-    failures = []
+    failures: list[BrokenCheckpoint] = []
     for candidate in candidates:
         try:
             return attempt(candidate)
@@ -112,6 +120,9 @@ def search(
         raise BrokenCheckpoint(
             f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}"
         )
+    if comm is not None:
+        folder = store.path("").rstrip("/")
+        log.info("no checkpoint to resume in %s", folder, program=LOGGER, speaks=comm.rank == 0)
     return None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -13,10 +14,12 @@ from hpcai.checkpoint.format import BrokenCheckpoint
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.storage import Store
 from hpcai.core import log
-from hpcai.core.text import counted
+from hpcai.core.text import counted, format_bytes
 from hpcai.errors import CheckpointError
 
 T = TypeVar("T")
+
+LOGGER = "hpcai.checkpoint"
 
 
 class Retention:
@@ -37,6 +40,7 @@ class Retention:
         self.last = "no checkpoint was written yet"
         self._complete: set[str] = set()
         self._best = ""
+        self._began_at = time.monotonic()
 
     @property
     def best(self) -> str:
@@ -49,6 +53,11 @@ class Retention:
         if complete:
             self._mark_good(complete[-1])
             self._best = self._best or self._best_named_in(complete[-1])
+
+    def note_begin(self, step: int) -> None:
+        """Log that the checkpoint of this step begins, and start its clock."""
+        self._began_at = time.monotonic()
+        _log("writing checkpoint %s", self.store.path(naming.name_of(step)))
 
     def commit_and_prune(self, manifest: Manifest, failed: Sequence[tuple[int, str]] = ()) -> None:
         """Write the manifest if all its shards are there, and remove superseded checkpoints.
@@ -84,11 +93,22 @@ class Retention:
                 log.warn(f"{message}; the run goes on; {self.last}")
             raise CheckpointError(message) from None
         self._mark_good(name)
+        _log(
+            "committed checkpoint %s: %s in %s, %.2f s after it began",
+            self.store.path(name),
+            format_bytes(sum(shard.nbytes for shard in manifest.shards)),
+            counted(len(manifest.shards), "shard"),
+            time.monotonic() - self._began_at,
+        )
         self._best = best
         self._complete.difference_update(superseded)
         for old in superseded:
-            if old not in removed:
-                try_or_warn(functools.partial(self.store.remove, old))
+            try_or_warn(functools.partial(self._prune, old, is_removed=old in removed))
+
+    def _prune(self, name: str, is_removed: bool) -> None:
+        if not is_removed:
+            self.store.remove(name)
+        _log("pruned checkpoint %s, to keep %s", self.store.path(name), self.keep)
 
     def has(self, name: str) -> bool:
         """Return whether that checkpoint has a readable manifest and shards of the right length."""
@@ -167,6 +187,11 @@ class Retention:
             return not _has_nan(format.open_checkpoint(self.store, name).meta)
         except CheckpointError:
             return False
+
+
+def _log(message: str, *arguments: object) -> None:
+    # Only a run's rank 0 comes here, which need not be the job's.
+    log.info(message, *arguments, program=LOGGER, speaks=True)
 
 
 def _has_nan(meta: dict[str, Any]) -> bool:

@@ -82,6 +82,8 @@ class CheckpointWriter:
         """
         store = self.retention.store
         name = naming.name_of(manifest.step)
+        if self.comm.rank == 0:
+            self.retention.note_begin(manifest.step)
         self.prepare(runs)
 
         def write() -> tuple[Shard | None, str]:

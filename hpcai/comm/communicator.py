@@ -27,7 +27,7 @@ from hpcai.comm.calls import arrays, message, objects, operands, rooted_calls, s
 from hpcai.comm.calls.borrowed import BorrowedRequest
 from hpcai.comm.checking import checks, hints
 from hpcai.comm.checking.checks import CallRecord
-from hpcai.comm.executors import cost_model
+from hpcai.comm.executors import cost_model, explain
 from hpcai.comm.executors.dispatch import BARRIER, Dispatch
 from hpcai.comm.gpu.messages import GpuMessages
 from hpcai.comm.launch import identity
@@ -131,6 +131,9 @@ class Communicator:
         )
         self.dispatch.connect(is_whole, is_flat)
         self.layout: NodeLayout = self.dispatch.layout
+        if parent is None and isinstance(transport, MpiTransport):
+            explain.start(transport, self.layout)
+        self.dispatch.log_transports()
         self.guard: CallGuard = self.dispatch.guard
         self.messages: list[message.Message] = []
         self.mailbox: Any = None  # until the first message; see `message.mailbox`

@@ -95,6 +95,7 @@ VARIABLES: dict[str, Variable] = {
         "auto, srun, srun-PLUGIN (as srun-pmix or srun-pmi2), mpirun or pals",
     ),
     "LAUNCHER_OPTIONS": _TEXT,
+    "LOG": _TEXT,  # log.py reads it before any check, and warns of an invalid value
     "LOSSLESS": _one_of("auto", "0", "1"),
     "NODE": _one_of("0", "1"),
     "PROGRAM": _TEXT,

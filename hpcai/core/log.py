@@ -1,24 +1,35 @@
-"""Warnings about a run, through the logger "hpcai" and its children.
+"""Warnings about a run, and the lines of HPCAI_LOG, through the logger "hpcai" and its children.
 
 A program that has configured `logging` gets them there. Otherwise they are printed on stderr. hpcai
-adds no handler, and makes a logger only for a warning, so a program's configuration may come before
-or after `import hpcai`.
+adds no handler, and makes a logger only for a line, so a program's configuration may come before or
+after `import hpcai`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import sys
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from hpcai.core import output
+from hpcai.core import importing, output
 
 if TYPE_CHECKING:
     import logging
 
 ROOT = "hpcai"
+
+DEBUG, INFO, WARNING, ERROR = 10, 20, 30, 40  # as in `logging`
+LEVELS = {"debug": DEBUG, "info": INFO, "warning": WARNING, "error": ERROR}
+"""The values of HPCAI_LOG, in any case."""
+
+mpi_rank: int | None = None
+"""This process's rank in the job, once MPI has told it."""
+
+_refused_levels: set[str] = set()
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -73,17 +84,95 @@ notice_once = functools.cache(notice)
 """As `notice`, but a process gives each message only once."""
 
 
-def info(message: str, *arguments: object, program: str = ROOT) -> None:
-    """Log what hpcai does, for HPCAI_LOG=info. `message % arguments` is formed only if it is on."""
-    if logging := sys.modules.get("logging"):
-        logging.getLogger(program).info(message, *arguments)
+def info(message: str, *arguments: object, program: str = ROOT, speaks: bool | None = None) -> None:
+    """Log what hpcai does, for HPCAI_LOG=info. `message % arguments` is formed only if it is on.
+
+    It imports nothing and never raises, so a signal handler may call it.
+
+    speaks: whether this rank gives the line; by default only the job's rank 0 does. The other
+        ranks give it at the level debug.
+    """
+    with contextlib.suppress(Exception):
+        if not is_on(program, speaks):
+            return
+        text = " ".join((message % arguments if arguments else message).splitlines())
+        label = f"[rank {_rank()}]"
+        if not _offer_line(f"{label} {text}", program, _level_of_line(speaks)):
+            line = f"{_timestamp()} {label} {program}: {text}"
+            # One write, lest the lines of ranks mix.
+            output.write_stderr(line[: output.MAX_WRITE_CHARS - 1] + "\n")
+
+
+def is_on(program: str = ROOT, speaks: bool | None = None) -> bool:
+    """Return whether `info` would give a line. It takes a microsecond: too long for a hot path."""
+    try:
+        level = _level_of_variable() or _level_of_logger(program)
+        return level <= INFO and level <= _level_of_line(speaks)
+    except Exception:  # `logging` may be half imported
+        return False
+
+
+def _rank() -> str:
+    return (importing.launcher_rank() or "0") if mpi_rank is None else str(mpi_rank)
+
+
+def _timestamp() -> str:
+    seconds, milliseconds = divmod(time.time_ns() // 10**6, 1000)
+    return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(seconds))}.{milliseconds:03}"
+
+
+def _level_of_line(speaks: bool | None) -> int:
+    if speaks is None:
+        speaks = _rank() == "0"
+    return INFO if speaks else DEBUG
+
+
+def _level_of_variable() -> int:
+    """Return the level of HPCAI_LOG, or 0. An invalid value only warns: no result depends on it."""
+    text = os.environ.get("HPCAI_LOG", "")
+    level = LEVELS.get(text.lower(), 0)
+    if text and not level and text not in _refused_levels:
+        _refused_levels.add(text)
+        if _rank() == "0":
+            warn(f"HPCAI_LOG is {text!r}, which is ignored; expected debug, info, warning or error")
+    return level
+
+
+def _level_of_logger(program: str) -> int:
+    """Return the level that the program has given this logger or a parent, up to "hpcai".
+
+    The root logger's level does not count: with it a program asks for its own lines.
+    """
+    logging = sys.modules.get("logging")
+    while logging and program:
+        logger = logging.root.manager.loggerDict.get(program)  # getLogger would make it
+        if level := getattr(logger, "level", 0):
+            return int(max(level, logging.root.manager.disable + 1))
+        program = program.rpartition(".")[0]
+    return WARNING
+
+
+def _offer_line(text: str, program: str, level: int) -> bool:
+    """Pass a line to the program's handlers, whatever the loggers' levels; False without any."""
+    logging: Any = sys.modules.get("logging")
+    if not hasattr(logging, "getLogger"):  # absent, or half imported
+        return False
+    logger = logging.getLogger(program)
+    if logger.disabled:
+        return False
+    path, line, function, _ = logger.findCaller(stacklevel=3)  # the caller of `info`
+    record = logger.makeRecord(program, level, path, line, text, (), None, function)
+    if not _has_handler(logger, level):
+        return not logger.filter(record)
+    logger.handle(record)
+    return True
 
 
 def _log(message: str, program: str, line: str) -> None:
     """Pass `message` to the logger `program`; if no handler takes it, write `line` to stderr."""
     # stderr may be closed, and the program's handlers and filters may raise.
     with contextlib.suppress(Exception):
-        if not _offer_to_logging(message, program):
+        if _level_of_variable() <= WARNING and not _offer_to_logging(message, program):
             output.write_stderr(line)
 
 

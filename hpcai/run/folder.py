@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeVar
 from hpcai.checkpoint import finding, naming, storage
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
 from hpcai.checkpoint.local import LocalStore
+from hpcai.checkpoint.retention import LOGGER
 from hpcai.checkpoint.storage import Store
 from hpcai.comm import Communicator
 from hpcai.core import log
@@ -161,6 +162,7 @@ class RunFolder(NamedTuple):
         Raises: CheckpointError, on all ranks, if no candidate can be read.
         """
         if self.resume == "never":
+            log.info("not resuming, since resume is never", program=LOGGER, speaks=comm.rank == 0)
             return None
         store, name = comm.on_root(self.resumed)
         try:

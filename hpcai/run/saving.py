@@ -112,6 +112,8 @@ class Saver:
             already_exists = self._begin(naming.name_of(step))
             if already_exists:
                 return
+        if self.comm.rank == 0:
+            self.retention.note_begin(step)
         capture = state.capture(step)
         self._manifest = capture.manifest
         self._is_sparse = capture.sparse

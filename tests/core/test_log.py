@@ -1,6 +1,7 @@
 """A warning arrives once: where the program's `logging` sends it, or else on stderr."""
 
 import ast
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 import hpcai
 from hpcai.core import log
 from tests.support.command import environment
+from tests.support.logs import lines_of_log
 
 WARN = "from hpcai.core import log; log.warn('5% are left', 'hpcai.torch')"
 PLAIN = "hpcai.torch: warning: 5% are left\n"
@@ -139,3 +141,63 @@ def test_no_warning_is_printed_past_logging():
         "monitor/prometheus.py",  # the address of the metrics
         "run/signals.py",  # the answer to Ctrl-C
     }
+
+
+INFO = "from hpcai.core import log; log.info('%d%% done', 5, program='hpcai.comm')"
+LINE = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} \[rank 0\] hpcai.comm: 5% done\n"
+RECORD = "INFO:hpcai.comm:[rank 0] 5% done\n"
+VARIABLE = "os.environ['HPCAI_LOG'] = 'Info'"
+LEVEL = "logging.getLogger('hpcai').setLevel('INFO')"
+
+SWITCHES = {
+    "the root's level": ("logging.basicConfig(level='DEBUG')", "", ""),
+    "the variable": (VARIABLE, LINE, ""),
+    "the variable and a file": (f"{VARIABLE}; {TO_FILE}", "", RECORD),
+    "the variable and stderr": (f"{VARIABLE}; logging.basicConfig()", re.escape(RECORD), ""),
+    "a level": (LEVEL, LINE, ""),
+    "a level and a file": (f"{LEVEL}; {TO_FILE}", "", RECORD),
+    "a quiet child": (f"{LEVEL}; logging.getLogger('hpcai.comm').setLevel('ERROR')", "", ""),
+    "disable": (f"{LEVEL}; logging.disable()", "", ""),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SWITCHES)
+def test_info_arrives_once_if_it_is_asked_for(tmp_path, name):
+    setup, printed, logged = SWITCHES[name]
+    code, stderr, file = run(tmp_path, "import logging, os", setup, INFO)
+    assert (code, file) == (0, logged)
+    assert re.fullmatch(printed, stderr)
+
+
+def test_info_does_not_import_logging(tmp_path):
+    check = "assert 'logging' not in sys.modules"
+    assert run(tmp_path, "import os, sys", INFO, VARIABLE, INFO, check)[0] == 0
+
+
+@pytest.mark.parametrize(("level", "expected"), [("info", ["mine"]), ("DEBUG", ["all", "mine"])])
+def test_other_ranks_speak_if_asked_or_at_debug(monkeypatch, level, expected):
+    monkeypatch.setattr(log, "mpi_rank", 3)
+    with lines_of_log(level) as lines:
+        log.info("all")
+        log.info("mine", speaks=True)
+    assert lines == [f"[rank 3] {text}" for text in expected]
+
+
+def test_info_is_one_line_and_never_raises():
+    with lines_of_log("info") as lines:
+        log.info("%d", "no number")
+        log.info("100%\nsure", speaks=True)
+    assert [line.partition("] ")[2] for line in lines] == ["100% sure"]
+
+
+def test_the_level_error_hides_warnings():
+    with lines_of_log("error") as lines:
+        log.warn("the disk is full")
+    assert lines == []
+
+
+def test_an_invalid_level_warns_once_and_names_the_choices(tmp_path):
+    setup = "import os; os.environ['HPCAI_LOG'] = 'loud'"
+    warning = "HPCAI_LOG is 'loud', which is ignored; expected debug, info, warning or error"
+    assert run(tmp_path, setup, INFO, INFO) == (0, f"hpcai: warning: {warning}\n", "")

@@ -21,7 +21,7 @@ from hpcai.comm.algorithms.schedule import Schedule
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.checking import checks, hints
 from hpcai.comm.checking.checks import CallRecord
-from hpcai.comm.executors import native, python, runner
+from hpcai.comm.executors import explain, native, python, runner
 from hpcai.comm.executors.plan_cache import Plan, PlanCache
 from hpcai.comm.executors.runner import Runner
 from hpcai.comm.transport import splitting
@@ -75,6 +75,7 @@ class Dispatch:
         checked_calls: the number of calls that did not take the fast path.
         algorithm: what "auto" stands for in an all-reduce: $HPCAI_ALGORITHM, or "auto".
         device: exchanges GPU arrays, once there have been any (gpu/device.py).
+        log: gives the lines of HPCAI_LOG.
         mixes_gpu_and_host: whether some ranks pass GPU arrays, and others host arrays.
     """
 
@@ -83,6 +84,7 @@ class Dispatch:
         self.rank = transport.rank
         self.size = transport.size
         self.plans = PlanCache()
+        self.log = explain.CommLog(transport)
         self.checked_calls = 0
         self.device: Any = None
         self.mixes_gpu_and_host = False
@@ -108,6 +110,15 @@ class Dispatch:
         self.guard = CallGuard(self.native, self._owner, ranks_are_threads)
         self.fast_path = _no_fast_path if self.native is None else self.native.try_fast_path
         self.fast_chunk: Any = _no_fast_path if self.native is None else self.native.try_chunk
+        if self.log.was_on and self.memory is not None:
+            self.fast_path = self.log.watching(self.fast_path)
+            self.fast_chunk = self.log.watching(self.fast_chunk)
+
+    def log_transports(self) -> None:
+        """Log what `connect` has chosen."""
+        if self.log.was_on and self.size > 1:
+            executor = "" if self.memory is not None else self.runner.describe()
+            self.log.transports(self.transport, self.layout, self.node_memory, executor)
 
     @property
     def runner(self) -> Runner:
@@ -210,6 +221,8 @@ class Dispatch:
             divisor = self.size if op == "mean" else 1
             work = kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size
             status = self.memory.native.collective(*work, allows_mpi=algorithm == "auto")
+            if self.log.was_on:
+                self.log.call_in_memory(kind, op, flat, status)
             if status == node.FOR_MPI:
                 self.run_mpi(flat, op)
                 return
@@ -251,6 +264,9 @@ class Dispatch:
         """
         if self.size == 1:
             return Plan(None, call=call, details=details)
+        name = f"{call.kind} of a number" if call.op and call.x is None else call.kind
+        way = "shared memory" if self.memory is not None else "its only algorithm, over messages"
+        self.log.call(name, call.op, None, 0, way)
         return Plan.of(self.runner.executor, python.Routine(build(self.runner), *folds))._replace(
             call=call,
             digest=checks.digest((*call.key(self.rank, self.guard.thread), phase)),

@@ -29,6 +29,7 @@ from hpcai.comm.base import votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.executors import lossless_choice
+from hpcai.comm.executors.explain import CommLog
 from hpcai.comm.executors.lossless_choice import CodingChoice
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.executors.python import LinkKind, PythonExecutor, Routine
@@ -114,6 +115,13 @@ MIN_LONG_SPEED_RATIO = 0.95
 
 TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
 """Stands for the digest of a call in trials. It is "trial___" in ASCII."""
+
+NAMES = {
+    LinkKind.MESSAGES: "messages",
+    LinkKind.CONNECTIONS: "the TCP ring",
+    LinkKind.ZERO_COPY: "the TCP ring with zero-copy sends",
+    LinkKind.CODED: "messages in the lossless codec",
+}
 
 
 class Way(NamedTuple):
@@ -335,6 +343,23 @@ class Links:
             self.coding = CodingChoice(
                 self._coded_executor.coder, shortest_bytes, is_automatic="1" not in settings
             )
+        CommLog(self.transport).tell("long arrays travel over %s", self._describe_choice(facts))
+
+    def _describe_choice(self, facts: Facts) -> str:
+        """Return the link that was chosen, and why."""
+        if self.bytes_per_s is None:
+            return "messages, since all ranks are on one machine"
+        if self.connections is not None:
+            choice = f"the TCP ring on {self.connections.interface}, which beat MPI in a trial"
+        elif is_encrypted(self.transport):
+            choice = "messages, since the job encrypts"
+        elif self.bytes_per_s >= FAST_BYTES_PER_S:
+            choice = "messages, since MPI is fast"
+        elif facts.may_connect:
+            choice = "messages, since a TCP ring did not connect or was no faster"
+        else:
+            choice = "messages, since RDMA, ULFM, the executor or a setting rules out a TCP ring"
+        return f"{choice}; {8e-9 * self.bytes_per_s:.3g} Gbit/s from a node"
 
     def _try_links(self, may_connect: bool) -> float:
         """Choose the pacing of messages, and whether to connect.

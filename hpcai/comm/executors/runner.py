@@ -16,6 +16,7 @@ from hpcai.comm.base.protocols import Transport
 from hpcai.comm.checking import checks
 from hpcai.comm.executors import cost_model, links, on_node
 from hpcai.comm.executors import native as native_executor
+from hpcai.comm.executors.explain import CommLog
 from hpcai.comm.executors.links import Links, Way
 from hpcai.comm.executors.lossless import LinkCoder
 from hpcai.comm.executors.native import NativeExecutor
@@ -72,6 +73,7 @@ class Runner:
         self.layout = layout
         self.memory = memory
         self._plans = plans
+        self._log = CommLog(transport)
         self.pacing = links.pacing_of(transport)
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self.node_transport: Transport | None = None
@@ -113,6 +115,11 @@ class Runner:
         if self.node_transport is not None:
             return partial(on_node.by_messages, self.node_transport, self._domains)
         return None
+
+    def describe(self) -> str:
+        """Say which executor runs the schedules, and whether "auto" is tuned."""
+        executor = f"Python executor ({self.why_python})" if self.why_python else "native executor"
+        return f"{executor}, cost model {self.selection.source}" if self.selection else executor
 
     @property
     def waiting_since(self) -> float:
@@ -283,7 +290,19 @@ class Runner:
                 executor.native.add_fast_path(digest, plan.routine, digest)
                 plan = plan._replace(details=(call, algorithm, pacing, routine[1:]))
             self._plans.keep(digest, plan)
+            self._log_plan(call, op, routine.dtype, algorithm, way.link)
         return executor.run(plan.routine, digest, arrays, name, random_key)
+
+    def _log_plan(
+        self, call: Call | CompressedCall, op: str, dtype: np.dtype, algorithm: str, link: LinkKind
+    ) -> None:
+        over = f"over {links.NAMES[link]}"
+        if isinstance(call, CompressedCall):
+            way = f"wire format {call.form}, {over}"
+            self._log.call(call.kind, "mean", F32, sum(call.lengths) * F32.itemsize, way)
+        elif call.kind != "agree":
+            way = "MPI_Allreduce" if algorithm == "mpi" else f"algorithm {algorithm}, {over}"
+            self._log.call(call.kind, op, dtype, call.array.nbytes, way)
 
     def plan_out(self, key: checks.Key) -> None:
         """Give a call that has the fast path in place one with `out` too."""

@@ -118,6 +118,9 @@ class Device:
             self._nccl = Nccl(comm.transport, xp, carrier)
             self._last_work.advice = STALL_ADVICE
             self.winners = winners.ALL_NCCL
+        reason = f" (HPCAI_GPU_MPI={os.environ.get('HPCAI_GPU_MPI') or 'auto'})"
+        reason = reason if len(comm.layout.nodes) > 1 else ""
+        comm.dispatch.log.tell("GPU arrays, unless NCCL takes them: %s%s", self.paths, reason)
 
     def use_costs(self, costs: cost_model.GpuCosts) -> None:
         """Plan new calls with these costs, which are equal on all ranks."""
@@ -266,6 +269,8 @@ class Device:
                 algorithm = winner
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         self._last_work.begin()
+        if self.comm.dispatch.log.was_on:
+            self._log_call(kind, flat, op, root, algorithm, is_on_node)
         if algorithm == "nccl":
             nccl = self._require_nccl()
             with self._last_work.watching(kind):  # NCCL blocks while it connects
@@ -278,6 +283,17 @@ class Device:
         elif not self._run_on_node(kind, flat, op, root, is_published):
             self._by_hosts(kind, flat, op, root, algorithm)
         self._last_work.watch(kind)
+
+    def _log_call(
+        self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_on_node: bool
+    ) -> None:
+        if is_on_node:
+            algorithm = "node"
+        elif algorithm == "auto":
+            call = call_of(kind, flat, op, root, self.comm.size)
+            algorithm = cost_model.choose_for(call, self._shape, self.constants)
+        way = f"algorithm {algorithm}, on GPUs"
+        self.comm.dispatch.log.call(kind, op, flat.dtype, flat.nbytes, way)
 
     def _winner(self, nbytes: int) -> str:
         """Return the all-reduce that tuning or the user has chosen for this size, or "auto"."""
@@ -342,6 +358,10 @@ class Device:
                 mpi_aware.announce_staging(self.comm.transport)
             routine = Routine(self._schedule(call, algorithm, executor.pacing), dtype, op)
             plan = self.comm.dispatch.plans.keep(key, Plan.of(executor, routine))
+            if isinstance(call, CompressedCall):
+                way = f"wire format {call.form}, on GPUs{' by NCCL' if by_nccl else ''}"
+                nbytes = sum(call.lengths) * dtype.itemsize
+                self.comm.dispatch.log.call(call.kind, "mean", dtype, nbytes, way)
         return plan.routine
 
     def _run_on_node(self, kind: str, flat: Array, op: str, root: int, is_published: bool) -> bool:

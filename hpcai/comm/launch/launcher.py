@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from hpcai.comm.launch import processes
+from hpcai.core import log
 
 Variables = Mapping[str, str]
 
@@ -219,6 +220,7 @@ def launch(environment: Variables = os.environ) -> Launch:
 
 def adopt_world(rank: int, size: int) -> None:
     """Make `launch` return this rank and size of MPI_COMM_WORLD from now on."""
+    log.mpi_rank = rank
     known = launch()
     name = known.name or (UNKNOWN if size > 1 else "")
     _by_mpi[_from_variables(os.environ)] = known._replace(

@@ -18,12 +18,15 @@ def rank_ranges(ranks: Sequence[int]) -> str:
     >>> rank_ranges([0, 1, 2, 3, 9]), rank_ranges(range(1, 1000, 8))
     ('ranks 0-3, 9', 'ranks 1, 9, ..., 993')
     """
-    runs = list(itertools.islice(_runs(ranks), MAX_ENTRIES))
+    return f"{'rank' if len(ranks) == 1 else 'ranks'} {ranges(ranks)}"
+
+
+def ranges(numbers: Sequence[int]) -> str:
+    """As `rank_ranges`, without the noun."""
+    runs = list(itertools.islice(_runs(numbers), MAX_ENTRIES))
     text = ", ".join(map(_name_run, runs))
-    others = len(ranks) - sum(map(len, runs))
-    if others:
-        text += f" and {others} more"
-    return f"rank {text}" if len(ranks) == 1 else f"ranks {text}"
+    others = len(numbers) - sum(map(len, runs))
+    return f"{text} and {others} more" if others else text
 
 
 def _runs(ranks: Sequence[int]) -> Iterator[Sequence[int]]:

@@ -18,7 +18,9 @@ from hpcai.comm.algorithms.compressed import CompressedCall, Run
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import has_two_levels, layout_of
 from hpcai.comm.base.protocols import Collectives
+from hpcai.comm.communicator import Communicator
 from hpcai.core import log
+from hpcai.core.log import advisory
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
 from hpcai.reduce.buckets.counting import CostRecord, bytes_between_nodes
@@ -60,6 +62,7 @@ class BucketPart:
         residual: this rank's residual; None without feedback or compression.
         state: the reducer's state.
         call: what the reducer calls, if it has a wire format.
+        is_logged: whether HPCAI_LOG has been told of its codec.
     """
 
     where: slice
@@ -68,6 +71,7 @@ class BucketPart:
     residual: Array | None = None
     state: State = None
     call: CompressedCall | None = field(init=False)
+    is_logged: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
         self.call = wire.call_of_reducer(self.reducer, self.where.stop - self.where.start)
@@ -224,6 +228,9 @@ class BucketReducer:
                 key = wire.random_key(self.seed, self.steps, self.repeat * comm.size + comm.rank)
                 comm.compressed_mean(part.call, [values, *apart], part.residual, key)
                 continue
+            if not part.is_logged:
+                part.is_logged = True
+                _log_codec(part, values, comm)
             if part.residual is None:
                 mean, _, part.state = part.reducer.reduce(values, comm, part.state)
             else:
@@ -348,6 +355,15 @@ class BucketReducer:
             state = part.state if part.residual is None else (None, part.state)
             forms.append((self.steps, state))
         return tuple(forms) if len(forms) > 1 else forms[0]
+
+
+@advisory()
+def _log_codec(part: BucketPart, values: Array, comm: Any) -> None:
+    """Name a codec without a wire format, of which the communicator sees only plain calls."""
+    if isinstance(comm, Communicator) and comm.size > 1:
+        feedback = " with error feedback" if part.feedback else ""
+        way = f"reducer {part.reducer.name}{feedback}"
+        comm.dispatch.log.call("bucket", "mean", values.dtype, values.nbytes, way)
 
 
 def shared_arrays(state: State) -> list[Array]:
