@@ -26,6 +26,7 @@ ALSO_DECIDE = {"has_loader", "_is_one_of", "stored_members"}
 """The functions of the modules for warnings that other code uses too."""
 
 UNREACHED = {
+    *("start", "transports", "tell", "call_in_memory", "_log_codec"),  # these need HPCAI_LOG
     *("_warn_within_accumulation", "warning", "_warn_of_rise", "_differing_coordinates"),
     *("_warn", "tensors", "versions", "untested", "say"),
 }

@@ -29,14 +29,14 @@ from hpcai.comm.base import votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.executors import lossless_choice
-from hpcai.comm.executors.explain import CommLog
+from hpcai.comm.executors.explain import LOGGER, CommLog
 from hpcai.comm.executors.lossless_choice import CodingChoice
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.executors.python import LinkKind, PythonExecutor, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import DONE
-from hpcai.core import environment
+from hpcai.core import environment, log
 from hpcai.core.integers import ceil_div
 from hpcai.errors import RankFailed
 from hpcai.ops import native
@@ -343,7 +343,8 @@ class Links:
             self.coding = CodingChoice(
                 self._coded_executor.coder, shortest_bytes, is_automatic="1" not in settings
             )
-        CommLog(self.transport).tell("long arrays travel over %s", self._describe_choice(facts))
+        if log.is_on(LOGGER, speaks=True):
+            CommLog(self.transport).tell("long arrays travel over %s", self._describe_choice(facts))
 
     def _describe_choice(self, facts: Facts) -> str:
         """Return the link that was chosen, and why."""

@@ -23,6 +23,7 @@ from tests.support.comm.executors import across_nodes, random_call
 from tests.support.comm.links import links_of
 from tests.support.comm.pacing import cut_finely
 from tests.support.comm.ways import made_up_trials
+from tests.support.logs import lines_of_log
 from tests.support.nodes import on_nodes
 
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -52,6 +53,12 @@ def test_nothing_is_tried_on_one_machine(monkeypatch):
     monkeypatch.setattr(links.Links, "_time_transfer", None)
     for chosen in on_simulated_nodes(monkeypatch, after_a_long_call):
         assert (chosen.bytes_per_s, chosen.message_way, chosen.coding) == (None, links.Way(), None)
+
+
+def test_the_log_says_why_a_link_was_chosen(monkeypatch):
+    with lines_of_log() as lines:
+        on_simulated_nodes(monkeypatch, after_a_long_call)
+    assert sum("over messages, since all ranks are on one machine" in line for line in lines) == 1
 
 
 def test_short_calls_start_no_trial(monkeypatch):

@@ -18,6 +18,7 @@ from tests.standin.simulated import wheel
 from tests.support import device
 from tests.support.comm.executor import called, run_on_gpus, values_of
 from tests.support.command import needs_mpirun, run
+from tests.support.logs import lines_of_log
 
 pytestmark = [pytest.mark.slow, device.only_standin]
 
@@ -26,6 +27,14 @@ def assert_by_nccl(calls):
     own = [call for call in calls if call.thread == threading.get_ident()]
     assert any(call.name.startswith("nccl") for call in own)
     assert not {call.kind for call in own} & {"wait", "to host"}
+
+
+def test_the_log_names_nccl():
+    xp = device.library("cupy")
+    with lines_of_log() as lines:
+        run_on_gpus(2, lambda comm: comm.allreduce(xp.zeros(1), algorithm="nccl").size)
+    assert sum("CUDA IPC on a node" in line for line in lines) == 1
+    assert sum("8 B float64: algorithm nccl" in line for line in lines) == 1
 
 
 @pytest.mark.parametrize("algorithm, variable", [("nccl", ""), ("auto", "nccl")])
