@@ -98,7 +98,8 @@ def survive_timeouts(failures: bool = True) -> None:
 class TimedWait:
     """A context that times this rank's wait on a transport.
 
-    Time in which the job was suspended does not count.
+    Time in which the job was suspended does not count. One thread may wait for a message while
+    another is in a collective. Then `transport.waiting_since` shows the older wait.
     """
 
     def __init__(self, transport: Any, for_late: bool = False):
@@ -110,28 +111,36 @@ class TimedWait:
         now = time.monotonic()
         self._began = now
         self._polled = now
-        self.transport.waiting_since = now
+        self._since = now
+        self._show(now)
         return self
 
     def __exit__(self, *error: object) -> None:
         if self.for_late:
             self.transport.waited_s += time.monotonic() - self._began
-        self.transport.waiting_since = 0.0
+        if self.transport.waiting_since == self._since:
+            self.transport.waiting_since = 0.0
 
     def seconds(self) -> float:
         """Return how long this rank has waited without progress. Call it at each poll."""
         now = time.monotonic()
-        suspended_s = now - self._polled - SUSPENDED_S
-        if suspended_s > 0:
-            self._began += suspended_s
-            self.transport.waiting_since += suspended_s
+        suspended_s = max(0.0, now - self._polled - SUSPENDED_S)
+        self._began += suspended_s
         self._polled = now
-        return now - self.transport.waiting_since
+        self._show(self._since + suspended_s)
+        return now - self._since
 
     def moved(self) -> None:
         """Restart the timeout at this poll, since the wait has made progress."""
         self.seconds()
-        self.transport.waiting_since = self._polled
+        self._show(self._polled)
+
+    def _show(self, since: float) -> None:
+        """Set when this wait began or last made progress."""
+        shown = self.transport.waiting_since
+        if shown in (0, self._since) or since < shown:
+            self.transport.waiting_since = since
+        self._since = since
 
 
 def stall_error(

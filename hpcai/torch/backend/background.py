@@ -52,10 +52,10 @@ IDLE_S = 10.0
 """A queue's thread ends after so long without a call."""
 
 RACE = (
-    "a future's callback makes a collective, and the program has started another one on that group "
-    "since it added the callback. As over Gloo, the ranks may make the two in different orders and "
-    "sum the wrong tensors. Wait for the callback's future first, or give the callback its own "
-    "group from dist.new_group()"
+    "a future's callback makes a collective while the program makes another on the same group. If "
+    "the program added the callback first, the ranks may swap the two and sum the wrong tensors, "
+    "as over Gloo. Wait for the callback's future before the next collective, or give the callback "
+    "its own group from dist.new_group()"
 )
 
 _lock = threading.RLock()  # reentrant, since a handler of Ctrl-C may make calls

@@ -494,3 +494,17 @@ def test_a_guest_notes_its_ranks_in_the_job_if_they_differ(monkeypatch, job_rank
     monkeypatch.setattr(watch, "start_guest", lambda world: watcher)
     timeouts.start_guest_watchdog(Mock(size=len(job_ranks)), job_ranks)
     assert watcher.job_ranks == noted
+
+
+def test_two_waits_on_one_transport_keep_their_own_times(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr(timeouts, "time", clock)
+    transport = SimpleNamespace(waiting_since=0.0)
+    now = 1000.0
+    with timeouts.TimedWait(transport) as for_message:
+        now += 0.25
+        with timeouts.TimedWait(transport) as for_collective:
+            now += 0.25
+            assert (for_message.seconds(), for_collective.seconds()) == (0.5, 0.25)
+        assert (for_message.seconds(), transport.waiting_since) == (0.5, 1000)
+    assert transport.waiting_since == 0
