@@ -74,9 +74,9 @@ def test_the_random_programs_are_right_over_gloo(world, gloo, seed):
 
 @pytest.mark.long
 def test_random_programs_notice_a_callback_that_overtakes(group, comm, monkeypatch):
-    next_place = background._next_place
+    next_place = background.next_place
     monkeypatch.setattr(
-        background, "_next_place", lambda: -1 if background._within.completed else next_place()
+        background, "next_place", lambda: -1 if background.within.completed else next_place()
     )
     groups = random_groups(group)
     programs = [random_programs.Program(seed, groups, ["all_reduce"]) for seed in range(5)]
@@ -178,6 +178,18 @@ def test_a_node_runs_a_call_at_once_if_the_others_come_to_a_blocking_one(world, 
     for blocking_rank in (None, 0, 1):
         work = dist.all_reduce(torch.ones(1), async_op=comm.rank != blocking_rank)
         assert not isinstance(work, background.BackgroundWork)
+
+
+def test_a_late_rank_of_a_node_does_not_expose_an_input_that_is_cleared_too_early(world, comm):
+    if not comm.shares_memory:
+        pytest.skip("across nodes the manual says to wait first")
+    gradient, own = torch.ones(comm.size), torch.zeros(1)
+    gate = Gate(world)
+    work = dist.reduce_scatter(own, list(gradient.split(1)), async_op=True)
+    gradient.zero_()
+    gate.open()
+    work.wait()
+    assert own.item() == comm.size
 
 
 def test_ctrl_c_ends_the_wait_for_a_call_which_goes_on(group, comm):

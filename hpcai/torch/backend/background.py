@@ -6,41 +6,44 @@ waits only for the earlier calls of its group. Messages pass beside the queue.
     a blocking call              runs on the caller's thread, when its turn has come
     async_op=True, across nodes  runs on the queue's thread
     async_op=True, on one node   runs at once, which is faster, unless another rank is late
-
-One order is added. The callbacks of a DDP hook such as PowerSGD make collectives while the backward
-pass starts the next bucket, and the ranks would order these two by chance. So all calls for one
-bucket share its place.
 """
 
 from __future__ import annotations
 
 import bisect
-import contextlib
-import itertools
 import operator
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from datetime import timedelta
+from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, TypeVar
 
 import torch
 from torch.distributed import Work
-from torch.futures import Future
 
 from hpcai.comm import Communicator, background, outstanding, queued
 from hpcai.core import log
 from hpcai.ops import threads
 from hpcai.torch.backend.callbacks import completions
-from hpcai.torch.backend.calls import CompletedWork, kept_error, raise_again
+from hpcai.torch.backend.calls import CompletedWork, kept_error
+from hpcai.torch.backend.queued_calls import (
+    BackgroundWork,
+    HookBucket,
+    QueuedCall,
+    changed,
+    complete_future,
+    is_in_backward,
+    lock,
+    next_place,
+    open_bucket,
+    within,
+)
 from hpcai.torch.backend.tensors import unwrapped
-from hpcai.torch.backend.work import seconds, timed_out, wait_for_requests
+from hpcai.torch.backend.work import wait_for_requests
 
 T = TypeVar("T")
-Operands = tuple[list[torch.Tensor], ...]
+Operands = tuple[list[torch.Tensor], list[torch.Tensor]]
 
 LATE_S = 0.01
 """How long an asynchronous call on one node waits for the other ranks, before it is queued."""
@@ -58,161 +61,11 @@ RACE = (
     "its own group from dist.new_group()"
 )
 
-_lock = threading.RLock()  # reentrant, since a handler of Ctrl-C may make calls
-_changed = threading.Condition(_lock)
 _warn_once = cache(log.warn)
-_places = itertools.count()
 _queues = weakref.WeakSet["CallQueue"]()
 
 _unfinished = Counter[threading.Thread]()
 """For each thread, its calls that are queued, run their callbacks, or have an unreported error."""
-
-
-@dataclass(eq=False)
-class _Bucket:
-    """One call of a DDP hook. Until it is closed, no later call of its groups begins.
-
-    Attributes:
-        unfinished: the hook itself, and its calls that are queued or run their callbacks.
-    """
-
-    place: int
-    unfinished: int = 1
-    is_open: bool = True
-    queues: set[CallQueue] = field(default_factory=set)
-
-    def finish_part(self) -> None:
-        with _lock:
-            self.unfinished -= 1
-            if not self.unfinished:
-                self.close()
-
-    def close(self, *_: Any) -> None:
-        with _lock:
-            self.is_open = False
-            while self.queues:
-                self.queues.pop().forget_bucket(self)
-
-
-@dataclass(eq=False)
-class _QueuedCall:
-    """A call in a queue.
-
-    Attributes:
-        run: None for a blocking call, which its own thread runs, and after the call has ended.
-        caller: the program's thread for which it is made.
-        is_urgent: whether a callback may be waiting for it.
-        future: the one that `get_future` has given out, until it is complete.
-        complete: the function that completes this future, while it waits for a thread.
-        is_done: whether the call has ended, and its future has the result.
-        has_early_callbacks: whether callbacks may be to come that are older than a later call.
-    """
-
-    queue: CallQueue
-    place: int
-    run: Callable[[], Any] | None
-    tensors: Any
-    caller: threading.Thread
-    bucket: _Bucket | None
-    is_urgent: bool
-    future: Future | None = None
-    complete: Callable[[], None] | None = None
-    error: Exception | None = None
-    has_ended: bool = False
-    is_done: bool = False
-    has_early_callbacks: bool = False
-
-    def raise_error(self, *_: Any) -> None:
-        """Raise the error of a failed call, which no later call then raises."""
-        if self.error is not None:
-            self.queue.forget_failure(self)
-            raise_again(self.error)
-
-    def set_outcome(self, future: Future) -> None:
-        """Complete a future of this call, which has ended. That runs its callbacks."""
-        if self.error is None:
-            future.set_result(self.tensors)
-        else:
-            # `set_exception` raises one object, whose traceback would keep the future for ever.
-            future._set_unwrap_func(self.raise_error)
-            future.set_result(self.error)
-
-    def notice_future(self, future: Future) -> None:
-        """Wake those who wait for the call. This is the first callback of its future."""
-        with _lock:
-            self.is_done = self.has_ended
-            _changed.notify_all()
-
-    def pass_early_callbacks(self, future: Future) -> None:
-        self.has_early_callbacks = False
-
-
-class _ThreadState(threading.local):
-    """What this thread is within: a DDP hook or its callbacks, and the callbacks of a call."""
-
-    bucket: _Bucket | None = None
-    completed: _QueuedCall | None = None
-
-
-_within = _ThreadState()
-
-
-class BackgroundWork(Work):
-    """The handle of a queued call."""
-
-    def __init__(self, call: _QueuedCall):
-        super().__init__()
-        self._call = call
-        self._future: Future | None = None
-
-    def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the call has finished.
-
-        Raises: the call's error; WaitTimeout after `timeout`.
-        """
-        call = self._call
-        if not call.is_done:
-            limit_s = seconds(timeout)
-            with background.waiting(), _lock:
-                if _within.completed is not None:
-                    _hurry(call)
-                if not _changed.wait_for(lambda: call.is_done, limit_s):
-                    raise timed_out(limit_s or 0, "a collective")
-        call.raise_error()
-        return True
-
-    def is_completed(self) -> bool:
-        """Return whether the call has finished."""
-        return self._call.is_done
-
-    def is_success(self) -> bool:
-        """Return whether the call has finished successfully. Raises: the call's error."""
-        return self.is_completed() and self.wait()
-
-    def exception(self) -> Any:
-        """Return the error of a call that has failed; else None."""
-        return self._call.error
-
-    def result(self) -> Any:
-        """Return the tensors that the call wrote."""
-        self.wait()
-        return self._call.tensors
-
-    def get_future(self) -> Future:
-        """Return the future of the tensors."""
-        if _is_in_backward():  # DDP, which waits for it after the backward pass
-            torch.autograd.Variable._execution_engine.queue_callback(background.only_waits)
-        call = self._call
-        with _lock:
-            if self._future is None:
-                self._future = Future()
-                if call.has_ended:
-                    call.set_outcome(self._future)
-                else:
-                    self._future.add_done_callback(call.notice_future)
-                    call.future = self._future
-                    call.queue.watch_callbacks(call)
-        return self._future
 
 
 class CallQueue:
@@ -229,14 +82,14 @@ class CallQueue:
         self.holder = 0
         self.has_work = False
         self._comm = comm
-        self._calls: list[_QueuedCall] = []
-        self._buckets: set[_Bucket] = set()
-        self._unreported: list[_QueuedCall] = []
-        self._with_futures: dict[_QueuedCall, None] = {}
+        self._calls: list[QueuedCall] = []
+        self._buckets: set[HookBucket] = set()
+        self._unreported: list[QueuedCall] = []
+        self._with_futures: dict[QueuedCall, None] = {}
         self._thread: threading.Thread | None = None
-        self._thread_may_go = threading.Condition(_lock)
+        self._thread_may_go = threading.Condition(lock)
         self._is_taken_over = False
-        with _lock:
+        with lock:
             _queues.add(self)
 
     def if_idle(self, kernel: Callable[[T, Any], bool], kind: T, arguments: Any) -> bool:
@@ -268,11 +121,12 @@ class CallQueue:
         with background.waiting():
             return self._run_in_turn(ident, call, arguments)
 
-    def submit(self, call: Callable[[], Any], tensors: Any, operands: Operands = ()) -> Work:
+    def submit(
+        self, call: Callable[[], Any], tensors: Any, operands: Operands | None = None
+    ) -> Work:
         """Start a call that writes `tensors`, and return its handle.
 
-        operands: the lists from which the call takes its tensors. If it is queued, they get
-        detached ones, which keep their memory even if the program assigns to `x.data`.
+        operands: the lists from which the call takes its outputs and inputs; see `_keep`.
         """
         ident = threading.get_ident()
         if self.holder == ident or background.acts_as.get(ident):
@@ -282,7 +136,7 @@ class CallQueue:
             wait_for_requests()
         if queued:
             self._warn_of_race()
-        place = _next_place()
+        place = next_place()
         if self.overlaps or self.holder or self._calls or self._buckets:
             return self._start(place, call, tensors, operands)
         self.holder = ident
@@ -310,8 +164,8 @@ class CallQueue:
         try:
             with background.waiting():
                 while self._calls:
-                    with _lock:
-                        _changed.wait_for(lambda: not self._calls or self._can_run_first())
+                    with lock:
+                        changed.wait_for(lambda: not self._calls or self._can_run_first())
                         call = self._take_first()
                     if call is not None:
                         self._run_queued(call)
@@ -321,7 +175,7 @@ class CallQueue:
 
     def close(self) -> None:
         """End the thread, and let go of the communicator. No call may be left or follow."""
-        with _lock:
+        with lock:
             thread, self._thread = self._thread, None
             self._thread_may_go.notify()
             _queues.discard(self)
@@ -347,10 +201,10 @@ class CallQueue:
 
     def _wait_for_turn(self, ident: int) -> None:
         """Make this thread the holder, after the earlier calls. Raises: their unreported error."""
-        with _lock:
-            call = self._insert(_next_place(), None, None)
+        with lock:
+            call = self._insert(next_place(), None, None)
             try:
-                _changed.wait_for(lambda: self._first() is call)
+                changed.wait_for(lambda: self._first() is call)
                 self.holder = ident
             finally:
                 self._calls.remove(call)
@@ -362,7 +216,7 @@ class CallQueue:
         memory = self._comm.dispatch.memory
         if memory is None or self._comm.guard.closed:
             return False
-        if memory.await_ranks(LATE_IN_BACKWARD_S if _is_in_backward() else LATE_S):
+        if memory.await_ranks(LATE_IN_BACKWARD_S if is_in_backward() else LATE_S):
             return False
         transport: Any = self._comm.transport
         return transport.serves_threads(concurrently=True)
@@ -372,10 +226,12 @@ class CallQueue:
         if guard.ident != ident:
             guard.hand_over()
 
-    def _start(self, place: int, run: Callable[[], Any], tensors: Any, operands: Operands) -> Work:
-        for operand in operands:
-            operand[:] = map(unwrapped, operand)
-        with _lock:
+    def _start(
+        self, place: int, run: Callable[[], Any], tensors: Any, operands: Operands | None
+    ) -> Work:
+        if operands is not None:
+            self._keep(*operands)
+        with lock:
             call = self._insert(place, run, tensors)
             _hold(call.caller)
             if call.bucket is not None:
@@ -391,16 +247,27 @@ class CallQueue:
             self._thread_may_go.notify()
         return BackgroundWork(call)
 
-    def _insert(self, place: int, run: Callable[[], Any] | None, tensors: Any) -> _QueuedCall:
-        is_in_callback = _within.completed is not None
-        call = _QueuedCall(self, place, run, tensors, caller(), _open_bucket(), is_in_callback)
+    def _keep(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor]) -> None:
+        """Replace the tensors of a call that is queued by ones that the program cannot take away.
+
+        Detached ones keep their memory if it assigns to `x.data`. On one node inputs are copied,
+        so that a late rank does not change what a program gets that overwrites them too early.
+        """
+        outputs[:] = map(unwrapped, outputs)
+        inputs[:] = map(unwrapped, inputs)
+        if not self.overlaps:
+            inputs[:] = map(torch.clone, inputs)
+
+    def _insert(self, place: int, run: Callable[[], Any] | None, tensors: Any) -> QueuedCall:
+        is_in_callback = within.completed is not None
+        call = QueuedCall(self, place, run, tensors, caller(), open_bucket(), is_in_callback)
         bisect.insort(self._calls, call, key=operator.attrgetter("place"))
         self.has_work = True
         return call
 
     # Running.
 
-    def _first(self) -> _QueuedCall | None:
+    def _first(self) -> QueuedCall | None:
         """Return the call whose turn it is, if it may begin."""
         if self.holder or not self._calls:
             return None
@@ -411,7 +278,7 @@ class CallQueue:
         call = self._first()
         return call is not None and call.run is not None
 
-    def _take_first(self) -> _QueuedCall | None:
+    def _take_first(self) -> QueuedCall | None:
         """Return the asynchronous call that may begin, if any, with this thread as the holder."""
         if not self._can_run_first():
             return None
@@ -425,9 +292,9 @@ class CallQueue:
                 self._run_queued(call)
             del call  # an idle thread keeps no tensors
 
-    def _wait_for_call(self) -> _QueuedCall | None:
+    def _wait_for_call(self) -> QueuedCall | None:
         """Return the next call for the queue's thread; None if that thread is to end."""
-        with _lock:
+        with lock:
             while self._thread is threading.current_thread():
                 if not self._is_taken_over and (call := self._take_first()) is not None:
                     return call
@@ -435,7 +302,7 @@ class CallQueue:
                     self._thread = None
         return None
 
-    def _run_queued(self, call: _QueuedCall) -> None:
+    def _run_queued(self, call: QueuedCall) -> None:
         error: Exception | None = RuntimeError("the collective was interrupted")
         try:
             error = self._error_of(call)
@@ -444,7 +311,7 @@ class CallQueue:
         finally:
             self._end(call, error)
 
-    def _error_of(self, call: _QueuedCall) -> Exception | None:
+    def _error_of(self, call: QueuedCall) -> Exception | None:
         """Run a call, and return its error."""
         assert call.run is not None
         try:
@@ -454,8 +321,8 @@ class CallQueue:
             return error
         return None
 
-    def _end(self, call: _QueuedCall, error: Exception | None) -> None:
-        with _lock:
+    def _end(self, call: QueuedCall, error: Exception | None) -> None:
+        with lock:
             self._calls.remove(call)
             self._with_futures.pop(call, None)
             self.holder = 0
@@ -468,29 +335,37 @@ class CallQueue:
                 _hold(call.caller)
             if call.future is None:
                 call.is_done = True
-                _finish(call)
+                self.finish(call)
             else:
-                call.complete = partial(_complete, call)
+                call.complete = partial(complete_future, call)
                 completions.add(call.complete, call.is_urgent)
             self._notify()
 
     def _notify(self) -> None:
-        with _lock:
+        with lock:
             self.has_work = bool(self._calls or self._buckets or self._unreported)
             if self._calls:
                 self._thread_may_go.notify()
-            _changed.notify_all()
+            changed.notify_all()
 
-    # For the other parts of this module.
+    # For queued_calls.py, and for the functions below.
 
-    def forget_bucket(self, bucket: _Bucket) -> None:
+    def forget_bucket(self, bucket: HookBucket) -> None:
         """Let the calls after this bucket begin."""
         self._buckets.discard(bucket)
         self._notify()
 
-    def forget_failure(self, call: _QueuedCall) -> None:
+    def finish(self, call: QueuedCall) -> None:
+        """Count a call as finished, with its callbacks."""
+        with lock:
+            if call.bucket is not None:
+                call.bucket.finish_part()
+            _release(call.caller)
+            changed.notify_all()
+
+    def forget_failure(self, call: QueuedCall) -> None:
         """Take a call's error as reported."""
-        with _lock:
+        with lock:
             if call in self._unreported:
                 self._unreported.remove(call)
                 _release(call.caller)
@@ -522,7 +397,7 @@ class CallQueue:
                 completions.add(partial(call.future.set_exception, error), is_urgent=True)
                 call.future = None
 
-    def watch_callbacks(self, call: _QueuedCall) -> None:
+    def watch_callbacks(self, call: QueuedCall) -> None:
         """Note a call whose future may get callbacks, for `_warn_of_race`."""
         if call.bucket is None:
             self._with_futures[call] = None
@@ -532,12 +407,12 @@ class CallQueue:
 
         The program's call adds a callback to the earlier futures, which runs after the older ones.
         """
-        completed = _within.completed
+        completed = within.completed
         if completed is not None:
             if completed.has_early_callbacks and completed.queue is self:
                 _warn_once(RACE, "hpcai.torch")
             return
-        with _lock:
+        with lock:
             for call in self._with_futures:
                 if call.future is not None:
                     call.has_early_callbacks = True
@@ -556,19 +431,6 @@ def caller() -> threading.Thread:
     return background.acting_for(threading.current_thread())
 
 
-def in_bucket_order(hook: Callable[[], Any]) -> Any:
-    """Return the future from a DDP hook. Its calls and those of its callbacks share one place."""
-    bucket = _Bucket(next(_places))
-    try:
-        with _in_bucket(bucket):
-            future = hook()
-        if bucket.queues and isinstance(future, torch.Future):
-            future.add_done_callback(bucket.close)
-        return future
-    finally:
-        bucket.finish_part()
-
-
 def wait_for_submitted(*others: threading.Thread) -> None:
     """Wait for this thread's and the others' asynchronous calls in all groups, and their callbacks.
 
@@ -580,65 +442,9 @@ def wait_for_submitted(*others: threading.Thread) -> None:
 
 def fail_futures() -> None:
     """End the waits for futures, which are in C++ and do not notice Ctrl-C."""
-    with _lock:
+    with lock:
         for queue in _queues:
             queue.fail_futures()
-
-
-def _is_in_backward() -> bool:
-    return torch._C._current_graph_task_id() >= 0
-
-
-def _open_bucket() -> _Bucket | None:
-    bucket = _within.bucket
-    return bucket if bucket is not None and bucket.is_open else None
-
-
-def _next_place() -> int:
-    bucket = _open_bucket()
-    return next(_places) if bucket is None else bucket.place
-
-
-@contextlib.contextmanager
-def _in_bucket(bucket: _Bucket | None) -> Iterator[None]:
-    outer = _within.bucket
-    _within.bucket = bucket
-    try:
-        yield
-    finally:
-        _within.bucket = outer
-
-
-def _hurry(call: _QueuedCall) -> None:
-    """Let a call's future pass the earlier ones, since a callback waits for the call."""
-    call.is_urgent = True
-    if call.complete is not None:
-        completions.hurry(call.complete)
-
-
-def _complete(call: _QueuedCall) -> None:
-    """Complete the future of a call that has ended, and run its callbacks."""
-    future = call.future
-    assert future is not None
-    call.future = call.complete = None
-    _within.completed = call
-    try:
-        with background.acting(call.caller), _in_bucket(call.bucket):
-            if future.done():  # the program has set it
-                call.notice_future(future)
-            else:
-                call.set_outcome(future)
-    finally:
-        _within.completed = None
-        _finish(call)
-
-
-def _finish(call: _QueuedCall) -> None:
-    with _lock:
-        if call.bucket is not None:
-            call.bucket.finish_part()
-        _release(call.caller)
-        _changed.notify_all()
 
 
 def _hold(thread: threading.Thread) -> None:
@@ -661,19 +467,19 @@ def _wait_for_calls_of(thread: threading.Thread) -> None:
     Raises: the error of a call for which nobody has waited.
     """
     ident = threading.get_ident()
-    with _lock:
+    with lock:
         queues = list(_queues)
         if any(queue.holder == ident for queue in queues):
             return  # the call is part of one that has its turn
-        place = _next_place()
+        place = next_place()
 
         def has_ended() -> bool:
-            if _within.completed is not None:  # a callback must not wait for itself
+            if within.completed is not None:  # a callback must not wait for itself
                 return not any(queue.has_call(thread, place) for queue in queues)
             return _unfinished[thread] == sum(queue.failures_of(thread) for queue in _queues)
 
         with background.waiting():
-            _changed.wait_for(has_ended)
+            changed.wait_for(has_ended)
         for queue in queues:
             if queue.failures_of(thread):
                 queue.raise_unreported()

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcai.core import patches
-from hpcai.torch.backend import background
+from hpcai.torch.backend import queued_calls
 
 
 class _JoinCount(NamedTuple):
@@ -72,7 +72,7 @@ def _registering_in_order(register: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(register)
     def register_in_order(reducer: Any, state: Any, comm_hook: Any) -> None:
         def in_order(state: Any, bucket: Any) -> Any:
-            return background.in_bucket_order(functools.partial(comm_hook, state, bucket))
+            return queued_calls.in_bucket_order(functools.partial(comm_hook, state, bucket))
 
         is_own = getattr(comm_hook, "__module__", "").startswith("hpcai.")  # it has no callbacks
         register(reducer, state, comm_hook if is_own else in_order)
