@@ -36,10 +36,17 @@ _places = itertools.count()
 class QueueOfCalls(Protocol):
     """What calls and buckets tell their queue. See CallQueue."""
 
-    def finish(self, call: QueuedCall) -> None: ...
-    def forget_bucket(self, bucket: HookBucket) -> None: ...
-    def forget_failure(self, call: QueuedCall) -> None: ...
-    def watch_callbacks(self, call: QueuedCall) -> None: ...
+    def finish(self, call: QueuedCall) -> None:
+        """Count a call as finished, with its callbacks."""
+
+    def forget_bucket(self, bucket: HookBucket) -> None:
+        """Let the calls after this bucket begin."""
+
+    def forget_failure(self, call: QueuedCall) -> None:
+        """Take a call's error as reported."""
+
+    def watch_callbacks(self, call: QueuedCall) -> None:
+        """Note a call whose future may get callbacks."""
 
 
 @dataclass(eq=False)
