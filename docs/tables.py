@@ -17,6 +17,7 @@ import devices
 
 from hpcai import errors
 from hpcai.comm.algorithms.table import ALGORITHMS
+from hpcai.core import patches
 from hpcai.core.options import declaration_of
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.sources import SOURCES
@@ -129,11 +130,30 @@ def prometheus_metrics(source: str) -> Table:
     return ("metric", "kind", "description", "labels"), rows
 
 
+def patched_names() -> Table:
+    """Return the names of other libraries that hpcai replaces."""
+    head = ("patch", "replaces", "when", "why", "tested with", "if a name is missing")
+    return head, [_patch_row(name, patch) for name, patch in patches.PATCHES.items()]
+
+
+def _patch_row(name: str, patch: patches.Patch) -> tuple[str, ...]:
+    outcome = "error" if patch.refuses else "warning"
+    return (
+        as_markdown(name),
+        ", ".join(f"`{patches.dotted(path)}`" for path in (*patch.targets, *patch.optional)),
+        patch.when,
+        patch.reason,
+        patch.tested.versions,
+        f"{outcome}: {as_markdown(patch.without)}" if patch.targets else "it is skipped",
+    )
+
+
 TABLES: dict[str, Callable[..., Table]] = {
     "options": options,
     "entries": entries,
     "exit-codes": exit_codes,
     "metrics": prometheus_metrics,
+    "patches": patched_names,
     "costs": costs.table,
     "devices": devices.table,
 }

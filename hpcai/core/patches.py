@@ -8,42 +8,82 @@ to add. To add one, write its row here, call `apply` where the feature starts, a
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable
+import operator
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from hpcai.core import importing, log
 from hpcai.errors import LaunchError
 
 
+class Tested(NamedTuple):
+    """A library's tested versions, and how to get one."""
+
+    versions: str
+    advice: str
+
+
 class Patch(NamedTuple):
     """Replacements that belong together: all of them are made, or none.
 
     Attributes:
-        targets: what is replaced, each as "module:attribute" or "module:Class.attribute". Targets
-            with the same last name are one object, and get one replacement.
+        targets: what is replaced, each as "module:attribute" or "module:Class.attribute".
         when: what applies the patch.
         reason: what the replacements are for.
-        tested: the library, and its versions that are tested.
+        tested: the versions of the targets' library that are tested.
         without: what happens without the patch.
         refuses: whether a missing name is an error. Otherwise it is a warning.
         needs: other names that the replacements use, written as the targets are.
+        optional: further targets, which some tested versions lack. They are skipped in silence.
+        formerly: the names that some targets have in older versions.
     """
 
     targets: tuple[str, ...]
     when: str
     reason: str
-    tested: str
+    tested: Tested
     without: str
     refuses: bool = False
     needs: tuple[str, ...] = ()
+    optional: tuple[str, ...] = ()
+    formerly: Mapping[str, str] = {}
 
 
-PYTHON = "Python 3.11 to 3.14"
-MPI4PY = "mpi4py 4.0 to 4.1"
-TORCH = "PyTorch 2.6 to 2.15"
+PYTHON = Tested("Python 3.11 to 3.14", "use one of these")
+MPI4PY = Tested("mpi4py 4.0 to 4.1", "pip install 'mpi4py==4.1.*'")
+TORCH = Tested("PyTorch 2.6 to 2.15", "pip install 'torch>=2.6,<2.16'")
+LIGHTNING = Tested("Lightning 2.6", "pip install 'lightning==2.6.*' 'pytorch-lightning==2.6.*'")
+TRANSFORMERS = Tested("transformers 5.27", "pip install 'transformers==5.27.*'")
 
 IMPORT = "`import hpcai`"
+BRIDGE = "`import hpcai.torch`"
 COMMAND = "`hpcai torch`"
+UNLESS_PLAIN = f"{BRIDGE}; {COMMAND} undoes it in a job that does not encrypt"
+CUDA_AS_CPU = "`hpcai torch --cuda-as-cpu`"
+
+C10D = "torch.distributed.distributed_c10d"
+DDP = "torch.nn.parallel:DistributedDataParallel"
+DEFAULT_DEVICE = "torch.utils._device:CURRENT_DEVICE"
+NEEDS_GPU = "--cuda-as-cpu cannot work"
+
+
+def _lightning(package: str) -> Patch:
+    """Return the row for one of the two packages that hold Lightning."""
+    loops = {
+        f"{package}.loops:_{name}.on_advance_end": f"{package}.loops:{name}.on_advance_end"
+        for name in ("FitLoop", "TrainingEpochLoop")
+    }
+    return Patch(
+        targets=(f"{package}.trainer.trainer:Trainer._run_stage", *loops),
+        when=f"the import of `{package}`, with {BRIDGE} under a launcher",
+        reason="After SIGUSR1 `fit` saves a checkpoint and exits. From a `Callback`, a resume "
+        "would skip a validation or a scheduler's step",
+        tested=LIGHTNING,
+        without="Lightning saves no checkpoint when the job is preempted",
+        needs=(f"{package}.callbacks:ModelCheckpoint._save_last_checkpoint",),
+        formerly=loops,
+    )
+
 
 PATCHES = {
     "signals of spawned workers": Patch(
@@ -95,52 +135,330 @@ PATCHES = {
         tested=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
     ),
+    'backend "mpi"': Patch(
+        targets=(f"{C10D}:_MPI_AVAILABLE", "torch.distributed:Backend.default_device_backend_map"),
+        when=f"{BRIDGE} under a launcher",
+        reason='accelerate and Trainer then ask for the backend "mpi". Without a GPU, Lightning '
+        'reads "hpcai" as the default for CPUs',
+        tested=TORCH,
+        without="accelerate, Trainer and Lightning do not choose hpcai by themselves",
+    ),
+    "default backend of the command": Patch(
+        targets=(f"{C10D}:_MPI_AVAILABLE", "torch.distributed:Backend.default_device_backend_map"),
+        when=COMMAND,
+        reason='The default for CPUs is "gloo" again, which the command replaces. With '
+        '`--backend gloo`, "mpi" is not offered',
+        tested=TORCH,
+        without="accelerate, Trainer and Lightning may choose another backend",
+    ),
+    "choice of backend": Patch(
+        targets=(f"{C10D}:_new_process_group_helper",),
+        when=BRIDGE,
+        reason="PyTorch makes every process group here. hpcai takes the place of other backends, "
+        "and `get_backend()` still returns the program's name",
+        tested=TORCH,
+        without='only groups that ask for the backend "hpcai" use it',
+        needs=(f"{C10D}:_world.pg_map",),
+    ),
+    "rendezvous": Patch(
+        targets=("torch.distributed.rendezvous:_rendezvous_handlers",),
+        when=BRIDGE,
+        reason="With `env://` the ranks meet through MPI. `register_rendezvous_handler` refuses a "
+        "scheme that exists",
+        tested=TORCH,
+        without="init_process_group needs MASTER_ADDR and MASTER_PORT",
+    ),
+    "monitored barrier": Patch(
+        targets=("torch.distributed:monitored_barrier", f"{C10D}:monitored_barrier"),
+        when=BRIDGE,
+        reason="PyTorch's function accepts only Gloo",
+        tested=TORCH,
+        without='monitored_barrier refuses the backend "hpcai"',
+    ),
+    "flight recorder": Patch(
+        targets=(),
+        optional=(f"{C10D}:_FR_SELF_RECORDING_BACKENDS",),
+        when=f"{BRIDGE}, with PyTorch 2.15 or later",
+        reason="Adds hpcai, since attaching the flight recorder fails for a group in Python",
+        tested=TORCH,
+        without="nothing is lost",
+    ),
+    "short all-reduce": Patch(
+        targets=(f"{C10D}:all_reduce.__closure__.cell_contents",),
+        when=BRIDGE,
+        reason="A blocking all-reduce over hpcai skips PyTorch's options object. The function "
+        "inside the decorator is replaced, since `torch.compile` knows the outer one",
+        tested=TORCH,
+        without="short all-reduces are slower",
+        needs=(
+            f"{C10D}:_world.default_pg",
+            f"{C10D}:_world.pg_coalesce_state",
+            "torch.autograd.profiler:_is_profiler_enabled",
+        ),
+    ),
+    "DDP's join": Patch(
+        targets=("torch.distributed:Reducer._set_forward_pass_work_handle",),
+        when=BRIDGE,
+        reason="Keeps the Python part of the handle by which `join` counts the ranks with data",
+        tested=TORCH,
+        without="DistributedDataParallel.join must not be used over hpcai",
+    ),
+    "DDP's built-in hook": Patch(
+        targets=(f"{DDP}._register_builtin_comm_hook",),
+        when=BRIDGE,
+        reason="Over hpcai, PyTorch's FP16 hook in Python takes the place of the one in C++",
+        tested=TORCH,
+        without="DDP's built-in FP16 hook fails over hpcai",
+    ),
+    "SyncBatchNorm": Patch(
+        targets=("torch.nn:SyncBatchNorm.forward", f"{DDP}._passing_sync_batchnorm_handle"),
+        when=BRIDGE,
+        reason="The layer trains on CPU tensors, and DDP accepts it there",
+        tested=TORCH,
+        without="SyncBatchNorm does not train on CPUs",
+        needs=(
+            "torch.nn:SyncBatchNorm._check_input_dim",
+            "torch.nn:SyncBatchNorm._check_non_zero_input_channels",
+        ),
+    ),
+    "encryption of RPC": Patch(
+        targets=("torch.distributed.rpc:backend_registry.init_backend",),
+        when=UNLESS_PLAIN,
+        reason="A job that encrypts refuses RPC",
+        tested=TORCH,
+        without="a job that encrypts could send data unencrypted",
+        refuses=True,
+        needs=(
+            "torch.distributed.rpc:api._is_current_rpc_agent_set",
+            "torch.distributed.rpc:api._get_current_rpc_agent",
+        ),
+    ),
+    "encryption of groups": Patch(
+        targets=("torch.distributed:ProcessGroupGloo.__init__",),
+        when=UNLESS_PLAIN,
+        reason="A job that encrypts refuses Gloo groups, also those that are constructed directly",
+        tested=TORCH,
+        without="a job that encrypts could send data unencrypted",
+        refuses=True,
+        needs=(f"{C10D}:_new_process_group_helper", f"{C10D}:_world.pg_map"),
+    ),
+    "preemption of lightning.pytorch": _lightning("lightning.pytorch"),
+    "preemption of pytorch_lightning": _lightning("pytorch_lightning"),
+    "preemption of transformers": Patch(
+        targets=("transformers.trainer:DEFAULT_CALLBACKS",),
+        when=f"the import of transformers' Trainer, with {BRIDGE} under a launcher",
+        reason="Adds a callback that saves a checkpoint and exits after SIGUSR1",
+        tested=TRANSFORMERS,
+        without="Trainer saves no checkpoint when the job is preempted",
+        needs=(
+            "transformers.trainer_callback:TrainerCallback.on_save",
+            "transformers.training_args:TrainingArguments.world_size",
+        ),
+    ),
+    "spawn": Patch(
+        targets=(
+            "torch.multiprocessing.spawn:start_processes",
+            "torch.multiprocessing:start_processes",
+        ),
+        when=COMMAND,
+        reason="`torch.multiprocessing.spawn` calls its function on the ranks, since a rank's "
+        "children could not use MPI",
+        tested=TORCH,
+        without="torch.multiprocessing.spawn starts its processes on every rank, over Gloo",
+        needs=(DEFAULT_DEVICE, "multiprocessing.util:_finalizer_registry"),
+    ),
+    "rendezvous of spawned functions": Patch(
+        targets=("torch.distributed.rendezvous:_rendezvous_handlers",),
+        when=f"{COMMAND}, at the first spawn",
+        reason="With `tcp://` and `file://` the ranks meet through MPI too, since localhost or a "
+        "local file would not reach other nodes",
+        tested=TORCH,
+        without="spawned functions meet at the address that the program names",
+    ),
+    "exit functions of spawned functions": Patch(
+        targets=("atexit:register",),
+        when=f"{COMMAND}, while a spawned function runs",
+        reason="The function's exit functions run when it returns",
+        tested=PYTHON,
+        without="the exit functions of a spawned function would not run",
+        refuses=True,
+    ),
+    "local rank": Patch(
+        targets=("argparse:ArgumentParser.parse_known_args",),
+        when=f"{COMMAND}, if the script has the option `--local_rank` and does not read "
+        "`LOCAL_RANK`; not with `--pass-local-rank`",
+        reason="Each parser or subparser that has the option gets the rank on the node",
+        tested=PYTHON,
+        without="the program gets no --local_rank, unless you give --pass-local-rank",
+    ),
+    "Intel's bindings": Patch(
+        targets=("sys:modules",),
+        when=f"{COMMAND}, if the script names Intel's torch-ccl, which is not installed",
+        reason="Adds an empty module `oneccl_bindings_for_pytorch` or `torch_ccl`",
+        tested=PYTHON,
+        without="the import fails",
+    ),
+    "Horovod's modules": Patch(
+        targets=("sys:modules",),
+        when="`hpcai torch.horovod`",
+        reason="Adds hpcai's modules as `horovod`, `horovod.torch`, `horovod.common` and "
+        "`horovod.runner`",
+        tested=PYTHON,
+        without="the import fails",
+    ),
+    "hook on DDP": Patch(
+        targets=(f"{DDP}.__init__", f"{DDP}.register_comm_hook"),
+        when="`hpcai torch --compress` or `--symmetric`",
+        reason="Each model gets hpcai's communication hook, and a second hook is refused",
+        tested=TORCH,
+        without="--compress and --symmetric have no effect on DDP models",
+    ),
+    "hook on FSDP2": Patch(
+        targets=("torch.distributed.fsdp:fully_shard",),
+        when="`hpcai torch --compress`",
+        reason="Each model gets hpcai's communication hook",
+        tested=TORCH,
+        without="--compress has no effect on FSDP2 models",
+    ),
+    "pretended GPUs": Patch(
+        targets=(
+            "torch.cuda:set_device",
+            "torch.cuda:current_device",
+            "torch.cuda:device_count",
+            "torch.cuda:synchronize",
+            "torch.cuda:reset_peak_memory_stats",
+            "torch.cuda:device.__init__",
+            "torch.cuda:device.__enter__",
+            "torch.cuda:device.__exit__",
+        ),
+        when=CUDA_AS_CPU,
+        reason="The program sees a GPU for each rank of its node. No `TorchFunctionMode` sees "
+        "these calls",
+        tested=TORCH,
+        without=NEEDS_GPU,
+        refuses=True,
+        needs=(
+            DEFAULT_DEVICE,
+            "torch.utils._device:_device_constructors",
+            "torch:_C._nn._parse_to",
+        ),
+    ),
+    "pretended accelerators": Patch(
+        targets=(),
+        optional=(
+            "torch.accelerator:device_count",
+            "torch.accelerator:current_accelerator",
+            "torch.accelerator:current_device_index",
+            "torch.accelerator:set_device_index",
+            "torch.accelerator:device_index",
+            "torch.accelerator:synchronize",
+        ),
+        when=CUDA_AS_CPU,
+        reason="The same GPUs for the program; PyTorch and the frameworks get the real answers",
+        tested=TORCH,
+        without="nothing is lost",
+    ),
+    "pretended GPUs in arguments": Patch(
+        targets=(
+            f"{DDP}.__init__",
+            "torch.distributed:init_process_group",
+            "torch.serialization:_get_restore_location",
+        ),
+        when=CUDA_AS_CPU,
+        reason="`device_ids`, `output_device` and `device_id` are ignored, and `torch.load` "
+        "accepts a GPU as `map_location`",
+        tested=TORCH,
+        without=NEEDS_GPU,
+        refuses=True,
+        needs=(f"{C10D}:_new_process_group_helper",),
+    ),
+    "pretended GPUs on threads": Patch(
+        targets=("threading:Thread._bootstrap_inner",),
+        when=CUDA_AS_CPU,
+        reason="The program's threads enter the `TorchFunctionMode` that keeps tensors on the CPU",
+        tested=PYTHON,
+        without="only the main thread can use the pretended GPUs",
+    ),
 }
 
-_is_applied: dict[str, bool] = {}
-"""The outcome of each patch that was tried."""
 
-_originals: dict[str, dict[str, Any]] = {}
-"""What the targets of each applied patch were before."""
+class Replaced(NamedTuple):
+    """One replacement that is in place: the attribute `key` of `owner` was `original`."""
+
+    path: str
+    owner: Any
+    key: str
+    original: Any
+
+
+# Both outlive a reload of this module, as the replacements do.
+applied: dict[str, list[Replaced]] = globals().get("applied", {})
+"""The patches that are in place."""
+
+_dropped: set[str] = globals().get("_dropped", set())
+"""The patches of whose missing name the user has been warned."""
 
 
 def apply(name: str, /, **replacers: Callable[[Any], Any]) -> bool:
     """Apply the patch of this name unless it has been tried, and return whether it is in place.
 
     Each keyword is the last name of a target. Its function takes the original, and returns the
-    replacement.
+    replacement. Two names of one object get one replacement.
 
     Raises: LaunchError if a name is missing, and the patch's row refuses that.
     """
-    if name in _is_applied:
-        return _is_applied[name]
+    if name in applied or name in _dropped:
+        return name in applied
     patch = PATCHES[name]
-    if missing := [path for path in (*patch.targets, *patch.needs) if not _exists(path)]:
-        _report_missing(patch, missing[0])
-        _is_applied[name] = False
+    paths = [_spelling(patch, target) for target in patch.targets]
+    if missing := [path for path in (*paths, *patch.needs) if not exists(path)]:
+        report_missing(name, dotted(missing[0]))
         return False
+    paths += filter(exists, patch.optional)
 
-    originals = {target: getattr(*locate(target)) for target in patch.targets}
-    by_last_name = {locate(target)[1]: original for target, original in originals.items()}
-    replacements = {key: replacers[key](original) for key, original in by_last_name.items()}
-    for target in patch.targets:
-        owner, key = locate(target)
-        setattr(owner, key, replacements[key])
-    _originals[name] = originals
-    _is_applied[name] = True
-    log.info("patched %s (%s)", ", ".join(map(dotted, patch.targets)), name)
+    places = [Replaced(path, *locate(path), getattr(*locate(path))) for path in paths]
+    originals = {(place.key, id(place.original)): place for place in places}
+    made = {which: replacers[place.key](place.original) for which, place in originals.items()}
+    for place in places:
+        setattr(place.owner, place.key, made[place.key, id(place.original)])
+    applied[name] = places
+    if places:
+        log.info("patched %s (%s)", ", ".join(map(dotted, paths)), name)
     return True
 
 
 def undo(name: str) -> None:
     """Put the originals back, if the patch is in place. It may then be applied again."""
-    for target, original in _originals.pop(name, {}).items():
-        setattr(*locate(target), original)
-        _is_applied.pop(name, None)
+    for place in applied.pop(name, ()):
+        setattr(place.owner, place.key, place.original)
+        log.info("restored %s (%s)", dotted(place.path), name)
+
+
+def adding(entries: Any) -> Callable[[Any], Any]:
+    """Return a replacer that adds entries to a dict or a set, in place: others hold it too."""
+    return lambda table: operator.ior(table, entries)
+
+
+def report_missing(name: str, missing: str) -> None:
+    """Tell that a patch lacks something, as its row says. Only the job's first rank warns, once.
+
+    Raises: LaunchError if the row refuses.
+    """
+    patch = PATCHES[name]
+    advice = f"hpcai is tested with {patch.tested.versions}: {patch.tested.advice}"
+    if patch.refuses:
+        raise LaunchError(
+            f"expected {missing}, got a version without it, so {patch.without}. {advice}"
+        )
+    if name not in _dropped and importing.launcher_rank() in (None, "0"):
+        log.warn(f"the installed version lacks {missing}, so {patch.without}. {advice}")
+    _dropped.add(name)
 
 
 def locate(path: str) -> tuple[Any, str]:
     """Return the object that holds a target, and the target's last name. Imports its module.
+
+    `__closure__` stands for the cell in which a decorator keeps the function that it wraps.
 
     >>> locate("threading:Thread.run")
     (<class 'threading.Thread'>, 'run')
@@ -149,8 +467,16 @@ def locate(path: str) -> tuple[Any, str]:
     *outer, last = attributes.split(".")
     owner = importlib.import_module(module)
     for attribute in outer:
-        owner = getattr(owner, attribute)
+        owner = _cell_of_wrapped(owner) if attribute == "__closure__" else getattr(owner, attribute)
     return owner, last
+
+
+def exists(path: str) -> bool:
+    """Return whether the installed version has this name."""
+    try:
+        return hasattr(*locate(path))
+    except (ImportError, AttributeError):
+        return False
 
 
 def dotted(path: str) -> str:
@@ -158,19 +484,12 @@ def dotted(path: str) -> str:
     return path.replace(":", ".")
 
 
-def _exists(path: str) -> bool:
-    try:
-        return hasattr(*locate(path))
-    except (ImportError, AttributeError):
-        return False
+def _spelling(patch: Patch, target: str) -> str:
+    """Return the target, or its former name if the installed version has that."""
+    former = patch.formerly.get(target)
+    return former if former and exists(former) else target
 
 
-def _report_missing(patch: Patch, path: str) -> None:
-    """Refuse, or warn on the job's first rank."""
-    advice = f"install a tested version: {patch.tested}"
-    if patch.refuses:
-        raise LaunchError(
-            f"expected {dotted(path)}, got a version without it, in which {patch.without}; {advice}"
-        )
-    if importing.launcher_rank() in (None, "0"):
-        log.warn(f"{dotted(path)} is missing in this version, so {patch.without}; {advice}")
+def _cell_of_wrapped(wrapper: Any) -> Any:
+    cells = wrapper.__closure__ or ()
+    return next((cell for cell in cells if cell.cell_contents is wrapper.__wrapped__), None)

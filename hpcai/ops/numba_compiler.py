@@ -13,6 +13,7 @@ from typing import Any
 import numba
 from numba.core import caching
 from numba.core.compiler_lock import global_compiler_lock
+from numba.core.registry import CPUDispatcher
 from numba.extending import overload
 
 from hpcai.core import node_disk
@@ -24,7 +25,7 @@ class _InConfiguredFolder(caching.CompileResultCacheImpl):
     Numba's other choices are the package's folder and the user's home.
     """
 
-    _locator_classes = caching.CompileResultCacheImpl._locator_classes[:1]
+    _locator_classes = getattr(caching.CompileResultCacheImpl, "_locator_classes", [])[:1]
 
 
 class _NodeCache(caching.FunctionCache):
@@ -64,23 +65,30 @@ class _NodeCache(caching.FunctionCache):
             super().save_overload(*arguments)
 
 
+class _NodeDispatcher(CPUDispatcher):
+    """A compiled function whose cache is a `_NodeCache`."""
+
+    _cache: Any
+
+    def enable_caching(self) -> None:
+        """Use the cache, if there is a folder for one."""
+        self._cache = _open_cache(self.py_func) or self._cache
+
+    def compile(self, signature: Any) -> Any:
+        """Load or compile the code for these types."""
+        # Leaving the block releases the node's lock, if a cache miss has taken it.
+        held_lock = getattr(self._cache, "held_lock", contextlib.nullcontext())
+        with global_compiler_lock, held_lock:
+            return super().compile(signature)
+
+
 def cached(function: Any) -> Any:
     """Return Numba's dispatcher of a function, with a cache if there is a folder for one."""
-    dispatcher = numba.njit(nogil=True, error_model="numpy", boundscheck=False)(function)
     if numba.config.DISABLE_JIT:
-        return dispatcher
-    cache = _open_cache(function)
-    if cache is None:
-        return dispatcher
-    load_or_compile = dispatcher.compile
-
-    def compile_with_lock(signature: Any) -> Any:
-        # Leaving the block releases the node's lock, if a cache miss has taken it.
-        with global_compiler_lock, cache.held_lock:
-            return load_or_compile(signature)
-
-    dispatcher._cache = cache
-    dispatcher.compile = compile_with_lock
+        return function
+    options = {"nopython": True, "nogil": True, "error_model": "numpy", "boundscheck": False}
+    dispatcher = _NodeDispatcher(function, locals={}, targetoptions=options)
+    dispatcher.enable_caching()
     return dispatcher
 
 

@@ -22,7 +22,7 @@ from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.reduce import has_made_reducer
-from hpcai.torch.backend import backends, start, versions
+from hpcai.torch.backend import backends, encryption, start, versions
 from hpcai.torch.frameworks import preemption
 from hpcai.torch.gradients import every_model
 from hpcai.torch.gradients.compressed import by_name
@@ -171,6 +171,7 @@ def _prepare(world: Communicator, options: TorchOptions) -> None:
 def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) -> None:
     """Replace the backends, and run the program."""
     say = backends.say if world.rank == 0 else lambda text: None
+    encryption.remove_unused_guards()
     backends.replace_all(options.backend, nccl_too=options.cuda_as_cpu)
     if options.cuda_as_cpu:
         cuda_as_cpu.install(world.split_by_node().size)

@@ -33,7 +33,7 @@ from torch.distributed import distributed_c10d
 from hpcai.comm import stacks
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import log
+from hpcai.core import log, patches
 from hpcai.core.commands import as_typed
 from hpcai.core.log import advisory
 from hpcai.core.text import counted
@@ -85,11 +85,11 @@ class _Replacement:
 _replacement = _Replacement()
 
 
+@functools.cache
 def install() -> None:
     """Wrap PyTorch's group creation, and offer the backend to libraries that choose their own."""
-    distributed_c10d._new_process_group_helper = _with_replaced_backend(
-        distributed_c10d._new_process_group_helper
-    )
+    if not patches.apply("choice of backend", _new_process_group_helper=_with_replaced_backend):
+        return
     if not HAS_OWN_MPI:
         _replacement.names.add("mpi")
         # PyTorch prints this on each rank for accelerate's arguments. The ranks are compared with
@@ -101,11 +101,13 @@ def install() -> None:
             "Gloo: import it earlier"
         )
     if start.is_mpi_rank():
-        distributed_c10d._MPI_AVAILABLE = True  # accelerate and Trainer then ask for "mpi"
+        patches.apply(
+            'backend "mpi"',
+            _MPI_AVAILABLE=lambda _: True,
+            default_device_backend_map=patches.adding({} if has_gpu() else {"cpu": "hpcai"}),
+        )
         if not has_gpu():
             _replacement.names.add(UNNAMED)
-            # Lightning asks for this entry
-            dist.Backend.default_device_backend_map["cpu"] = "hpcai"
             _tell_accelerate_to_use_cpu(start.world_size())
 
 
@@ -122,8 +124,12 @@ def replace_all(substitute: str, nccl_too: bool = False) -> None:
     _replacement.substitute = substitute
     _replacement.announces = True
     start.ignoring_master_addr.add(os.getpid())
-    distributed_c10d._MPI_AVAILABLE = substitute == "hpcai"
-    dist.Backend.default_device_backend_map["cpu"] = "gloo"
+    if "choice of backend" in patches.applied:
+        patches.apply(
+            "default backend of the command",
+            _MPI_AVAILABLE=lambda _: substitute == "hpcai",
+            default_device_backend_map=patches.adding({"cpu": "gloo"}),
+        )
     if not has_gpu():
         _tell_accelerate_to_use_cpu(start.all_ranks().size)
 

@@ -11,7 +11,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
+
+from hpcai.core import patches
 
 Sum = Callable[[torch.Tensor], torch.Tensor]
 """Returns a tensor's sum over the ranks, and is differentiable."""
@@ -80,8 +81,15 @@ class _SumOverGroup(torch.autograd.Function):
 
 def install() -> None:
     """Let torch.nn.SyncBatchNorm train on CPU tensors, over any backend, and within DDP."""
-    original = torch.nn.SyncBatchNorm.forward
+    patches.apply(
+        "SyncBatchNorm",
+        forward=_also_on_cpus,
+        # This method only refuses the layer on CPUs.
+        _passing_sync_batchnorm_handle=lambda _: lambda model, module: None,
+    )
 
+
+def _also_on_cpus(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def forward(layer: Any, input: torch.Tensor) -> Any:
         if not (input.is_cpu and layer.training and dist.is_initialized()):
@@ -90,6 +98,4 @@ def install() -> None:
         layer._check_non_zero_input_channels(input)
         return normalize(layer, input, functools.partial(_SumOverGroup.apply, layer.process_group))
 
-    torch.nn.SyncBatchNorm.forward = forward
-    # This method only refuses the layer on CPUs.
-    DistributedDataParallel._passing_sync_batchnorm_handle = lambda model, module: None
+    return forward

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import functools
 import weakref
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
+
+from hpcai.core import patches
 
 
 class _JoinCount(NamedTuple):
@@ -34,13 +36,24 @@ def divisor(reducer: Any, ranks: int) -> int:
 
 def adapt(group_class: type) -> None:
     """Make `join` and the built-in FP16 hook work with process groups of this class."""
-    set_handle = dist.Reducer._set_forward_pass_work_handle
-    register_builtin = DistributedDataParallel._register_builtin_comm_hook
+    patches.apply("DDP's join", _set_forward_pass_work_handle=_keeping_handle)
+    patches.apply(
+        "DDP's built-in hook",
+        _register_builtin_comm_hook=functools.partial(_with_python_hook, group_class),
+    )
 
+
+def _keeping_handle(set_handle: Callable[..., None]) -> Callable[..., None]:
     def keep_handle(reducer: Any, work: dist.Work, divide_by_initial_world_size: bool) -> None:
         _join_counts[reducer] = _JoinCount(work, divide_by_initial_world_size)
         set_handle(reducer, work, divide_by_initial_world_size)
 
+    return keep_handle
+
+
+def _with_python_hook(
+    group_class: type, register_builtin: Callable[..., None]
+) -> Callable[..., None]:
     @functools.wraps(register_builtin)
     def register(model: Any, comm_hook_type: Any) -> None:
         """Register a built-in hook; over hpcai, PyTorch's Python FP16 hook replaces the C++ one."""
@@ -55,5 +68,4 @@ def adapt(group_class: type) -> None:
         else:
             register_builtin(model, comm_hook_type)
 
-    dist.Reducer._set_forward_pass_work_handle = keep_handle
-    DistributedDataParallel._register_builtin_comm_hook = register
+    return register

@@ -14,25 +14,44 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d, rpc
 
 from hpcai.comm.launch import identity
+from hpcai.core import patches
+from hpcai.errors import LaunchError
 from hpcai.torch.backend.group import ProcessGroupIdentity
 
 RPC = "torch.distributed.rpc"
 RPC_ADVICE = 'send tensors by a process group with the backend "hpcai", or run without encryption'
 
 
+@functools.cache
 def install() -> None:
     """Guard the transports.
 
-    Raises: UsageError if this process encrypts, and one of them is open.
+    Raises: UsageError if this process encrypts, and one of them is open; LaunchError if it
+        encrypts, and one cannot be guarded.
     """
-    if rpc.is_available():
-        rpc.backend_registry.init_backend = _guarded_rpc(rpc.backend_registry.init_backend)
-    if dist.is_gloo_available():
-        gloo: Any = dist.ProcessGroupGloo
-        gloo.__init__ = _guarded_gloo(gloo.__init__)
-    identity.clear_channel_checks.append(_require_none_open)
+    identity.clear_channel_checks.extend([_guard, _require_none_open])
+    try:
+        _guard()
+    except LaunchError:
+        if identity.encrypts():
+            raise
+        return  # a later request for encryption meets the same error
     if (_has_rpc_peers() or _open_backend()) and identity.encrypts():
         _require_none_open()
+
+
+def remove_unused_guards() -> None:
+    """Remove the guards if the ranks have connected without encryption, which is final."""
+    if identity.choice.plain:
+        patches.undo("encryption of RPC")
+        patches.undo("encryption of groups")
+
+
+def _guard() -> None:
+    if rpc.is_available():
+        patches.apply("encryption of RPC", init_backend=_guarded_rpc)
+    if dist.is_gloo_available():
+        patches.apply("encryption of groups", __init__=_guarded_gloo)
 
 
 def _require_none_open() -> None:

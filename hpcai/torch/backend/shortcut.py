@@ -17,6 +17,7 @@ from torch.autograd import profiler
 from torch.distributed import distributed_c10d
 from torch.overrides import has_torch_function_unary
 
+from hpcai.core import patches
 from hpcai.torch.backend.group import ProcessGroupHpcai, exclude_from_tracing
 from hpcai.torch.backend.reductions import NAMES
 
@@ -28,12 +29,8 @@ def install() -> None:
     """Put the shortcut inside the decorator of `all_reduce`, which logs errors.
 
     The outer function must stay the same object, since torch.compile knows it by its identity.
-    Without such a decorator nothing changes.
     """
-    original = getattr(distributed_c10d.all_reduce, "__wrapped__", None)
-    for cell in getattr(distributed_c10d.all_reduce, "__closure__", None) or ():
-        if original is not None and cell.cell_contents is original:
-            cell.cell_contents = _with_shortcut(original)
+    patches.apply("short all-reduce", cell_contents=_with_shortcut)
 
 
 def _with_shortcut(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -17,19 +17,14 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any
+from urllib.parse import parse_qsl
 
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
-from torch.distributed.rendezvous import (
-    _env_rendezvous_handler,
-    _query_to_dict,
-    _rendezvous_handlers,
-)
 
 from hpcai.comm import Communicator, descriptors, job, timeouts, votes
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import environment
+from hpcai.core import environment, patches
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch.backend import (
@@ -83,12 +78,9 @@ def register() -> None:
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
     if "CCL" not in dist.Backend._plugins:  # Intel's bindings have not been imported
         dist.Backend.register_backend("ccl", _create, extended_api=True, devices=["cpu"])
-    # From 2.15 PyTorch attaches its flight recorder to all others, which fails for a Python group.
-    getattr(distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set[str]()).update(["hpcai", "ccl"])
-    _rendezvous_handlers["env"] = _rendezvous
-    barrier = _monitored_barrier(dist.monitored_barrier)
-    dist.monitored_barrier = barrier
-    distributed_c10d.monitored_barrier = barrier
+    patches.apply("flight recorder", _FR_SELF_RECORDING_BACKENDS=patches.adding({"hpcai", "ccl"}))
+    patches.apply("rendezvous", _rendezvous_handlers=_wrapping(_rendezvous, "env"))
+    patches.apply("monitored barrier", monitored_barrier=_monitored_barrier)
     if "MASTER_ADDR" in os.environ and ("LOCAL_RANK" in os.environ or not is_mpi_rank()):
         return  # the batch script numbers the ranks in its own way
     if launch().name and "RANK" not in os.environ:
@@ -182,7 +174,7 @@ def _monitored_barrier(original: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(original)
     def wrapper(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        process_group = distributed_c10d._get_default_group() if group is None else group
+        process_group = dist.group.WORLD if group is None else group
         if isinstance(process_group, ProcessGroupHpcai):
             if isinstance(timeout, float):
                 timeout = timedelta(seconds=timeout)
@@ -256,7 +248,7 @@ def _requested_position(arguments: Mapping[str, str], world: Communicator) -> tu
 
 
 def _url_arguments(url: str) -> dict[str, str]:
-    return _query_to_dict(url.partition("?")[2])
+    return dict(parse_qsl(url.partition("?")[2]))
 
 
 def has_mpi_order(rank: int, world: Communicator) -> bool:
@@ -272,15 +264,26 @@ def has_mpi_order(rank: int, world: Communicator) -> bool:
     return False
 
 
+def _wrapping(handler: Callable[..., Any], *schemes: str) -> Callable[[Any], Any]:
+    """Return a replacer for PyTorch's table of rendezvous. `handler` gets the original first."""
+
+    def replace(handlers: dict[str, Any]) -> dict[str, Any]:
+        for scheme in handlers.keys() & schemes:
+            handlers[scheme] = functools.partial(handler, handlers[scheme])
+        return handlers
+
+    return replace
+
+
 def _rendezvous(
-    url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any
+    original: Any, url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any
 ) -> Iterator[tuple[Any, int, int]]:
     """Yield the store, rank and size for `env://`.
 
     Raises: LaunchError if the variables contradict MPI, since ranks would then wait forever.
     """
     if "MASTER_ADDR" in os.environ and _meets_at_master_addr(_url_arguments(url)):
-        yield from _env_rendezvous_handler(url, timeout, **kwargs)
+        yield from original(url, timeout=timeout, **kwargs)
     else:
         yield rendezvous_by_mpi(url, timeout)
 
@@ -304,7 +307,6 @@ def _meets_at_master_addr(arguments: Mapping[str, str]) -> bool:
     return bool(arguments) or ("RANK" in os.environ and not _exported)
 
 
-@functools.cache
 def override_url_rendezvous() -> None:
     """Let groups of MPI's size meet through MPI, whichever `tcp://` or `file://` the program names.
 
@@ -321,8 +323,9 @@ def override_url_rendezvous() -> None:
         else:
             yield from original(url, timeout=timeout, **kwargs)
 
-    for scheme in ("tcp", "file"):
-        _rendezvous_handlers[scheme] = functools.partial(handler, _rendezvous_handlers[scheme])
+    patches.apply(
+        "rendezvous of spawned functions", _rendezvous_handlers=_wrapping(handler, "tcp", "file")
+    )
 
 
 def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
+import operator
 import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from hpcai.core import patches
 from hpcai.run import signals
 from hpcai.torch.frameworks.preemption import WatchedTraining
 
@@ -16,6 +18,17 @@ HOW_TO_RESUME = (
     'give the Trainer ModelCheckpoint("checkpoints", save_last=True), and call '
     'trainer.fit(..., ckpt_path="last")'
 )
+
+MEMBERS = (
+    "strategy.root_device",
+    "fit_loop.epoch_loop.batch_progress.reset_on_run",
+    "_accelerator_connector.cluster_environment",
+    "_checkpoint_connector.hpc_save_path",
+)
+"""What this module uses of a Trainer, but cannot look for in its class."""
+
+_after_round: dict[int, Callable[[], None]] = {}
+"""What to call after each round of a running `fit`'s loops, by the loop's id."""
 
 _finished_folders: set[str] = set()
 """The `default_root_dir` of each `fit` that this process has finished."""
@@ -26,11 +39,16 @@ def install(module: Any) -> None:
 
     `module` is that of the Trainer, in the package lightning or pytorch_lightning.
     """
-    run_stage = module.Trainer._run_stage
+    patch = f"preemption of {module.__name__.removesuffix('.trainer.trainer')}"
+    patches.apply(
+        patch, _run_stage=functools.partial(_watching, patch), on_advance_end=_calling_back
+    )
 
+
+def _watching(patch: str, run_stage: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(run_stage)
     def run_and_watch(trainer: Any) -> Any:
-        if trainer.state.fn != "fit":
+        if trainer.state.fn != "fit" or not _has_members(trainer, patch):
             return run_stage(trainer)
         with _Fit(trainer):
             result = run_stage(trainer)
@@ -38,7 +56,28 @@ def install(module: Any) -> None:
         _remove_links(trainer)
         return result
 
-    module.Trainer._run_stage = run_and_watch
+    return run_and_watch
+
+
+def _has_members(trainer: Any, patch: str) -> bool:
+    """Return whether a Trainer has all of MEMBERS, and warn if not."""
+    for member in MEMBERS:
+        try:
+            operator.attrgetter(member)(trainer)
+        except AttributeError:
+            patches.report_missing(patch, f"Trainer.{member}")
+            return False
+    return True
+
+
+def _calling_back(end_round: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(end_round)
+    def end_round_and_call(loop: Any, *args: Any, **kwargs: Any) -> None:
+        end_round(loop, *args, **kwargs)
+        if function := _after_round.get(id(loop)):
+            function()
+
+    return end_round_and_call
 
 
 class _Fit(WatchedTraining):
@@ -60,14 +99,8 @@ class _Fit(WatchedTraining):
         self._after_each_round(trainer.fit_loop, self._after_epoch)
 
     def _after_each_round(self, loop: Any, function: Callable[[], None]) -> None:
-        end_round = loop.on_advance_end
-
-        def end_round_and_call(*arguments: Any) -> None:
-            end_round(*arguments)
-            function()
-
-        loop.on_advance_end = end_round_and_call
-        self.callback(delattr, loop, "on_advance_end")
+        _after_round[id(loop)] = function
+        self.callback(_after_round.pop, id(loop))
 
     def _after_batch(self) -> None:
         """Vote, unless the batch has only accumulated gradients, which no checkpoint holds."""

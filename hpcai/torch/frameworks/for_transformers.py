@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import operator
 from typing import Any
 
-from transformers.trainer_callback import TrainerCallback
-
+from hpcai.core import patches
 from hpcai.torch.frameworks.preemption import WatchedTraining
+
+try:
+    from transformers.trainer_callback import TrainerCallback
+except ImportError:  # `install` warns of it
+    TrainerCallback = object  # type: ignore[assignment, misc, unused-ignore]
 
 HOW_TO_RESUME = (
     "keep output_dir the same, and call "
@@ -16,7 +21,10 @@ HOW_TO_RESUME = (
 
 def install(module: Any) -> None:
     """Add the callback to each Trainer that is made from now on."""
-    module.DEFAULT_CALLBACKS.append(PreemptionCallback)
+    patches.apply(
+        "preemption of transformers",
+        DEFAULT_CALLBACKS=lambda callbacks: operator.iadd(callbacks, [PreemptionCallback]),
+    )
 
 
 class PreemptionCallback(TrainerCallback):
@@ -28,10 +36,9 @@ class PreemptionCallback(TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Take the signals."""
         self.on_train_end(args, state, control)  # Trainer does not call it after an error
-        ranks = args.distributed_state.num_processes if args.distributed_state else 1
         step = state.global_step
         self._training = WatchedTraining(
-            ranks, args.device, str(args.output_dir), step, HOW_TO_RESUME
+            args.world_size, args.device, str(args.output_dir), step, HOW_TO_RESUME
         )
         self._training.answer_signals()
 

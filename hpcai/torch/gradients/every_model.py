@@ -12,9 +12,9 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from hpcai.core import patches
 from hpcai.errors import UsageError
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.gradients.hooks import CODED_DTYPES, hook
@@ -33,77 +33,99 @@ def install(compress: str, symmetric: bool, say: Callable[[str], None]) -> None:
         symmetric: whether gradients become views of the buckets.
         say: prints a line once.
     """
-    from torch.distributed import fsdp  # takes a second
+    models = _Models(compress, symmetric, say)
+    patches.apply(
+        "hook on DDP", __init__=models.hooking_ddp, register_comm_hook=models.unless_hooked
+    )
+    if compress != "none":
+        patches.apply("hook on FSDP2", fully_shard=models.hooking_fsdp)
+    register_optimizer_step_pre_hook(models.warn_without_model)
+    atexit.register(models.warn_without_model)
 
-    shard = fsdp.fully_shard
-    construct = DistributedDataParallel.__init__
-    register = DistributedDataParallel.register_comm_hook
-    signature = inspect.signature(construct)
-    hooked: weakref.WeakSet[Any] = weakref.WeakSet()
-    has_model = False
 
-    def add_hook(model: Any, kind: str, obstacle: str) -> None:
+class _Models:
+    """The program's models. Three methods take a function of PyTorch, and return its wrapper."""
+
+    def __init__(self, compress: str, symmetric: bool, say: Callable[[str], None]):
+        self._compress = compress
+        self._symmetric = symmetric
+        self._say = say
+        self._hooked: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._has_model = False
+
+    def hooking_ddp(self, construct: Callable[..., None]) -> Callable[..., None]:
+        """Wrap DDP's `__init__`."""
+        signature = inspect.signature(construct)
+
+        @functools.wraps(construct)
+        def init_with_hook(model: Any, *args: Any, **kwargs: Any) -> None:
+            bound = signature.bind(model, *args, **kwargs)
+            if self._symmetric:
+                bound.arguments["gradient_as_bucket_view"] = True
+            construct(*bound.args, **bound.kwargs)
+            obstacle = ""
+            if self._compress == "none" and model.device.type != "cpu":
+                obstacle = "its gradients are on a GPU"
+            self._add_hook(model, "DDP", obstacle)
+            exact = {p.dtype for p in model.parameters() if p.requires_grad} - set(CODED_DTYPES)
+            if exact and self._compress != "none":
+                dtypes = " and ".join(sorted(map(str, exact)))
+                self._say(f"warning: gradients of {dtypes} are not compressed")
+
+        return init_with_hook
+
+    def unless_hooked(self, register: Callable[..., None]) -> Callable[..., None]:
+        """Wrap DDP's `register_comm_hook`."""
+
+        @functools.wraps(register)
+        def register_unless_hooked(model: Any, *args: Any, **kwargs: Any) -> None:
+            if model in self._hooked:
+                error = UsageError(
+                    "the program registers its own communication hook: omit --compress and "
+                    "--symmetric"
+                )
+                error.everywhere = True
+                raise error
+            register(model, *args, **kwargs)
+
+        return register_unless_hooked
+
+    def hooking_fsdp(self, shard: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap `fully_shard`."""
+
+        @functools.wraps(shard)
+        def shard_with_hook(module: Any, *args: Any, **kwargs: Any) -> Any:
+            result = shard(module, *args, **kwargs)
+            model = module[0] if isinstance(module, list) else module
+            meshes = {p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")}
+            groups = [group for mesh in meshes for group in mesh.get_all_groups()]
+            obstacle = ""
+            if not all(isinstance(group, ProcessGroupHpcai) for group in groups):
+                obstacle = 'its gradients are compressed only over the backend "hpcai"'
+            self._add_hook(model, "FSDP2", obstacle)
+            return result
+
+        return shard_with_hook
+
+    def warn_without_model(self, *_: Any) -> None:
+        """Warn unless the program has made a model."""
+        if not self._has_model:
+            self._say(NO_MODEL)
+
+    def _add_hook(self, model: Any, kind: str, obstacle: str) -> None:
         """Register the hook unless something is in its way, and say which."""
-        nonlocal has_model
-        has_model = True
+        self._has_model = True
         if not obstacle:
             try:
-                hook(model, compress)
-                hooked.add(model)
+                hook(model, self._compress)
+                self._hooked.add(model)
             except (UsageError, ValueError) as error:
                 obstacle = str(error)
         if obstacle:
-            option = "--symmetric" if compress == "none" else "--compress"
-            say(f"warning: {option} has no effect on a model of {kind}: {obstacle}")
-        elif compress != "none":
-            say(
-                f"{kind} models compress gradients with {compress}; the program's checkpoints do "
-                "not hold the residuals"
+            option = "--symmetric" if self._compress == "none" else "--compress"
+            self._say(f"warning: {option} has no effect on a model of {kind}: {obstacle}")
+        elif self._compress != "none":
+            self._say(
+                f"{kind} models compress gradients with {self._compress}; the program's "
+                "checkpoints do not hold the residuals"
             )
-
-    @functools.wraps(construct)
-    def init_with_hook(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-        bound = signature.bind(model, *args, **kwargs)
-        if symmetric:
-            bound.arguments["gradient_as_bucket_view"] = True
-        construct(*bound.args, **bound.kwargs)
-        obstacle = ""
-        if compress == "none" and model.device.type != "cpu":
-            obstacle = "its gradients are on a GPU"
-        add_hook(model, "DDP", obstacle)
-        exact = {p.dtype for p in model.parameters() if p.requires_grad} - set(CODED_DTYPES)
-        if exact and compress != "none":
-            say(f"warning: gradients of {' and '.join(sorted(map(str, exact)))} are not compressed")
-
-    @functools.wraps(register)
-    def register_unless_hooked(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-        if model in hooked:
-            error = UsageError(
-                "the program registers its own communication hook: omit --compress and --symmetric"
-            )
-            error.everywhere = True
-            raise error
-        register(model, *args, **kwargs)
-
-    @functools.wraps(shard)
-    def shard_with_hook(module: Any, *args: Any, **kwargs: Any) -> Any:
-        result = shard(module, *args, **kwargs)
-        model = module[0] if isinstance(module, list) else module
-        meshes = {p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")}
-        groups = [group for mesh in meshes for group in mesh.get_all_groups()]
-        obstacle = ""
-        if not all(isinstance(group, ProcessGroupHpcai) for group in groups):
-            obstacle = 'its gradients are compressed only over the backend "hpcai"'
-        add_hook(model, "FSDP2", obstacle)
-        return result
-
-    def warn_without_model(*_: Any) -> None:
-        if not has_model:
-            say(NO_MODEL)
-
-    if compress != "none":
-        fsdp.fully_shard = shard_with_hook
-    DistributedDataParallel.__init__ = init_with_hook
-    DistributedDataParallel.register_comm_hook = register_unless_hooked
-    register_optimizer_step_pre_hook(warn_without_model)
-    atexit.register(warn_without_model)

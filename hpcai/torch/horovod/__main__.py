@@ -14,6 +14,7 @@ from typing import Any
 
 from hpcai.comm import ENDLESS_S, job
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import patches
 from hpcai.core.commands import as_typed
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
@@ -54,12 +55,13 @@ def install_as_horovod() -> None:
     aliases = {
         name.replace(horovod.__name__, "horovod.torch"): module for name, module in modules.items()
     }
-    sys.modules |= {
+    stand_ins = {
         "horovod": package,
         "horovod.runner": package,
         **aliases,
         **dict.fromkeys(OTHER_MODULES, horovod),
     }
+    patches.apply("Horovod's modules", modules=patches.adding(stand_ins))
 
 
 def run(

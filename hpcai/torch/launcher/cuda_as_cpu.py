@@ -18,10 +18,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
-from torch.utils import _device as default_device
+
+from hpcai.core import patches
 
 CPU = torch.device("cpu")
 BEFORE_CUDA_LOADER = 19
@@ -166,8 +165,8 @@ def _output_gpu(func: Any, inputs: Sequence[torch.Tensor], kwargs: Mapping[str, 
     """Return the GPU on which a function would put its outputs; None for the CPU."""
     if kwargs.get("device") is not None:
         return _gpus.index_of(kwargs["device"])
-    default = default_device.CURRENT_DEVICE
-    if default is not None and func in default_device._device_constructors():
+    default = torch.utils._device.CURRENT_DEVICE
+    if default is not None and func in torch.utils._device._device_constructors():
         return _gpus.index_of(default)
     return next((gpu for gpu in map(_gpu_of, inputs) if gpu is not None), None)
 
@@ -244,34 +243,43 @@ def _move(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
 
 
 def install(count: int) -> None:
-    """Keep all tensors on the CPU from now on. count: the number of GPUs to pretend."""
-    _OnCpu().__enter__()  # never exited: the mode lasts as long as the process
-    _enter_on_new_threads()
+    """Keep all tensors on the CPU from now on. count: the number of GPUs to pretend.
+
+    Raises: LaunchError if PyTorch lacks a name that this needs.
+    """
     # torch.compile needs another function for each name
-    torch.cuda.set_device = lambda device: _gpus.select(device)
-    torch.cuda.synchronize = lambda device=None: None
-    torch.cuda.current_device = lambda: _gpus.current
-    torch.cuda.reset_peak_memory_stats = lambda device=None: None
-    torch.cuda.device.__init__ = lambda self, device: setattr(self, "idx", device)
-    torch.cuda.device.__enter__ = _enter_device
-    torch.cuda.device.__exit__ = lambda self, *error: _gpus.select(self.prev_idx)
-    _override_for_program(torch.cuda, "device_count", lambda: count)
-    accelerator_overrides: dict[str, Callable[..., Any]] = {
-        "device_count": lambda: count,
-        "current_accelerator": lambda check_available=False: _gpus.devices[_gpus.current],
-        "current_device_index": lambda: _gpus.current,
-        "set_device_index": _gpus.select,
-        "device_index": _gpus.selected,
-        "synchronize": lambda device=None: None,
-    }
-    for name, override in accelerator_overrides.items():
-        if hasattr(torch.accelerator, name):
-            _override_for_program(torch.accelerator, name, override)
-    DistributedDataParallel.__init__ = _ignoring_arguments(
-        DistributedDataParallel.__init__, "device_ids", "output_device"
+    patches.apply(
+        "pretended GPUs",
+        set_device=lambda _: lambda device: _gpus.select(device),
+        current_device=lambda _: lambda: _gpus.current,
+        device_count=_for_program(lambda: count),
+        synchronize=lambda _: lambda device=None: None,
+        reset_peak_memory_stats=lambda _: lambda device=None: None,
+        __init__=lambda _: lambda self, device: setattr(self, "idx", device),
+        __enter__=lambda _: _enter_device,
+        __exit__=lambda _: lambda self, *error: _gpus.select(self.prev_idx),
     )
-    dist.init_process_group = _ignoring_arguments(dist.init_process_group, "device_id")
-    _load_on_cpu()
+    patches.apply(
+        "pretended accelerators",
+        device_count=_for_program(lambda: count),
+        current_accelerator=_for_program(
+            lambda check_available=False: _gpus.devices[_gpus.current]
+        ),
+        current_device_index=_for_program(lambda: _gpus.current),
+        set_device_index=_for_program(_gpus.select),
+        device_index=_for_program(_gpus.selected),
+        synchronize=_for_program(lambda device=None: None),
+    )
+    patches.apply(
+        "pretended GPUs in arguments",
+        __init__=lambda original: _ignoring_arguments(original, "device_ids", "output_device"),
+        init_process_group=lambda original: _ignoring_arguments(original, "device_id"),
+        _get_restore_location=_by_name,
+    )
+    patches.apply("pretended GPUs on threads", _bootstrap_inner=_entering_mode)
+    # The second function tags storages for saving; None leaves that to PyTorch.
+    torch.serialization.register_package(BEFORE_CUDA_LOADER, lambda storage: None, _restore)
+    _OnCpu().__enter__()  # never exited: the mode lasts as long as the process
 
 
 def _enter_device(context: Any) -> None:
@@ -279,50 +287,49 @@ def _enter_device(context: Any) -> None:
     _gpus.select(context.idx)
 
 
-def _enter_on_new_threads() -> None:
+def _entering_mode(bootstrap: Callable[..., None]) -> Callable[..., None]:
     """Replace devices on the program's threads too, such as one that prefetches batches."""
-    thread_class: Any = threading.Thread
-    bootstrap = thread_class._bootstrap_inner
 
     def bootstrap_on_cpu(thread: threading.Thread) -> None:
         mode = contextlib.nullcontext() if thread.name.startswith("hpcai") else _OnCpu()
         with mode:
             bootstrap(thread)
 
-    thread_class._bootstrap_inner = bootstrap_on_cpu
+    return bootstrap_on_cpu
 
 
-def _override_for_program(module: Any, name: str, override: Callable[..., Any]) -> None:
-    """Replace a function of PyTorch for all callers but FRAMEWORKS."""
-    original = getattr(module, name)
+def _for_program(override: Callable[..., Any]) -> Callable[[Any], Any]:
+    """Return a replacer by which all callers but FRAMEWORKS get this function."""
 
-    @functools.wraps(original, updated=())
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
-        function = original if package in FRAMEWORKS else override
-        return function(*args, **kwargs)
+    def replace(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original, updated=())
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            package = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0]
+            function = original if package in FRAMEWORKS else override
+            return function(*args, **kwargs)
 
-    setattr(module, name, wrapper)
+        return wrapper
+
+    return replace
 
 
-def _load_on_cpu() -> None:
-    """Let `torch.load` read CUDA tensors, and accept a GPU as `map_location`."""
+def _restore(storage: Any, location: str) -> Any:
+    """Let `torch.load` read a CUDA tensor's storage. None leaves others to PyTorch."""
+    gpu = _gpus.index_of(location)
+    if gpu is None:
+        return None
+    storage.pretended_gpu = gpu
+    return storage
 
-    def restore(storage: Any, location: str) -> Any:
-        gpu = _gpus.index_of(location)
-        if gpu is None:
-            return None
-        storage.pretended_gpu = gpu
-        return storage
+
+def _by_name(restore_location: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Let `torch.load` accept a pretended GPU as `map_location`."""
 
     def by_name(map_location: Any) -> Any:
         gpu = _gpus.index_of(map_location)
         return restore_location(map_location if gpu is None else f"cuda:{gpu}")
 
-    restore_location = torch.serialization._get_restore_location
-    torch.serialization._get_restore_location = by_name
-    # The second function tags storages for saving; None leaves that to PyTorch.
-    torch.serialization.register_package(BEFORE_CUDA_LOADER, lambda storage: None, restore)
+    return by_name
 
 
 def _ignoring_arguments(function: Callable[..., Any], *names: str) -> Any:

@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.utils import _device as default_device
 
 from hpcai.comm import stacks
+from hpcai.core import patches
 from hpcai.core.output import flush
 from hpcai.core.text import one_line
 from hpcai.torch.backend import backends
@@ -99,7 +99,7 @@ SETTINGS = (
     Setting(torch.is_anomaly_enabled, torch.set_anomaly_enabled),
     Setting(torch.get_num_threads, torch.set_num_threads),
     Setting(torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
-    Setting(lambda: default_device.CURRENT_DEVICE, torch.set_default_device),
+    Setting(lambda: torch.utils._device.CURRENT_DEVICE, torch.set_default_device),
     Setting(_get_loggers, _set_loggers),
     Setting(lambda: logging.root.manager.disable, logging.disable),
     Setting(lambda: dict(os.environ), _set_environment),
@@ -174,6 +174,7 @@ class InitialState:
                 _import_main(preparation, parent, modules)
                 yield
         finally:
+            patches.undo("exit functions of spawned functions")
             self._remove_program_modules(parent)
             _apply_settings(settings)
             sys.modules.update(modules, __main__=parent, __mp_main__=parent)
@@ -258,7 +259,7 @@ def _process_cleanup(is_program_file: Callable[[str], bool]) -> Iterator[None]:
         exit_functions.append(functools.partial(function, *args, **kwargs))
         return function
 
-    atexit.register = register_for_worker
+    patches.apply("exit functions of spawned functions", register=lambda _: register_for_worker)
     try:
         yield
     finally:

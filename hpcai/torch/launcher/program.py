@@ -16,7 +16,7 @@ import socket
 import sys
 import traceback
 import types
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoader
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import patches
 from hpcai.core.log import advisory
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
@@ -120,9 +121,13 @@ class UserProgram(NamedTuple):
         DeepSpeed would take the module as a sign that it can compile against oneCCL.
         """
         source = self._script_text()
-        for name in () if "deepspeed" in source else CCL_BINDINGS:
-            if name in source and not _finds_module(name):
-                sys.modules[name] = importlib.util.module_from_spec(ModuleSpec(name, None))
+        stand_ins = {
+            name: importlib.util.module_from_spec(ModuleSpec(name, None))
+            for name in CCL_BINDINGS
+            if name in source and not _finds_module(name)
+        }
+        if stand_ins and "deepspeed" not in source:
+            patches.apply("Intel's bindings", modules=patches.adding(stand_ins))
 
     def run(self) -> None:
         """Run the program as `python` would."""
@@ -232,8 +237,10 @@ def print_lines_at_once() -> None:
 
 def pass_local_rank_to_parsers(option: str) -> None:
     """Pass the local rank by this option to each argparse parser or subparser that has it."""
-    parse = argparse.ArgumentParser.parse_known_args
+    patches.apply("local rank", parse_known_args=functools.partial(_with_local_rank, option))
 
+
+def _with_local_rank(option: str, parse: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(parse)
     def parse_known_args(
         parser: argparse.ArgumentParser, args: Any = None, namespace: Any = None
@@ -244,8 +251,7 @@ def pass_local_rank_to_parsers(option: str) -> None:
             args = [f"{option}={os.environ['LOCAL_RANK']}", *args]
         return parse(parser, args, namespace)
 
-    parser_class: Any = argparse.ArgumentParser
-    parser_class.parse_known_args = parse_known_args
+    return parse_known_args
 
 
 def warn_if_ranks_train_alone(world: Communicator) -> None:

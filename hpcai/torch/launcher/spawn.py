@@ -25,11 +25,11 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import torch.distributed as dist
-import torch.multiprocessing
 from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException
 
 from hpcai.comm import ENDLESS_S, Communicator
 from hpcai.comm.launch import identity
+from hpcai.core import patches
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
 from hpcai.torch.backend import backends, start
@@ -87,10 +87,14 @@ class WorkerFailure(NamedTuple):
 
 def install(world: Communicator) -> None:
     """Replace start_processes, which spawn calls. Call it just before the program runs."""
-    module: Any = sys.modules["torch.multiprocessing.spawn"]
-    spawner = _Spawner(world, module.start_processes)
+    patches.apply("spawn", start_processes=functools.partial(_on_ranks, world))
 
-    @functools.wraps(module.start_processes)
+
+def _on_ranks(world: Communicator, original: Callable[..., Any]) -> Callable[..., Any]:
+    spawner = _Spawner(world, original)
+    start.before_rendezvous.append(spawner.resume)
+
+    @functools.wraps(original)
     def start_processes(
         fn: Callable[..., Any],
         args: Sequence[Any] = (),
@@ -101,9 +105,7 @@ def install(world: Communicator) -> None:
     ) -> Any:
         return spawner.start(fn, args, nprocs, join, daemon, start_method)
 
-    module.start_processes = start_processes
-    torch.multiprocessing.start_processes = start_processes
-    start.before_rendezvous.append(spawner.resume)
+    return start_processes
 
 
 class _Spawner:
