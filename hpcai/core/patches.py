@@ -64,6 +64,8 @@ CUDA_AS_CPU = "`hpcai torch --cuda-as-cpu`"
 C10D = "torch.distributed.distributed_c10d"
 DDP = "torch.nn.parallel:DistributedDataParallel"
 DEFAULT_DEVICE = "torch.utils._device:CURRENT_DEVICE"
+GROUP_CREATION = (f"{C10D}:_new_process_group_helper", f"{C10D}:_world.pg_map")
+"""The names of the patch "choice of backend", on which others rely."""
 NEEDS_GPU = "--cuda-as-cpu cannot work"
 
 
@@ -240,7 +242,7 @@ PATCHES = {
         tested=TORCH,
         without="a job that encrypts could send data unencrypted",
         refuses=True,
-        needs=(f"{C10D}:_new_process_group_helper", f"{C10D}:_world.pg_map"),
+        needs=GROUP_CREATION,
     ),
     "preemption of lightning.pytorch": _lightning("lightning.pytorch"),
     "preemption of pytorch_lightning": _lightning("pytorch_lightning"),
@@ -370,7 +372,7 @@ PATCHES = {
         tested=TORCH,
         without=NEEDS_GPU,
         refuses=True,
-        needs=(f"{C10D}:_new_process_group_helper",),
+        needs=GROUP_CREATION,
     ),
     "pretended GPUs on threads": Patch(
         targets=("threading:Thread._bootstrap_inner",),

@@ -43,16 +43,15 @@ torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))(torch.ones(2)).
 audit.report()
 """
 USES_EVERYTHING = """
+print("started")
 import argparse, audit, torch, torch_ccl
 
 def work(rank):
     torch.distributed.init_process_group("nccl", "tcp://localhost:1", rank=0, world_size=1)
     list(torch.utils.data.DataLoader([0], num_workers=1, multiprocessing_context="fork"))
-    if audit.before:
-        audit.report()
+    audit.report()
 
 if __name__ == "__main__":
-    print("started")
     argparse.ArgumentParser().add_argument("--local_rank")
     torch.multiprocessing.spawn(work)
 """
@@ -98,9 +97,12 @@ class Outcome(NamedTuple):
 
 SCENARIOS = {
     "import": Scenario(IMPORTS, ["program"], LAUNCHED),
-    "command": Scenario(TRAINS, ["hpcai.torch", "--pass-local-rank", "program.py"]),
     "options": Scenario(USES_EVERYTHING, ["hpcai.torch", *ALL_OPTIONS, "program.py"]),
     "horovod": Scenario(HOROVOD, ["hpcai.torch.horovod", "program.py"]),
+}
+LONG_SCENARIOS = {
+    "command": Scenario(TRAINS, ["hpcai.torch", "--pass-local-rank", "--symmetric", "program.py"]),
+    "gloo": Scenario(TRAINS, ["hpcai.torch", "--backend", "gloo", "program.py"]),
     "fit": Scenario(FITS, ["program"]),
 }
 
@@ -114,6 +116,16 @@ IN_EVERY_RUN = [
 ]
 """The names whose removal is not `long`: a warning, a refusal, and a guard."""
 
+INDISPENSABLE = {
+    *("__init__", "forward", "_check_input_dim"),
+    *("Init_thread", "_set_worker_signal_handlers", "_MPI_AVAILABLE", "_rendezvous_handlers"),
+    *("default_device_backend_map", "pg_map", "default_pg", "pg_coalesce_state"),
+}
+"""Names that a class would inherit, or that their own library needs. They are hidden, not deleted."""
+
+BREAK_THE_PROGRAM = {"spawn", "Intel's bindings", "Horovod's modules"}
+"""The rows without which their scenario's program starts, but cannot finish."""
+
 
 def without(row, path):
     """Return the scenario that applies a row, in which one of its names is missing."""
@@ -122,9 +134,10 @@ def without(row, path):
     else:
         name = {'backend "mpi"': "import", "Horovod's modules": "horovod"}.get(row, "options")
         scenario = SCENARIOS[name]
+    if path.endswith("._config"):  # applied by the import that would hide it
+        return SCENARIOS["import"]._replace(removed=path)
     is_of_python = path.partition(":")[0] in sys.stdlib_module_names
-    is_inherited = path.endswith(".__init__")
-    if is_of_python or is_inherited:
+    if is_of_python or path.replace(":", ".").rpartition(".")[2] in INDISPENSABLE:
         return scenario._replace(hidden=path)
     return scenario._replace(removed=path)
 
@@ -165,17 +178,28 @@ def outcomes(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def sweep(tmp_path_factory):
-    return run_all(tmp_path_factory.mktemp("sweep"), {name: without(*name) for name in NAMES})
+    scenarios = LONG_SCENARIOS | {name: without(*name) for name in NAMES}
+    return run_all(tmp_path_factory.mktemp("sweep"), scenarios)
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
-def test_every_change_has_a_row_and_is_on_the_page(outcomes, scenario):
-    code, output, report = outcomes[scenario]
+def check_changes(outcome):
+    code, output, report = outcome
     assert code == 0, output
     assert set(report["unlisted"]) <= HOOKS
     assert "version lacks" not in output
     page = PAGE.read_text()
     assert [name for name in report["changed"] if name.rpartition(".")[2] not in page] == []
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_every_change_has_a_row_and_is_on_the_page(outcomes, scenario):
+    check_changes(outcomes[scenario])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scenario", LONG_SCENARIOS)
+def test_every_change_of_the_other_commands_has_a_row(sweep, scenario):
+    check_changes(sweep[scenario])
 
 
 def test_planted_patches_are_found(outcomes):
@@ -199,7 +223,7 @@ def test_every_row_is_applied_somewhere(outcomes):
 
 def test_the_command_keeps_no_guards_in_a_job_that_does_not_encrypt(outcomes):
     assert "encryption of groups" in outcomes["import"].report["applied"]
-    assert "encryption of groups" not in outcomes["command"].report["applied"]
+    assert "encryption of groups" not in outcomes["options"].report["applied"]
 
 
 def test_a_missing_guard_does_not_concern_a_job_that_does_not_encrypt(outcomes):
@@ -216,8 +240,9 @@ def check_start(row, path, outcome):
         assert not patches.PATCHES[row].refuses, outcome.output
         assert f"version lacks {name}" in outcome.output, outcome.output
         assert "started" in outcome.output, outcome.output
-        assert outcome.code == 0, outcome.output
-        assert row not in outcome.report["applied"]
+        if row not in BREAK_THE_PROGRAM:
+            assert outcome.code == 0, outcome.output
+            assert row not in outcome.report["applied"]
 
 
 @pytest.mark.parametrize("row, path", IN_EVERY_RUN)
