@@ -1,4 +1,4 @@
-"""Adapts the two places where DistributedDataParallel expects a process group written in C++."""
+"""Adapts DistributedDataParallel to a process group that is written in Python and has a queue."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
 from hpcai.core import patches
 from hpcai.torch.backend import queued_calls
@@ -37,14 +36,26 @@ def divisor(reducer: Any, ranks: int) -> int:
 
 
 def adapt(group_class: type) -> None:
-    """Make `join` and the built-in FP16 hook work with process groups of this class."""
-    set_handle = dist.Reducer._set_forward_pass_work_handle
-    register_builtin = DistributedDataParallel._register_builtin_comm_hook
+    """Make `join` and communication hooks work with process groups of this class."""
+    patches.apply("order of DDP hooks", _register_comm_hook=_registering_in_order)
+    patches.apply("DDP's join", _set_forward_pass_work_handle=_keeping_handle)
+    patches.apply(
+        "DDP's built-in hook",
+        _register_builtin_comm_hook=functools.partial(_with_python_hook, group_class),
+    )
 
+
+def _keeping_handle(set_handle: Callable[..., None]) -> Callable[..., None]:
     def keep_handle(reducer: Any, work: dist.Work, divide_by_initial_world_size: bool) -> None:
         _join_counts[reducer] = _JoinCount(work, divide_by_initial_world_size)
         set_handle(reducer, work, divide_by_initial_world_size)
 
+    return keep_handle
+
+
+def _with_python_hook(
+    group_class: type, register_builtin: Callable[..., None]
+) -> Callable[..., None]:
     @functools.wraps(register_builtin)
     def register(model: Any, comm_hook_type: Any) -> None:
         """Register a built-in hook; over hpcai, PyTorch's Python FP16 hook replaces the C++ one."""
@@ -59,16 +70,12 @@ def adapt(group_class: type) -> None:
         else:
             register_builtin(model, comm_hook_type)
 
-    dist.Reducer._set_forward_pass_work_handle = keep_handle
-    DistributedDataParallel._register_builtin_comm_hook = register
-
-
-def order_hooks() -> None:
-    """Let the calls that a hook and its callbacks make for a bucket precede the next bucket's."""
-    patches.apply("order of DDP hooks", _register_comm_hook=_registering_in_order)
+    return register
 
 
 def _registering_in_order(register: Callable[..., None]) -> Callable[..., None]:
+    """Let the calls that a hook and its callbacks make for a bucket precede the next bucket's."""
+
     @functools.wraps(register)
     def register_in_order(reducer: Any, state: Any, comm_hook: Any) -> None:
         def in_order(state: Any, bucket: Any) -> Any:

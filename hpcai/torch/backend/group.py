@@ -663,4 +663,3 @@ for _name in CALLED_BY_TORCH:
 
 versions.adapt(ProcessGroupHpcai)
 ddp.adapt(ProcessGroupHpcai)
-ddp.order_hooks()
