@@ -17,6 +17,7 @@ _IS_OURS = True  # core/__init__.py looks for this, so nothing above may import 
 # this exponent when numpy is imported.
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "20")
 
+from hpcai.core import at_end as _at_end  # noqa: E402, F401
 from hpcai.core import front as _front  # noqa: E402
 from hpcai.core import handlers as _handlers  # noqa: E402
 from hpcai.core import importing as _importing  # noqa: E402

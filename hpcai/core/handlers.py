@@ -144,8 +144,8 @@ def _for_new_child() -> tuple[list[int], int, str]:
 class _ChildFilter:
     """Gives the filter to a child that unpickles it."""
 
-    def __getstate__(self) -> tuple[list[int], int, str]:
-        return _for_new_child()
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _ChildFilter, (), _for_new_child()  # by name, as this module may have been reloaded
 
     def __setstate__(self, arguments: tuple[list[int], int, str]) -> None:
         _filter(*arguments)
@@ -216,9 +216,15 @@ def _spawn(start: Callable[..., int], path: Any, words: list[Any], descriptors: 
 
 
 def _before_fork() -> None:
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _filtered)
+    # Only what this call blocks is unblocked later: after a reload the handlers of fork run twice.
+    blocked_before = signal.pthread_sigmask(signal.SIG_BLOCK, _filtered)
+    vars(_forking).setdefault("blocked", set()).update(_filtered - blocked_before)
     _forking.arguments = _for_new_child()
     _keep_filter_in_loaders()
+
+
+def _unblock_after_fork() -> None:
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, vars(_forking).pop("blocked", ()))
 
 
 def _in_forked_child() -> None:
@@ -228,7 +234,8 @@ def _in_forked_child() -> None:
         if signal.getsignal(number) is handler:
             signal.signal(number, previous)
     _filter(*_forking.arguments)
-    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask - _blocked_by_launcher)
+    _unblock_after_fork()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _blocked_by_launcher)
 
 
 @functools.cache
@@ -236,7 +243,7 @@ def watch_children() -> None:
     """Give all later children of fork and of multiprocessing the filter."""
     os.register_at_fork(
         before=_before_fork,
-        after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask),
+        after_in_parent=_unblock_after_fork,
         after_in_child=_in_forked_child,
     )
     patches.apply(

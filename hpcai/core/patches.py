@@ -66,7 +66,7 @@ PATCHES = {
     ),
     "delayed signal handlers": Patch(
         targets=("_signal:signal", "_signal:getsignal"),
-        when="the first process group over hpcai",
+        when=f"{COMMAND}, the first process group over hpcai, `hvd.init`, or a Trainer's training",
         reason="As with Gloo, the program's signal handlers run after a collective and not within "
         "it, so they may make collectives. `signal.signal` and `signal.getsignal` call these two",
         tested=PYTHON,
@@ -91,7 +91,8 @@ PATCHES = {
     "immediate exit": Patch(
         targets=("os:_exit",),
         when=COMMAND,
-        reason="`os._exit(0)` finalizes MPI first. In a spawned function it ends only the function",
+        reason="Waits for the other ranks and finalizes MPI. In a spawned function it ends only "
+        "the function",
         tested=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
     ),

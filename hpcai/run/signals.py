@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from hpcai.comm import signal_log
 from hpcai.core.handlers import handling, sparing_children
+from hpcai.core.output import write_stderr
 from hpcai.core.xp import Array
 from hpcai.errors import Preempted
 
@@ -50,13 +51,15 @@ _early = set[int]()
 _unanswered = set[int]()
 """The signals that came too late for the last run of this process. They count for its next run."""
 
-_recorders = list[Sequence[str]]()
-"""The names of each open `recording`. A command opens one before its run does."""
+RUN_ANSWERS = f"hpcai saves a checkpoint after the step, and exits with {REQUEUE}"
+
+_recorders = list[tuple[Sequence[int], str]]()
+"""The signals and the answer of each open `recording`. A command opens one before its run does."""
 
 
 @contextlib.contextmanager
-def recording(names: Sequence[str]) -> Iterator[None]:
-    """Record the named signals for `voting`.
+def recording(names: Sequence[str], answer: str = RUN_ANSWERS) -> Iterator[None]:
+    """Record the named signals for `voting`, and log each with `answer`, which says what follows.
 
     This context encloses the whole run, since a start may take minutes. Without it TERM would end
     the process, and MPICH, which has a handler of its own, would swallow USR1.
@@ -68,7 +71,7 @@ def recording(names: Sequence[str]) -> Iterator[None]:
         _early.clear()
     _early.update(_unanswered.intersection(_signal_numbers(names)))
     _unanswered.clear()
-    _recorders.append(names)
+    _recorders.append((_signal_numbers(names), answer))
     try:
         with handling(dict.fromkeys(_signal_numbers(names), record)), sparing_children():
             yield
@@ -79,6 +82,8 @@ def recording(names: Sequence[str]) -> Iterator[None]:
 def record(number: int, frame: object) -> None:
     """The signal handler of `recording`."""
     _early.add(number)
+    answers = [answer for numbers, answer in _recorders if number in numbers]
+    signal_log.announce(number, answers[-1] if answers else RUN_ANSWERS)
 
 
 def was_recorded() -> bool:
@@ -105,6 +110,7 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
 
     def leave(number: int, frame: object) -> None:
         votes[LEAVE] = 1
+        signal_log.announce(number, RUN_ANSWERS)
 
     def interrupt(number: int, frame: object) -> None:
         """Vote to leave at the first Ctrl-C, and raise KeyboardInterrupt at the second."""
@@ -112,16 +118,13 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
             raise KeyboardInterrupt
         votes[INTERRUPT] = 1
         if speaks:
-            print(
-                "hpcai: leaving after this step; Ctrl-C again leaves at once",
-                file=sys.stderr,
-                flush=True,
-            )
+            with contextlib.suppress(RuntimeError):  # Ctrl-C may have interrupted a write
+                write_stderr("hpcai: leaving after this step; Ctrl-C again leaves at once\n")
 
     handlers = dict.fromkeys(_signal_numbers(names), leave) | {signal.SIGINT: interrupt}
     with handling(handlers), sparing_children():
         if _recorders and _early:
-            leave(0, None)  # a signal came while the run was starting
+            votes[LEAVE] = 1  # a signal came while the run was starting
         yield
 
 

@@ -270,9 +270,14 @@ is_starting() { # PAUSES: how often the signal was held back; after a minute it 
 # Bash's wait loses the exit code of a child that ends just as a signal arrives, and then waits for
 # any other child. So look for the end first, and pause by a builtin, which lets traps run.
 await_child() { # pass signals on to child, and set code to its exit code
-    local silent forwarded= pauses=0
+    local silent told= forwarded= pauses=0
     exec {silent}<> <(:)
     while kill -0 "$child" 2>/dev/null; do
+        if [[ $signals != "$told" ]]; then
+            local arrived=${signals#"$told"}
+            told+=$arrived
+            say "SIG${arrived%,} arrived at the batch script, which passes USR1 on to the ranks"
+        fi
         # TERM as USR1 too: launchers take TERM as an order to kill.
         if [[ $signals != "$forwarded" ]] && ! is_starting $((pauses++)); then
             forwarded=$signals

@@ -27,6 +27,9 @@ NATIVE_KINDS = ("agree", "allreduce", "reduce_scatter", "allgather", "broadcast"
 
 COMPRESSED = "compressed_mean"
 
+LEFT = "left (its program ended)"
+"""The description of the call `leave`."""
+
 KINDS = (
     *NATIVE_KINDS,
     "barrier",
@@ -290,7 +293,7 @@ def describe(
         calls: the number of calls so far, including this call.
     """
     if kind == "leave":
-        return "left (its program ended)"
+        return LEFT
     parts = ["the first use of comm.mpi" if kind == "mpi" else kind]
     if x is not None:
         parts.append(f"of {x.dtype}{list(x.shape)}")

@@ -10,7 +10,6 @@ A call takes one of these ways, and ranks need not agree on the first two:
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
@@ -28,11 +27,11 @@ from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog import ended_peers
 from hpcai.comm.watchdog.guard import CallGuard, nested_error
 from hpcai.core.environment import host_algorithm
 from hpcai.core.xp import FOLD_CODES, Array, namespace
-from hpcai.errors import RankFailed, RankMismatch, StallError
+from hpcai.errors import RankFailed, RankMismatch
 from hpcai.ops import foreign
 
 if TYPE_CHECKING:
@@ -319,6 +318,8 @@ class Dispatch:
         if self.guard.thread:
             description += f" on thread {threading.current_thread().name!r}"
         calls = mismatch.collect(self.transport, description, call.key(0, self.guard.thread))
+        if call.kind != "leave" and any(side.startswith(checks.LEFT) for side in calls.sides):
+            ended_peers.state.has_seen_end = True
         self.mixes_gpu_and_host = calls.differ_only_in_devices
         if self.mixes_gpu_and_host or call.problem is not None:
             return
@@ -333,21 +334,3 @@ class Dispatch:
         """Close the guard if a signal handler raised `error` inside the fast path, not after it."""
         if self.native is not None and self.native.interrupted:
             self.guard.failed(error)
-
-    def leave_after_interruption(self) -> bool:
-        """If a signal handler interrupted a shared-memory call, wait for all programs to end.
-
-        The call may have been on any rank. The wait uses messages. It lets the handlers finish
-        their checkpoints, and the job end with the program's exit code.
-
-        Returns: whether there was such an interruption and all ranks have ended.
-        """
-        if self.memory is None:
-            return False
-        _, reason = self.memory.native.first_to_leave()
-        if reason != node.INTERRUPTED:
-            return False
-        self.limit_waits(timeouts.timeout_s())
-        with contextlib.suppress(StallError, RankFailed):
-            return self.transport.agree(BARRIER_KEY)
-        return False

@@ -1,9 +1,10 @@
 """The start and the end of a job under MPI.
 
 `init` starts MPI, refuses ranks that cannot see each other, and installs the hooks that abort all
-ranks when one rank has an uncaught error. rank_failure.py describes how ranks can continue without
-a failed peer instead. The ranks may be those of one program among several
-(transport/mpi/programs.py), or of a host program's communicator (guest.py).
+ranks when one rank crashes. After any other end a rank waits for the others (farewell.py).
+rank_failure.py describes how ranks can continue without a failed peer instead. The ranks may be
+those of one program among several (transport/mpi/programs.py), or of a host program's communicator
+(guest.py).
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import arrival, guest
+from hpcai.comm.jobs.farewell import INTERRUPTED, Farewell, is_early_end
 from hpcai.comm.launch import host, identity, launcher, mismatch, placement
 from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
-from hpcai.comm.watchdog import guard, timeouts
-from hpcai.core import environment, log
+from hpcai.comm.watchdog import ended_peers, guard, signal_log, timeouts
+from hpcai.core import at_end, environment, log
 from hpcai.core.output import flush, ignoring_write_errors
 from hpcai.core.text import one_line
 from hpcai.errors import (
@@ -68,8 +70,8 @@ class _Job:
     """Whether `world` has replaced MPI's initial communicator, because ranks failed or may fail."""
     released = False
     """Whether this rank joined later, and the original ranks continue without it."""
-    ending = False
-    """Whether a command of hpcai is ending, which all its ranks do together."""
+    farewell: Farewell | None = None
+    """The wait for the other ranks at the end; None if there are none, or if they may fail."""
     program = ""
     """The name of this process's program, whose ranks are `world`."""
     has_other_programs = False
@@ -311,7 +313,7 @@ def _start(program: str) -> Communicator:
             _place(MPI, duplicate, is_world=True)
             world = Communicator(first_transport(duplicate))
             world.program_mpi = MPI.COMM_WORLD
-            timeouts.start_watchdog(world)
+            _watch(world)
     _install_hooks(world)
     _prepare_process(world)
     return world
@@ -334,12 +336,25 @@ def _start_program(MPI: Any, name: str) -> Communicator:
         transport.family.serve_host()
         world = Communicator(transport)
         world.program_mpi = named_comm
-        timeouts.start_watchdog(world)
+        _watch(world)
     found[index : index + 1] = by_name(found[index], names)
     _job.programs = found
     _job.program = name
     _job.has_other_programs = world.size < MPI.COMM_WORLD.size
     return world
+
+
+def _watch(world: Communicator) -> None:
+    """Start the watchdog, and prepare the ranks' common end. Collective."""
+    timeouts.start_watchdog(world)
+    if world.size > 1 and not ulfm.enabled():
+        _job.farewell = Farewell(world, _abort)
+        ended_peers.attach(world)
+
+
+def farewell() -> Farewell | None:
+    """Return this rank's wait for the others at its end; None if it does not wait that way."""
+    return _job.farewell
 
 
 def _start_guest(mpi_comm: Any) -> Communicator:
@@ -411,6 +426,7 @@ def adopt(world: Communicator) -> None:
     """Make `init` return this communicator of the surviving ranks from now on."""
     _job.world = world
     _job.replaced = True
+    _job.farewell = ended_peers.state.world = None
 
 
 def has_all(comm: Any) -> bool:
@@ -459,7 +475,8 @@ def end(code: int, failed: bool = False) -> int:
     the program has `failed` in a job of several programs, abort the job, since the other programs
     may wait for this one.
     """
-    _job.ending = True
+    if _job.farewell is not None:
+        _job.farewell.limit()  # a command's ranks end together
     if failed and _job.has_other_programs:
         time.sleep(0.2 + min(init().rank, 1))  # rank 0's message comes first
         _abort(code)
@@ -514,13 +531,19 @@ def _install_hooks(world: Communicator) -> None:
         if not _job.has_other_programs and not survives_failures():
             _exit_if_preempted(error)  # `leave` then waits for the other ranks
         rank = init().rank
-        label = f"{_job.program} rank {rank}" if _job.has_other_programs else f"rank {rank}"
-        _report(kind, error, trace, rank, label)
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if _job.farewell is not None and is_main_thread and is_early_end(error):
+            raise SystemExit(fail(_job.farewell, error))  # `leave` waits for the others
+        _report(kind, error, trace, rank, _label(rank))
         ending.set()
         _abort(_code_of_uncaught(error))
 
     def abort_on_thread(args: threading.ExceptHookArgs) -> None:
-        abort(args.exc_type, args.exc_value or args.exc_type(), args.exc_traceback)
+        error = args.exc_value or args.exc_type()
+        if _job.farewell is not None and is_early_end(error):
+            _job.farewell.exit_with(fail(_job.farewell, error))
+        else:
+            abort(args.exc_type, error, args.exc_traceback)
 
     if world.size == 1 and not _job.has_other_programs:
         if not _job.aborts:
@@ -532,39 +555,53 @@ def _install_hooks(world: Communicator) -> None:
     threading.excepthook = abort_on_thread
 
     def leave() -> None:
-        """At exit, wait until all ranks have ended their programs; abort if one still calls."""
+        """At exit, wait until all ranks have ended their programs."""
         if ending.is_set():  # MPI_Abort may return before the launcher ends this process
             time.sleep(deadlines.LAUNCHER_GRACE_S)
             return
         if library.load().Is_finalized():  # by the program, on all ranks
             return
-        init().guard.take_over()
-        if not (_job.ending or survives_failures()):
-            # other ranks may work on for any time, as when only rank 0 evaluates
-            init().limit_waits(timeouts.ENDLESS_S)
         try:
-            init().leave()
+            wait_for_others()
         except HpcaiError as error:
-            if survives_failures():
-                is_expected = isinstance(error, RankFailed)  # the others may be in a recovery
-            else:
-                is_expected = init().dispatch.leave_after_interruption()
-            if not is_expected:
-                abort(type(error), error, None)
-            return
-        guard.shut_all(ENDED)
-        if survives_failures():
-            with deadlines.collective_deadline("the vote to end", 1):
-                init().transport.all_agree(True)  # as a barrier of the survivors
+            if not (survives_failures() and isinstance(error, RankFailed)):  # others may recover
+                rank = init().rank
+                _report(type(error), error, None, rank, _label(rank))
+                ending.set()
+                _abort(exit_code(error))
 
     def forked() -> None:
         """Remove the hooks in a forked child, whose end concerns no other process."""
         atexit.unregister(leave)
+        _job.farewell = None
         sys.excepthook = sys.__excepthook__
         threading.excepthook = threading.__excepthook__
 
     atexit.register(leave)
     os.register_at_fork(after_in_child=forked)
+
+
+def wait_for_others() -> None:
+    """Wait until all ranks have ended their programs, and refuse later calls. Collective.
+
+    Raises: HpcaiError if a rank has failed.
+    """
+    if _job.farewell is None:
+        init().guard.take_over()
+        init().leave()
+    else:
+        _job.farewell.wait()
+        at_end.functions.append(_job.farewell.exit_as_others)
+    guard.shut_all(ENDED)
+    if _job.has_other_programs and ended_peers.state.has_failed:
+        _abort(1)  # the other programs may wait for this one
+    if survives_failures():
+        with deadlines.collective_deadline("the vote to end", 1):
+            init().transport.all_agree(True)  # as a barrier of the survivors
+
+
+def _label(rank: int) -> str:
+    return f"{_job.program} rank {rank}" if _job.has_other_programs else f"rank {rank}"
 
 
 def _install_guest_hooks(rank: int, MPI: Any) -> None:
@@ -595,6 +632,19 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
     sys.excepthook = abort
     threading.excepthook = abort_on_thread
     _job.aborts = True
+
+
+def fail(parting: Farewell, error: BaseException) -> int:
+    """Begin this rank's end after an uncaught error that is no crash, and return its exit code.
+
+    The lowest of the ranks that end this way prints its error.
+    """
+    code = INTERRUPTED if isinstance(error, KeyboardInterrupt) else 1
+    parting.fail(code)
+    time.sleep(0.4 * min(init().rank, 1))  # lower ranks may be about to fail
+    if parting.is_lowest("has_failed"):
+        _report(type(error), error, error.__traceback__, 0, _label(init().rank))
+    return code
 
 
 def _exit_if_preempted(error: BaseException) -> None:
@@ -630,6 +680,7 @@ def _report(
 
 def _abort(code: int) -> None:
     """Abort the job with this exit code."""
+    signal_log.wait_for_lines()
     if _job.has_other_programs:
         _abort_among_others(code)
     deadlines.kill_launcher_later()
@@ -721,7 +772,7 @@ def _code_of_uncaught(error: BaseException) -> int:
     if isinstance(error, HpcaiError):
         return exit_code(error)
     if type(error) is KeyboardInterrupt:
-        return 130  # 128 + SIGINT, as shells report it
+        return INTERRUPTED
     return 1
 
 

@@ -189,8 +189,8 @@ def _is_in_blocking_module(frame: FrameType) -> bool:
     return package in _BLOCKING
 
 
-def of_all_threads() -> dict[int, FrameType]:
-    """Return each thread's innermost frame, by the thread's identifier.
+def of_all_threads(read: Callable[[], Any] | None = None) -> dict[int, Any]:
+    """Return each thread's innermost frame, or what `read` gives, by the thread's identifier.
 
     Python 3.11 may collect garbage while it holds the lock of its threads. If a finalizer then lets
     another thread run that needs this lock, the process hangs.
@@ -198,7 +198,7 @@ def of_all_threads() -> dict[int, FrameType]:
     was_collecting = gc.isenabled()
     gc.disable()
     try:
-        return sys._current_frames()
+        return (read or sys._current_frames)()
     finally:
         if was_collecting:
             gc.enable()
@@ -261,7 +261,8 @@ timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
 details: dict[str, Callable[[], Any]] = {}
 """What a snapshot tells besides calls and stacks. Any thread may call these functions.
 
-"gpu" is set by streams.py. "step" and "collectives" are described in step_warnings.py.
+"gpu" is set by streams.py, "signals" by signal_log.py, and "program" and "exit_code" by
+ended_peers.py. "step" and "collectives" are described in step_warnings.py.
 """
 
 

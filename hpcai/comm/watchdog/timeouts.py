@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
-from hpcai.comm.watchdog import election, findings, stacks, watch
+from hpcai.comm.watchdog import election, ended_peers, findings, stacks, watch
 from hpcai.comm.watchdog.answers import detail
 from hpcai.comm.watchdog.step_warnings import StepWarnings
 from hpcai.core import environment, log
@@ -160,8 +160,12 @@ def stall_error(
             f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in "
             f"{where}"
         )
-    if watcher is None or call is None or call.comm is None:
+    if watcher is None or call is None or call.comm is None or ended_peers.state.has_ended:
         return StallError(_headline(transport, activity, call, _world_ranks(transport, missing())))
+    if (ended := ended_peers.awaited_rank(call.comm)) is not None:
+        ended_peers.state.has_seen_end = True
+        waited = _describe_wait(transport, "", call)
+        return StallError(f"{waited} for rank {ended}, which has {checks.LEFT}")
     stacks.record_timeout(call, is_reporting=True)
     try:
         return StallError(_report(watcher, transport, call, missing))
@@ -344,6 +348,8 @@ class _Warnings:
             call_id = (comm.path, comm.calls)
             if not since:
                 continue
+            if ended_peers.state.world is not None:
+                ended_peers.start_watching()
             if self.watcher in watch.guests and self.watcher.waits_for_ended(comm):
                 # Time out within a second, since that rank will never come.
                 comm.limit_waits(min(comm.transport.timeout_s, int(time.monotonic() - since) + 1))

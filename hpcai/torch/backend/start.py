@@ -26,7 +26,7 @@ from torch.distributed.rendezvous import (
     _rendezvous_handlers,
 )
 
-from hpcai.comm import Communicator, descriptors, job, timeouts, votes
+from hpcai.comm import Communicator, descriptors, ended_peers, job, timeouts, votes
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment
@@ -36,7 +36,6 @@ from hpcai.torch.backend import (
     background,
     debugging,
     ended_groups,
-    ended_peers,
     signal_handlers,
     versions,
 )

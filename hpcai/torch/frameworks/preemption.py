@@ -29,13 +29,19 @@ from hpcai.core.importing import after_import
 from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 from hpcai.run import signals
-from hpcai.torch.backend import backends, start
+from hpcai.torch.backend import backends, signal_handlers, start
 
 TRAINER_MODULES = (
     "transformers.trainer",
     "lightning.pytorch.trainer.trainer",
     "pytorch_lightning.trainer.trainer",
 )
+
+NOBODY_ANSWERS = (
+    "nothing answers it, so there is no checkpoint and no requeue, unless a Trainer or an "
+    "hpcai.Run starts later"
+)
+TRAINER_ANSWERS = "the Trainer saves a checkpoint after the step, and the job can be requeued"
 
 _held = contextlib.ExitStack()
 
@@ -63,10 +69,11 @@ def _adapt(name: str) -> None:
 
 def hold_signal(world: Communicator) -> None:
     """Record USR1 until the program has ended, and tell the job that it may be sent. Collective."""
+    signal_handlers.install()  # which logs the signals that the program's own handlers get
     job_file = environment.value_of("JOB_FILE")
     if not job_file and launch().name == "srun":
         return  # Lightning requeues the job itself, but only if nothing else handles USR1
-    _held.enter_context(signals.recording(["USR1"]))
+    _held.enter_context(signals.recording(["USR1"], NOBODY_ANSWERS))
     atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
     atexit.register(_held.close)
     world.barrier()
@@ -117,6 +124,7 @@ class WatchedTraining(contextlib.ExitStack):
 
     def answer_signals(self, replaces_handler: bool = False) -> None:
         """Take the signals, unless the program has a handler of USR1 to keep. Collective."""
+        signal_handlers.install()  # which logs the signals that the program's own handlers get
         handler = signal.getsignal(signal.SIGUSR1)
         is_free = handler in (signal.SIG_DFL, None, signals.record) or replaces_handler
         if self._ranks == 1 and (launched := start.world_size()) > 1:
@@ -128,7 +136,8 @@ class WatchedTraining(contextlib.ExitStack):
                 )
         elif not self._on_any_rank(not is_free):
             self._answers = True
-            self.enter_context(signals.recording(["USR1", "TERM"] if self._job_file else ["USR1"]))
+            names = ["USR1", "TERM"] if self._job_file else ["USR1"]
+            self.enter_context(signals.recording(names, TRAINER_ANSWERS))
 
     def vote(self) -> None:
         """Set `is_leaving`, at the end of a step. Collective."""

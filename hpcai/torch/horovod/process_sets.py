@@ -9,6 +9,7 @@ from typing import Any
 from hpcai.comm import Communicator, job, same_values, votes
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
+from hpcai.torch.backend import signal_handlers
 from hpcai.torch.horovod import stalls, timeline
 from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation
 
@@ -134,6 +135,7 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
         timeline cannot be written).
     """
     if not is_initialized():
+        signal_handlers.install()
         world = _select_world(comm)
         world.on_root(_start_timeline_from_environment)
         global_process_set.ranks = None

@@ -1,13 +1,13 @@
 """Ends a rank's program as torchrun would.
 
-Its threads and exit functions finish, and then a failure ends all ranks.
+Its threads and exit functions finish. Then a crash ends all ranks; after any other end the rank
+waits for them (comm/jobs/farewell.py).
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import os
 import sys
 import threading
@@ -15,13 +15,13 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
-from hpcai.comm import ENDLESS_S, job, library, stacks
+from hpcai.comm import ended_peers, farewell, job, library, signal_log, stacks
 from hpcai.core import patches
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError
 
 OTHER_RANKS_GRACE_S = 5.0
-"""How long the other ranks may go on after this rank's program has ended with a failure."""
+"""How long the other ranks may go on after this rank's program has crashed."""
 
 CLEANUP_GRACE_S = 30.0
 """How long a program's threads and exit functions may run after an uncaught exception."""
@@ -74,12 +74,14 @@ def supervised() -> Iterator[None]:
     try:
         yield
     except SystemExit as stop:
-        code = exit_code(stop)
-        if code:
-            _abort_after_program(code)
+        _note_exit(exit_code(stop))
         raise
     except BaseException as error:  # the program may have replaced sys.excepthook
-        _abort_after_program(job.exit_code(error) if isinstance(error, HpcaiError) else 1)
+        code = job._code_of_uncaught(error)
+        if (parting := job.farewell()) is None or not farewell.is_early_end(error):
+            _abort_after_program(code)
+        else:
+            parting.fail(code)
         raise
 
 
@@ -113,16 +115,25 @@ def in_worker() -> Iterator[None]:
         _ending.in_worker = False
 
 
-def skip_rest_of_program() -> NoReturn:
-    """End this rank successfully.
+def skip_rest_of_program(code: int = 0) -> NoReturn:
+    """End this rank with this exit code, once the other ranks have ended.
 
     Of the exit functions only the libraries' run: the program's would undo the parent's work.
     """
+    _note_exit(code)
     for function in _ending.exit_functions:
         atexit.unregister(function)
     atexit._run_exitfuncs()
     flush()
-    _exit_after_finalize()
+    farewell.exit_after_finalize(code)
+
+
+def end_after(error: BaseException) -> None:
+    """End this rank as `skip_rest_of_program` does, unless the error is a crash."""
+    if isinstance(error, SystemExit):
+        skip_rest_of_program(exit_code(error))
+    if (parting := job.farewell()) is not None and farewell.is_early_end(error):
+        skip_rest_of_program(job.fail(parting, error))
 
 
 def abort(code: int, reason: str) -> NoReturn:
@@ -146,15 +157,6 @@ def _abort_job(code: int) -> NoReturn:
     job._abort(code)
     time.sleep(CLEANUP_GRACE_S)  # MPI_Abort may return before the launcher ends this process
     _exit(code)
-
-
-def _exit_after_finalize() -> NoReturn:  # type: ignore[misc]
-    """Exit with 0 through C's exit handlers.
-
-    In one of them MPICH signs off; without it, its launcher kills the other ranks.
-    """
-    # keeps the GIL, so that no Python thread runs while libraries are torn down
-    ctypes.PyDLL(None).exit(0)
 
 
 def _recording_register(register: Callable[..., Any]) -> Callable[..., Any]:
@@ -202,7 +204,18 @@ def _finish() -> None:
         flush()
         _abort_job(1)
     if _ending.release is not None:
-        _ending.release()
+        with contextlib.suppress(HpcaiError):  # a signal may have ended those ranks
+            _ending.release()
+
+
+def _note_exit(code: int) -> None:
+    """Limit the time for which the other ranks go on, unless the exit code is 0."""
+    if not code or ended_peers.state.has_failed:
+        return
+    if (parting := job.farewell()) is None:
+        _abort_after_program(code)
+    else:
+        parting.exit_with(code)
 
 
 def _abort_after_program(code: int) -> None:
@@ -224,8 +237,11 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
     def on_error(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         """Report the error, and abort after CLEANUP_GRACE_S unless `_finish` does so earlier.
 
-        hpcai's own errors, interrupts, and errors of a lone rank go to `end_job` at once.
+        Errors that are no crash, hpcai's own, and those of a lone rank go to `end_job` at once.
         """
+        if job.farewell() is not None and farewell.is_early_end(error):
+            end_job(kind, error, trace)
+            return
         if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _has_other_ranks():
             if isinstance(error, HpcaiError) and _ending.release is not None:
                 error.everywhere = False
@@ -265,13 +281,26 @@ def _exit_immediately(status: int) -> None:
     if os.getpid() == _ending.pid and is_main_thread and not is_from_hpcai:
         if _ending.in_worker:
             raise ImmediateExit(status)
-        if status == 0 and not _ending.finished.is_set() and not job.survives_failures():
-            _finish()
-            job.init().limit_waits(ENDLESS_S)
-            try:
-                job.init().leave()
-            except HpcaiError as error:
-                abort(1, str(error))
-            library.load().Finalize()
-            _exit_after_finalize()
+        if not _ending.finished.is_set() and not job.survives_failures():
+            _exit_with_others(status % 256)
     _exit(status)
+
+
+def _exit_with_others(code: int) -> None:
+    """Exit without the program's cleanup, once the other ranks have ended.
+
+    With a code other than 0 the rank counts as failed, and waits only for ranks that may be saving.
+    """
+    signal_log.wait_for_lines()
+    if code:
+        if (parting := job.farewell()) is None:
+            return
+        parting.exit_with(code)
+        parting.fail(code)
+    _finish()
+    try:
+        job.wait_for_others()
+    except HpcaiError as error:
+        abort(1, str(error))
+    library.load().Finalize()
+    farewell.exit_after_finalize(code)

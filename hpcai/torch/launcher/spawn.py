@@ -28,7 +28,7 @@ import torch.distributed as dist
 import torch.multiprocessing
 from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException
 
-from hpcai.comm import ENDLESS_S, Communicator
+from hpcai.comm import ENDLESS_S, Communicator, ended_peers, timeouts
 from hpcai.comm.launch import identity
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
@@ -38,7 +38,7 @@ from hpcai.torch.launcher import ending, spawn_arguments
 from hpcai.torch.launcher.fresh_process import Inheritance, InitialState
 
 WORKERS_GRACE_S = 20.0
-"""How long the other workers may go on after one has failed.
+"""How long the other workers may go on after one has crashed.
 
 A rank cannot be killed alone, so then the job ends.
 """
@@ -261,16 +261,13 @@ class _Spawner:
         """
         try:
             self._execute_orders(team)
-        except Exception as error:
+        except BaseException as error:
+            ending.end_after(error)
             ending.abort(
                 1,
                 f"{str(error).strip()}\n"
                 f"The ranks cannot go on after this {type(error).__name__}, so all ranks end",
             )
-        except BaseException as error:
-            # from a signal's handler, which the parent gets time to finish
-            time.sleep(ending.CLEANUP_GRACE_S)
-            ending.abort(1, f"rank {self.world.rank} was stopped by {error!r}, so all ranks end")
 
     def _execute_orders(self, team: Communicator) -> None:
         """Receive and execute the parent's orders until "resume"; "end" exits the process."""
@@ -386,6 +383,8 @@ def _join_workers(world: Communicator, failure: WorkerFailure | None) -> WorkerF
             )
             # Wait longer after a consequence, so that the original failure is reported.
             grace_s = 2 * WORKERS_GRACE_S if failure.is_consequence else WORKERS_GRACE_S
+            if not failure.trace or ended_peers.state.has_seen_end:  # no crash, so others may save
+                grace_s = timeouts.timeout_s()
             timer = ending.start_timer(grace_s, ending.abort, failure.code, reason)
             stack.callback(timer.cancel)
         with contextlib.suppress(HpcaiError):  # of the worker's calls in the background

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import functools
 import os
 import re
@@ -14,7 +13,7 @@ from typing import Any, NoReturn
 from hpcai.comm.launch import launcher, mismatch, pmi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.core import log
+from hpcai.core import at_end, log
 from hpcai.errors import LaunchError
 
 FINALIZED = (
@@ -165,4 +164,4 @@ def _finalize_at_exit(pid: int) -> None:
         if MPI.Is_initialized() and not MPI.Is_finalized():
             MPI.Finalize()
 
-    atexit.register(finalize)
+    at_end.functions.append(finalize)

@@ -31,7 +31,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import barriers, mapping, staging, ways
 from hpcai.comm.transport.shared_memory.pool import BlockPool
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog import ended_peers, timeouts
 from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
@@ -280,6 +280,7 @@ class Node:
             )
         self.raise_if_lost(call_name, list(range(self.transport.size)))
         first_to_leave, reason = self.native.first_to_leave()
+        ended_peers.state.has_seen_end = True
         if reason == INTERRUPTED:
             cause = "a signal handler raised an exception there"
         else:

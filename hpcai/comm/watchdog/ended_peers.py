@@ -1,0 +1,191 @@
+"""Tells other ranks how far this rank's program is from its end, and ends a wait for an ended rank.
+
+Gloo notices such a rank by its closed connections. An MPI rank stays until all ranks have ended,
+and only a collective of all ranks notices that by itself. So a rank that waits for a message, or in
+another group, asks through the watchdog.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import signal
+import sys
+import threading
+import time
+import traceback
+import weakref
+from typing import Any, NamedTuple
+
+from hpcai.comm.checking import checks
+from hpcai.comm.watchdog import signal_log, stacks, watch
+from hpcai.comm.watchdog.answers import RankAnswer, detail
+
+ASK_AFTER_S = 3.0
+"""How long a rank waits without progress before it asks."""
+
+POLL_S = 1.0
+
+SAVING_S = 3600.0
+"""For how long after a signal a rank may be saving because of it."""
+
+
+class ProgramState:
+    """The state of this rank's program.
+
+    Attributes:
+        world: the communicator of all ranks; None if ranks may continue without others.
+        exit_code: the code with which the program has chosen to end; 0 if that is not known.
+        has_seen_end: whether a call has failed because another rank had ended or given it up.
+        is_impatient: whether the job ends at the timeout, because this rank has ended early.
+        has_failed: whether the program has ended by an error.
+        has_ended: whether its threads and exit functions have ended too.
+        is_absent: whether it has ended, and no longer makes the collectives of all ranks fail.
+    """
+
+    world: Any = None
+    exit_code = 0
+    has_seen_end = False
+    is_impatient = False
+    has_failed = False
+    has_ended = False
+    is_absent = False
+
+
+state = ProgramState()
+
+
+class _ShortenedWait(NamedTuple):
+    """A wait for an ended rank: when it began (time.monotonic), and its communicator's timeout."""
+
+    since: float
+    timeout_s: float
+    rank: int
+
+
+_shortened = weakref.WeakKeyDictionary[Any, _ShortenedWait]()
+
+
+def attach(world: Any) -> None:
+    """Tell the state to ranks that ask, and let waits for an ended rank of `world` end."""
+    state.world = world
+    stacks.details["program"] = _flags
+    stacks.details["exit_code"] = lambda: state.exit_code
+
+
+def is_reported(answer: RankAnswer, flag: str) -> bool:
+    """Return whether the rank that answered has this flag of ProgramState, or "may_save"."""
+    return flag in (detail(answer, "program") or ())
+
+
+def _flags() -> list[str]:
+    flags = [name for name, value in vars(state).copy().items() if value is True]
+    if not state.has_ended and _may_save():
+        flags.append("may_save")
+    return sorted(flags)
+
+
+def _may_save() -> bool:
+    """Return whether the program has had a signal, or is in a handler, an `except` or its exit.
+
+    A `finally` that an exception has reached counts as an `except`.
+    """
+    is_exiting = hasattr(sys, "last_value") or getattr(threading, "_SHUTTING_DOWN", False)
+    if is_exiting or signal_log.recent(SAVING_S):
+        return True
+    main = threading.main_thread().ident or 0
+    exception = stacks.of_all_threads(sys._current_exceptions).get(main)
+    if exception not in (None, (None, None, None)):  # Python 3.11 gives a tuple
+        return True
+    handlers = map(signal.getsignal, (*signal_log.PREEMPTING, signal.SIGINT))
+    handler_codes = [getattr(handler, "__code__", None) for handler in handlers]
+    innermost = stacks.of_all_threads().get(main)
+    frames = traceback.walk_stack(innermost) if innermost else ()
+    return any(frame.f_code in handler_codes for frame, _ in frames)
+
+
+@functools.cache
+def start_watching() -> None:
+    """Start the thread that watches this rank's waits, once."""
+    threading.Thread(target=_watch, daemon=True, name="hpcai watch peers").start()
+
+
+def awaited_rank(comm: Any) -> int | None:
+    """Return the ended rank because of which a wait of this communicator times out, if any."""
+    wait = _shortened.get(comm)
+    return wait.rank if wait is not None and _is_shortened(comm) else None
+
+
+def _watch() -> None:
+    for turn in itertools.count():
+        _restore_timeouts()
+        if watch.watch is not None and state.world is not None and not state.has_ended:
+            _end_hopeless_waits(watch.watch, turn)
+        time.sleep(POLL_S)
+
+
+def _end_hopeless_waits(watcher: watch.Watch, turn: int) -> None:
+    """Let waits for an ended rank time out now."""
+    for call in _long_waits(watcher):
+        since = call.comm.waiting_since
+        answers = watcher.ask(_ranks_to_ask(call, turn))
+        ended = [rank for rank, answer in answers.items() if _is_hopeless(call, answer)]
+        if ended and since and call.comm.waiting_since == since and not _is_shortened(call.comm):
+            _shortened[call.comm] = _ShortenedWait(since, call.comm.transport.timeout_s, ended[0])
+            call.comm.limit_waits(ASK_AFTER_S)
+
+
+def _restore_timeouts() -> None:
+    """Give later waits, which may be for other ranks, their communicator's own timeout."""
+    for comm, wait in list(_shortened.items()):
+        if _is_shortened(comm) and comm.waiting_since != wait.since:
+            comm.limit_waits(wait.timeout_s)
+
+
+def _is_shortened(comm: Any) -> bool:
+    # an equal timeout from the program is another object
+    return comm.transport.timeout_s is ASK_AFTER_S
+
+
+def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
+    """Return the calls of this process's threads that have waited longer than ASK_AFTER_S."""
+    family = list(watcher.family)
+    began_before = time.monotonic() - ASK_AFTER_S
+    waiting = [comm for comm in family if 0 < comm.waiting_since < began_before]
+    if not waiting:
+        return []
+    calls = [stacks.current(frame, family) for frame in stacks.of_all_threads().values()]
+    return [call for call in calls if call is not None and call.comm in waiting]
+
+
+def _ranks_to_ask(call: stacks.ActiveCall, turn: int) -> set[int]:
+    """Return ranks whose end would make this call hopeless.
+
+    That is a message's peer. In a collective it is the next member, since some waiting member
+    precedes an ended one. A second member, whose distance doubles with each turn, lets the news
+    reach N members in log N turns.
+    """
+    ranks = call.transport.ranks
+    if call.peer is not None:
+        return {ranks[call.peer]}
+    if _is_message(call) and len(ranks) > 2:
+        return set()
+    doublings = turn % (len(ranks) - 1).bit_length() if len(ranks) > 1 else 0
+    return {ranks[(call.transport.rank + step) % len(ranks)] for step in (1, 2**doublings)}
+
+
+def _is_message(call: stacks.ActiveCall) -> bool:
+    return call.peer is not None or call.text in ("a send", "a receive")
+
+
+def _is_hopeless(call: stacks.ActiveCall, answer: RankAnswer) -> bool:
+    """Return whether a call is to fail now, because the rank that answered has ended."""
+    if is_reported(answer, "is_absent"):
+        return True
+    if call.text == checks.LEFT:
+        return False
+    if call.comm is state.world and not _is_message(call):
+        # It fails by itself once all ranks have arrived, but a delayed handler cannot wait so long.
+        return is_reported(answer, "has_ended") and bool(signal_log.recent(SAVING_S))
+    calls = answer.snapshot["calls"] if answer.snapshot else []
+    return any(other["text"] == checks.LEFT for other in calls)
