@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.transport.shared_memory import node, staging
+from hpcai.comm.transport.shared_memory import staging
 from hpcai.comm.watchdog import stacks
-from hpcai.errors import DataError, RankFailed, RankMismatch, StallError, UsageError
+from hpcai.errors import DataError, RankFailed, RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support.nodes import on_nodes
 
@@ -436,25 +436,6 @@ def test_a_collective_begins_within_no_other_and_is_the_last_if_interrupted(name
         COLLECTIVES[name](comm)
     with pytest.raises(UsageError, match="group after TimeoutError: late; that ended"):
         comm.group([0])
-
-
-@pytest.mark.parametrize(
-    "reason, vote, have_ended",
-    [
-        (node.DONE, True, False),
-        (node.INTERRUPTED, True, True),
-        (node.INTERRUPTED, StallError, False),
-    ],
-)
-def test_after_an_interruption_in_shared_memory_ranks_end_by_messages(reason, vote, have_ended):
-    comm = threads.alone()
-    comm.dispatch.memory = None
-    assert comm.dispatch.leave_after_interruption() is False
-    comm.dispatch.memory = Mock(native=Mock(first_to_leave=lambda: (1, reason)))
-    comm.transport.agree = Mock(side_effect=[vote])
-    comm.limit_waits(1e7)
-    assert comm.dispatch.leave_after_interruption() is have_ended
-    assert (comm.transport.timeout_s < 1e7) == comm.transport.agree.called
 
 
 def test_each_child_has_a_path_of_its_own_that_its_ranks_share():

@@ -139,3 +139,36 @@ if __name__ == "__main__":
 def test_a_handler_in_c_passes_the_signal_on(tmp_path):
     (tmp_path / "program.py").write_text(CHAINS)
     subprocess.run([sys.executable, tmp_path / "program.py"], check=True, timeout=100)
+
+
+RELOADED = """
+import importlib, multiprocessing, signal, sys
+import hpcai
+
+def forget():
+    for name in [name for name in sys.modules if name.partition(".")[0] == "hpcai"]:
+        if name != "hpcai._native":
+            del sys.modules[name]
+
+def blocked():
+    return signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+{reload}
+for method in ("fork", "spawn"):
+    with multiprocessing.get_context(method).Pool(1) as pool:
+        print(len(blocked()), len(pool.apply(signal.pthread_sigmask, (signal.SIG_BLOCK, []))))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "reload",
+    [
+        "importlib.reload(hpcai)",
+        "importlib.reload(hpcai.core.handlers); importlib.reload(hpcai)",
+        "forget(); import hpcai",
+    ],
+)
+def test_after_a_reload_no_signal_stays_blocked(reload):
+    program = tied([sys.executable, "-c", RELOADED.format(reload=reload)])
+    assert subprocess.check_output(program, text=True, timeout=100) == "0 0\n" * 2

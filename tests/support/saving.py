@@ -1,8 +1,10 @@
 """A job in which rank 0 saves while another rank ends. Run it as a program.
 
-Its arguments are the library (hpcai, torch, horovod or spawn), then keys of ENDS and of WAITS, and
-where rank 0 saves: handler, finally, exit function, thread or body. Rank 1 ends, and further ranks
-wait like rank 0 but save nothing. Rank 0 prints "saved".
+Its arguments are the library (hpcai, torch, horovod or spawn), a key of ENDS, the name of a wait,
+and where rank 0 saves: handler, except, finally, exit function, thread or body.
+
+Rank 1 ends, and further ranks wait like rank 0 but save nothing.
+Rank 0 prints "saved".
 """
 
 import atexit
@@ -35,7 +37,7 @@ ENDS = {
     "Ctrl-C": partial(signal.raise_signal, signal.SIGINT),
     "crash": lambda: 1 / 0,
 }
-WAITS = ("all", "async", "backward", "recv", "group", "none", "for ever")
+SIGNALS = {"handler": signal.SIGTERM, "except": signal.SIGINT}
 
 
 def save():
@@ -62,7 +64,7 @@ def start(library):
         import hpcai.torch.horovod as hvd
 
         hvd.init()
-        subset = hvd.add_process_set([0, 1])
+        subset = hvd.add_process_set([0, 1]) if hvd.size() > 2 else hvd.global_process_set
         return hvd.rank(), {
             "all": lambda: hvd.allreduce(x),
             "async": lambda: hvd.synchronize(hvd.allreduce_async(x)),
@@ -78,17 +80,17 @@ def start(library):
     return dist.get_rank(), {
         "all": lambda: dist.all_reduce(x),
         "async": lambda: dist.all_reduce(x, async_op=True).wait(),
-        "backward": loss.backward,
+        "backward": lambda: model and loss.backward(),  # which needs the model alive
         "recv": lambda: dist.recv(x, 1),
         "group": lambda: dist.all_reduce(x, group=group),
     }
 
 
-def signal_when_waiting(is_in_call):
-    """Send TERM to this rank once it waits, and let rank 1 end."""
+def signal_when_waiting(number, is_in_call):
+    """Signal this rank once it waits."""
     while is_in_call and not any(comm.waiting_since for comm in list(hpcai.init().family)):
         time.sleep(0.01)
-    os.kill(os.getpid(), signal.SIGTERM)
+    os.kill(os.getpid(), number)
 
 
 def work(_, library, end, wait, place):
@@ -105,8 +107,9 @@ def work(_, library, end, wait, place):
         return
     if rank == 0 and place == "handler":
         signal.signal(signal.SIGTERM, lambda *_: (save(), ENDS[end](), sys.exit()))
-        is_in_call = wait not in ("none", "for ever")
-        threading.Thread(target=signal_when_waiting, args=[is_in_call], daemon=True).start()
+    if rank == 0 and place in SIGNALS:
+        arguments = SIGNALS[place], wait not in ("none", "for ever")
+        threading.Thread(target=signal_when_waiting, args=arguments, daemon=True).start()
     if rank == 0 and place == "thread":
         threading.Thread(target=lambda: (time.sleep(1.0), save())).start()
     if rank == 0 and place == "body":
@@ -115,6 +118,8 @@ def work(_, library, end, wait, place):
         return
     try:
         waits[wait]()
+    except KeyboardInterrupt:
+        save()
     finally:
         if rank == 0 and place == "finally":
             save()

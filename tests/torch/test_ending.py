@@ -1,6 +1,8 @@
-"""The exit codes of a program's end."""
+"""The exit codes of a program's end, and the wait for a rank that saves."""
 
 import pytest
+
+from tests.support import command, saving
 
 pytest.importorskip("torch")
 
@@ -19,3 +21,35 @@ def test_exit_codes_are_those_of_python():
         "": 1,
     }.items():
         assert ending.exit_code(SystemExit(argument)) == code
+
+
+COMMAND = ("-m", "hpcai.torch", saving.__file__)
+IMPORT = (saving.__file__,)
+JOBS = {
+    "handler after backward": (COMMAND, "torch", "exit 0", "backward", "handler", 0),
+    "handler after an async call": (IMPORT, "torch", "exit 85", "async", "handler", 85),
+    "handler with os._exit": (COMMAND, "torch", "os._exit 0", "recv", "handler", 0),
+    "finally after backward": (COMMAND, "torch", "exit 4", "backward", "finally", 4),
+    "thread": (COMMAND, "torch", "os._exit 85", "group", "thread", 85),
+    "exit function": (COMMAND, "torch", "exit 1", "all", "exit function", 1),
+    "plain code": (COMMAND, "torch", "exit 143", "none", "body", 143),
+    "Ctrl-C that is handled": (COMMAND, "torch", "return", "all", "except", 0),
+    "Horovod": (IMPORT, "horovod", "exit 85", "all", "handler", 85),
+    "Ctrl-C in Horovod": (IMPORT, "horovod", "return", "async", "except", 0),
+    "spawn": (COMMAND, "spawn", "exit 85", "recv", "finally", 85),
+    "Ctrl-C in spawn": (COMMAND, "spawn", "Ctrl-C", "all", "finally", 130),
+    "handled Ctrl-C in spawn": (COMMAND, "spawn", "return", "all", "except", 1),
+}
+
+
+@command.needs_mpirun
+@pytest.mark.slow
+@pytest.mark.long_except("handler after backward-2")
+@pytest.mark.parametrize("ranks_per_node", ["2", "1"])
+@pytest.mark.parametrize("how", JOBS)
+def test_the_job_waits_for_a_rank_that_saves(how, ranks_per_node):
+    program, *arguments, expected_code = JOBS[how]
+    code, out, err = command.run(
+        2, *arguments, program=program, HPCAI_RANKS_PER_NODE=ranks_per_node
+    )
+    assert (code, out) == (expected_code, "saved\n"), err

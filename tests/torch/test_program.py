@@ -146,14 +146,15 @@ if dist.get_rank() == 1:
 RECEIVE = "dist.recv(torch.zeros(1), 1)"
 REDUCE = "dist.all_reduce(torch.zeros(1), group=group)"
 COMPUTE = "time.sleep(1000)"
+SOON = "os.environ['HPCAI_TIMEOUT_S'] = '3'; "
 FAILURES = {
     "exit(3) while a rank computes": (
-        "sys.exit(3)",
+        SOON + "sys.exit(3)",
         COMPUTE,
         3,
         "rank 1 has ended with exit code 3",
     ),
-    "exit(text)": ("sys.exit('a reason')", COMPUTE, 1, "a reason"),
+    "exit(text)": (SOON + "sys.exit('a reason')", COMPUTE, 1, "a reason"),
     "exception": ("1 / 0", COMPUTE, 1, "[rank 1] ZeroDivisionError"),
     "exception with the program's hook": (
         "sys.excepthook = sys.__excepthook__; 1 / 0",
@@ -179,7 +180,7 @@ def test_a_rank_that_ends_early_cleans_up_and_ends_the_job(how, tmp_path):
 
 def test_after_the_import_alone_no_rank_waits_for_one_that_has_ended(tmp_path):
     source = """import hpcai.torch
-hpcai.torch.backend.ended_peers.ASK_AFTER_S = 0.5
+hpcai.comm.ended_peers.ASK_AFTER_S = 0.5
 dist.init_process_group()
 group = dist.new_group([0, 2])
 if dist.get_rank() == 2:
@@ -194,9 +195,8 @@ if dist.get_rank() == 0:
 
 def test_horovods_command_ends_the_job_too_and_takes_a_module(tmp_path, monkeypatch):
     source = """import horovod.torch as hvd
-from hpcai.torch.launcher import ending
-ending.OTHER_RANKS_GRACE_S = 0.1
 hvd.init()
+os.environ["HPCAI_TIMEOUT_S"] = "2"
 if hvd.rank() == 0:
     time.sleep(1000)
 atexit.register(print, "exit function")

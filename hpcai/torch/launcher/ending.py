@@ -15,10 +15,13 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
+from torch.multiprocessing.spawn import ProcessExitedException
+
 from hpcai.comm import ended_peers, farewell, job, library, signal_log, stacks
 from hpcai.core import patches
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError
+from hpcai.run.signals import REQUEUE
 
 OTHER_RANKS_GRACE_S = 5.0
 """How long the other ranks may go on after this rank's program has crashed."""
@@ -42,7 +45,7 @@ class _Ending:
 
     Attributes:
         pid: the rank's process; forked children end as usual.
-        has_raised: whether the program had an uncaught exception.
+        crash_code: the exit code after an uncaught exception; else 0.
         in_worker: whether `os._exit` ends only a spawned function.
         finished: set after the program's exit functions.
         release: if other ranks wait for this rank's orders, the function that ends them.
@@ -51,7 +54,7 @@ class _Ending:
 
     def __init__(self) -> None:
         self.pid = 0
-        self.has_raised = False
+        self.crash_code = 0
         self.in_worker = False
         self.finished = threading.Event()
         self.release: Callable[[], object] | None = None
@@ -77,6 +80,7 @@ def supervised() -> Iterator[None]:
         _note_exit(exit_code(stop))
         raise
     except BaseException as error:  # the program may have replaced sys.excepthook
+        _note_exit(_requested_code(error))
         code = job._code_of_uncaught(error)
         if (parting := job.farewell()) is None or not farewell.is_early_end(error):
             _abort_after_program(code)
@@ -200,12 +204,18 @@ def _finish() -> None:
         return
     patches.undo("MPI's start and end")
     _ending.finished.set()
-    if _ending.has_raised:
+    if _ending.crash_code:
         flush()
-        _abort_job(1)
+        _abort_job(_ending.crash_code)
     if _ending.release is not None:
         with contextlib.suppress(HpcaiError):  # a signal may have ended those ranks
             _ending.release()
+
+
+def _requested_code(error: BaseException) -> int:
+    """Return REQUEUE if the error says that a spawned function has exited with it; else 0."""
+    is_exit = isinstance(error, ProcessExitedException)
+    return REQUEUE if is_exit and getattr(error, "exit_code", 0) == REQUEUE else 0
 
 
 def _note_exit(code: int) -> None:
@@ -250,11 +260,11 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
             return
         rank = job.init().rank
         job._report(kind, error, trace, rank, f"rank {rank}")
-        _ending.has_raised = True
+        _ending.crash_code = _requested_code(error) or 1
         reason = (
             f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end"
         )
-        start_timer(CLEANUP_GRACE_S, abort, 1, reason)
+        start_timer(CLEANUP_GRACE_S, abort, _ending.crash_code, reason)
 
     return on_error
 

@@ -391,9 +391,12 @@ def _join_workers(world: Communicator, failure: WorkerFailure | None) -> WorkerF
             ready_for_call(world)
         stack.enter_context(waits_limited(world, ENDLESS_S))
         try:
+            world.guard.admit("the end of a worker")
             while not _have_all_left(world):
                 pass
-        except HpcaiError:  # a call that has timed out leaves the ranks out of step
+        except HpcaiError:  # a call that was interrupted or timed out leaves the ranks out of step
+            if failure is None or not failure.trace:  # no crash
+                ended_peers.state.has_seen_end = True
             if failure is None:
                 raise
             raise failure.exception() from None

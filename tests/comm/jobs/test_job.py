@@ -224,7 +224,6 @@ def hooks(monkeypatch):
         guard=SimpleNamespace(take_over=lambda: None),
         leave=lambda: None,
         limit_waits=lambda seconds: None,
-        dispatch=SimpleNamespace(leave_after_interruption=lambda: False),
     )
     done.closed = []
     monkeypatch.setattr(job, "init", lambda: done.world)
@@ -398,7 +397,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     monkeypatch, capsys, rank, native, words
 ):
     did = []
-    transport = SimpleNamespace(rank=rank, transport=Mock())
+    transport = SimpleNamespace(rank=rank, size=1, transport=Mock())
     monkeypatch.setattr(job, "_check_environment", lambda: did.append("environment"))
     monkeypatch.setattr(job, "_start_deadline", contextlib.nullcontext)
     monkeypatch.setattr(
@@ -529,22 +528,17 @@ def test_survivors_abort_their_own_communicator_and_the_last_exits(
 
 
 @pytest.mark.parametrize(
-    "state, error, calls",
+    "error, calls",
     [
-        ("", None, [call.limit_waits(timeouts.ENDLESS_S), call.leave()]),
-        ("ending", None, [call.leave()]),
-        ("ending", RankFailed, [call.leave(), call.dispatch.leave_after_interruption()]),
-        ("replaced", None, [call.leave(), call.transport.all_agree(True)]),
-        ("replaced", RankFailed, [call.leave()]),
+        (None, [call.leave(), call.transport.all_agree(True)]),
+        (RankFailed, [call.leave()]),
     ],
 )
-def test_how_a_rank_waits_for_the_others_at_its_exit(hooks, state, error, calls):
+def test_how_a_survivor_waits_for_the_others_at_its_exit(hooks, error, calls):
     hooks.world = world = Mock(size=2)
     world.leave.side_effect = error
     job._install_hooks(world)
-    job._job.replaced = state == "replaced"
-    if state == "ending":
-        job.end(0)
+    job._job.replaced = True
     hooks.left[0]()
     assert world.mock_calls == [call.guard.take_over(), *calls]
     assert hooks.aborted == []

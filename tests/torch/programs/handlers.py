@@ -1,6 +1,7 @@
 """A signal handler makes collectives, although the signal comes while rank 0 waits in one."""
 
 import contextlib
+import functools
 import os
 import signal
 import sys
@@ -10,6 +11,9 @@ import time
 import torch
 import torch.distributed as dist
 
+from hpcai.comm import ended_peers, watch
+
+has_failed = functools.partial(ended_peers.is_reported, flag="has_failed")
 sums = []
 
 
@@ -81,4 +85,5 @@ print(sums, sys.gettrace())
 if dist.get_rank() == 0:
     threading.Thread(target=send_when_waiting, args=(signal.SIGINT, "interrupt")).start()
     dist.barrier()
-time.sleep(100)
+while not any(map(has_failed, watch.watch.ask([0]).values())):
+    time.sleep(0.01)

@@ -280,7 +280,8 @@ class Node:
             )
         self.raise_if_lost(call_name, list(range(self.transport.size)))
         first_to_leave, reason = self.native.first_to_leave()
-        ended_peers.state.has_seen_end = True
+        if reason == INTERRUPTED or first_to_leave != self.transport.rank:
+            ended_peers.state.has_seen_end = True
         if reason == INTERRUPTED:
             cause = "a signal handler raised an exception there"
         else:

@@ -491,7 +491,7 @@ def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(
     variables = dict(library.os.environ)
     prepared = []
     monkeypatch.setattr(ulfm, "prepare", lambda: prepared.append(True))
-    monkeypatch.setattr(library.atexit, "register", registered.append)
+    monkeypatch.setattr(library.at_end, "functions", registered)
     monkeypatch.setattr(library, "load", lambda: MPI)
     assert LOAD.__wrapped__() is MPI
     assert library.os.environ == variables
