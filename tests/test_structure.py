@@ -159,7 +159,16 @@ def test_no_file_of_comm_uses_private_members_of_another_object(modules):
     planted = ast.parse("from a import _b; self.c._d; getattr(e, '_f'); vars(g)['_h']; self._i")
     assert set(structure.foreign_private_members(planted)) == {"_b", "_d", "_f", "_h"}
     of_named_tuples = {"_asdict", "_fields", "_make", "_replace"}
-    of_libraries = {"_exit", "_getframe", "_current_frames", "_DummyThread", "_sizeof"}
+    of_libraries = {
+        "_exit",
+        "_getframe",
+        "_current_frames",
+        "_DummyThread",
+        "_SHUTTING_DOWN",
+        "_thread",
+        "_current_exceptions",
+        "_sizeof",
+    }
     of_libraries |= {"_ctypes", "_handle"}
     for name, tree in modules.items():
         if ".comm." in name:

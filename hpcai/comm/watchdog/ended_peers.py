@@ -112,8 +112,7 @@ def start_watching() -> None:
 
 def awaited_rank(comm: Any) -> int | None:
     """Return the ended rank because of which a wait of this communicator times out, if any."""
-    wait = _shortened.get(comm)
-    return wait.rank if wait is not None and _is_shortened(comm) else None
+    return _shortened[comm].rank if _is_shortened(comm) else None
 
 
 def _watch() -> None:

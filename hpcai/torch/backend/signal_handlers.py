@@ -176,7 +176,8 @@ def _accept(number: int, handler: Handler) -> None:
     if is_preempting or all(number != other for other, _ in _signals.delayed.copy()):
         _signals.delayed.append((number, handler))
     if is_preempting and _signals.pipe is not None:
-        name = getattr(handler, "__qualname__", type(handler).__qualname__)
+        named = handler if hasattr(handler, "__qualname__") else type(handler)
+        name = f"{named.__module__}.{named.__qualname__}".removeprefix("__main__.")
         signal_log.announce(
             number,
             f"the program's handler {name} answers it, so hpcai does not save, and the job is "
