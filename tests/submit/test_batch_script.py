@@ -165,6 +165,7 @@ def test_signals_reach_training_as_usr1(monkeypatch, tmp_path, strike, does, wor
     assert (code, requeued) == (0, "requeue 41\n"), out
     assert words in out
     assert ("got USR1" in out) == ("got USR1" in does)
+    assert f"{strike.name} arrived at the batch script" in out
 
 
 def test_the_signal_passes_a_launcher_that_is_a_script(monkeypatch, tmp_path):

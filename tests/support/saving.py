@@ -56,6 +56,7 @@ def start(library):
             "async": lambda: comm.iallreduce(x).wait(),
             "recv": lambda: comm.recv(x, 1),
             "group": lambda: group.allreduce(x),
+            "request": lambda: (comm.iallreduce(x), time.sleep(1000)),
         }
     import torch
 

@@ -28,7 +28,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.transport.mpi import library
-from hpcai.comm.watchdog import election, findings, signal_log, timeouts, watch
+from hpcai.comm.watchdog import election, findings, signal_log, stacks, timeouts, watch
 from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
 from hpcai.comm.watchdog.ended_peers import is_reported, state
 from hpcai.core import handlers, log
@@ -113,12 +113,11 @@ class Farewell:
     def wait(self) -> None:
         """Wait until the programs of all ranks have ended. Collective.
 
-        Raises: HpcaiError if a rank or a connection has failed.
+        Raises: HpcaiError if a rank or a connection has failed; UsageError, as `_may_call`.
         """
+        is_out_of_step = not self._may_call()
         with handlers.handling(self._handlers()):
             signal_log.wait_for_lines()
-            self._world.guard.take_over()
-            is_out_of_step = bool(self._world.guard.inside)
             state.has_ended = True
             self._own[:] = state.exit_code, is_out_of_step
             self._request = self._mpi_comm.Iallreduce(self._own, self._largest, library.load().MAX)
@@ -131,6 +130,7 @@ class Farewell:
             state.is_absent = True
             self._await_all(math.inf)
             self._is_over.set()
+            self._end_other_waits()
 
     def exit_as_others(self) -> None:
         """After MPI's end, keep this rank's failure from hiding the code that a program chose."""
@@ -159,6 +159,33 @@ class Farewell:
             self._abort(INTERRUPTED)
         self.fail(INTERRUPTED)
 
+    def _may_call(self) -> bool:
+        """Return whether the world is free for `leave`: no call was interrupted, or still runs.
+
+        Raises: UsageError if the program has not waited for its calls, and no signal or failure can
+            have ended it early.
+        """
+        guard = self._world.guard
+        guard.take_over()
+        try:
+            guard.admit("leave")
+        except HpcaiError as error:
+            if guard.closed or self._code:
+                return False
+            if not any(callable(signal.getsignal(number)) for number in signal_log.PREEMPTING):
+                raise
+            log.warn(f"rank {self._world.rank}: {error}")
+            return False
+        return True
+
+    def _end_other_waits(self) -> None:
+        """Let the waits of other threads time out, which must not call MPI after its end."""
+        deadline = time.monotonic() + GRACE_S
+        while _is_another_thread_calling() and time.monotonic() < deadline:
+            for comm in list(self._world.family):
+                comm.limit_waits(NAP_S)
+            time.sleep(NAP_S)
+
     def _leave(self) -> None:
         """Make the other ranks' collectives fail, until they leave too or cannot."""
         while True:
@@ -180,7 +207,7 @@ class Farewell:
         while not self._have_all_ended():
             if time.monotonic() > deadline:
                 return False
-            self._world.transport.progress()  # type: ignore[attr-defined]
+            self._world.transport.progress()
             time.sleep(NAP_S)
         return True
 
@@ -258,6 +285,11 @@ class Farewell:
         time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
         self._abort(max(chosen_codes, default=0) or self._code or 1)
         self._is_over.wait()  # MPI_Abort may return before the launcher ends this process
+
+
+def _is_another_thread_calling() -> bool:
+    innermost = stacks.of_all_threads().values()
+    return any(stacks.current(frame, []) is not None for frame in innermost)
 
 
 def _ask_all() -> dict[int, RankAnswer]:

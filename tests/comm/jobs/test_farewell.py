@@ -10,6 +10,7 @@ JOBS = {
     "handler in a collective": (2, "exit 85", "all", "handler", 85),
     "handler beside a rank that waits": (3, "exit 85", "all", "handler", 85),
     "handler in a receive": (2, "exit 0", "recv", "handler", 0),
+    "handler beside a request": (2, "exit 85", "request", "handler", 85),
     "handler in no call": (2, "exit 143", "none", "handler", 143),
     "Ctrl-C that is handled": (2, "return", "all", "except", 0),
     "finally after a collective": (3, "exit 85", "all", "finally", 85),
