@@ -27,7 +27,7 @@ ALSO_DECIDE = {"has_loader", "_is_one_of", "stored_members"}
 
 UNREACHED = {
     *("_warn_within_accumulation", "warning", "_warn_of_rise", "_differing_coordinates"),
-    *("_warn", "tensors", "versions", "untested", "say"),
+    *("_warn", "tensors", "versions", "untested", "say", "_write_line"),
 }
 """The guarded functions that no program here reaches. Most need a launcher, accelerate or a scan."""
 

@@ -57,7 +57,7 @@ def announce(number: int, answer: str) -> None:
     unwritten.acquire()
 
     def write() -> None:
-        _write(watcher, rank, number, answer)
+        _write_line(watcher, rank, number, answer)
         _unwritten.remove(unwritten)
         unwritten.release()
 
@@ -78,7 +78,7 @@ def wait_for_lines(limit_s: float = SKEW_S + watch.REPORT_S) -> None:
 
 
 @advisory()
-def _write(watcher: watch.Watch | None, rank: int, number: int, answer: str) -> None:
+def _write_line(watcher: watch.Watch | None, rank: int, number: int, answer: str) -> None:
     line = f"{signal.Signals(number).name} arrived on rank {rank}: {answer}"
     if rank == 0 or (watcher is not None and _is_lowest(watcher, number)):
         log.notice(line)

@@ -29,7 +29,6 @@ from typing import Any
 from hpcai.comm import signal_log, stacks
 from hpcai.core import patches
 from hpcai.core.handlers import Handler
-from hpcai.core.log import advisory
 
 UNINTERRUPTED = (
     "torch.autograd.graph",
@@ -258,7 +257,6 @@ def _watch() -> None:
         _repeat_lost_signal()
 
 
-@advisory()
 def _on_unanswered(number: int) -> None:
     handler = _get_handler(number)
     if not isinstance(handler, _Wrapped):
