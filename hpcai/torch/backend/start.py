@@ -21,7 +21,7 @@ from urllib.parse import parse_qsl
 
 import torch.distributed as dist
 
-from hpcai.comm import Communicator, descriptors, job, timeouts, votes
+from hpcai.comm import Communicator, descriptors, ended_peers, job, timeouts, votes
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment, patches
@@ -31,7 +31,6 @@ from hpcai.torch.backend import (
     background,
     debugging,
     ended_groups,
-    ended_peers,
     signal_handlers,
     versions,
 )
