@@ -1,5 +1,6 @@
 """The queue of a group: the order of its calls, their handles, callbacks and messages."""
 
+import contextlib
 import gc
 import signal
 import threading
@@ -15,6 +16,7 @@ import torch.distributed as dist  # noqa: E402
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook  # noqa: E402
 from torch.futures import collect_all  # noqa: E402
 
+import hpcai.torch  # noqa: E402
 from hpcai.errors import RankMismatch  # noqa: E402
 from hpcai.torch.backend import background  # noqa: E402
 from tests.support.pytorch import random_programs  # noqa: E402
@@ -196,16 +198,15 @@ def test_ctrl_c_ends_the_wait_for_a_call_which_goes_on(group, comm):
     gate = Gate(group)
     work = dist.all_reduce(x := torch.ones(1), async_op=True)
     try:
-        for wait in [] if comm.rank else [work.wait, dist.barrier, comm.barrier]:
+        waits = [work.wait, dist.barrier, comm.barrier, dist.monitored_barrier]
+        for wait in [] if comm.rank else [*waits, collect_all([work.get_future()]).wait]:
             main = threading.main_thread().ident
             threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT)).start()
             with pytest.raises(KeyboardInterrupt):
                 wait()
         if comm.rank == 0:
-            future = work.get_future()
-            background.fail_futures()
             with pytest.raises(RuntimeError, match="Ctrl-C"):
-                future.wait()
+                work.get_future().value()
     finally:
         gate.open()
     work.wait()
@@ -247,6 +248,12 @@ def unequal_sum_by_handle(x, wait=lambda work: work.wait()):
     wait(dist.all_reduce(x[: 1 + dist.get_rank()], async_op=True))
 
 
+def wait_for_future(work):
+    with pytest.raises(RuntimeError, match="RankMismatch"):
+        collect_all([work.get_future()]).wait()
+    work.wait()
+
+
 def long_message(x):
     if dist.get_rank() == 0:
         dist.send(x, 1)
@@ -258,7 +265,7 @@ def long_message(x):
 FAILURES = {
     "blocking": unequal_sum,
     "handle": unequal_sum_by_handle,
-    "future": lambda x: unequal_sum_by_handle(x, lambda work: work.get_future().wait()),
+    "future": lambda x: unequal_sum_by_handle(x, wait_for_future),
     "next call": lambda x: unequal_sum_by_handle(x, lambda work: dist.barrier()),
     "all-to-all": lambda x: dist.all_to_all(
         [x[: 1 + dist.get_rank()]] * dist.get_world_size(),
@@ -284,3 +291,15 @@ def test_a_failed_call_is_raised_once_and_keeps_no_tensors(group, failure):
         assert memory() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("compress", [None, "none", "int8"])
+def test_a_call_that_fails_in_the_backward_pass_is_an_error_of_ddp(group, comm, compress):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
+    if compress:
+        hpcai.torch.hook(model, compress)
+    loss = model(torch.ones(64)).sum()
+    with pytest.raises(RuntimeError, match="ranks disagree"):
+        dist.all_reduce(torch.ones(3)) if comm.rank else loss.backward()
+    with contextlib.suppress(RankMismatch):
+        background.wait_for_submitted()

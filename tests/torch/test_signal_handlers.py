@@ -159,7 +159,7 @@ def interrupted_future(monkeypatch, presses):
             pressed.append(SIGINT)
             os.kill(os.getpid(), SIGINT)
 
-    listeners = [lambda: future.set_result(len(pressed))]
+    listeners = [lambda rounds: rounds or future.set_result(len(pressed))]
     monkeypatch.setattr(signal_handlers, "interrupt_listeners", listeners)
     threading.Thread(target=press, daemon=True).start()
     return future

@@ -14,7 +14,7 @@ import time
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import election, stacks, watch
 from hpcai.comm.watchdog.answers import detail
-from hpcai.core import log
+from hpcai.core import log, output
 from hpcai.core.log import advisory
 
 PREEMPTING = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM)
@@ -81,7 +81,7 @@ def wait_for_lines(limit_s: float = SKEW_S + watch.REPORT_S) -> None:
 def _write_line(watcher: watch.Watch | None, rank: int, number: int, answer: str) -> None:
     line = f"{signal.Signals(number).name} arrived on rank {rank}: {answer}"
     if rank == 0 or (watcher is not None and _is_lowest(watcher, number)):
-        log.notice(line)
+        output.write_stderr(f"hpcai: {line}\n")  # no level of logging may hide it
     else:
         log.info("%s", line)
 

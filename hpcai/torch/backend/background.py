@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import bisect
 import operator
+import signal
 import threading
 import weakref
 from collections import Counter
@@ -22,9 +23,10 @@ from typing import Any, TypeVar
 import torch
 from torch.distributed import Work
 
-from hpcai.comm import Communicator, background, outstanding, queued
+from hpcai.comm import NAP_S, Communicator, background, ended_peers, outstanding, queued, signal_log
 from hpcai.core import log
 from hpcai.ops import threads
+from hpcai.torch.backend import signal_handlers
 from hpcai.torch.backend.callbacks import completions
 from hpcai.torch.backend.calls import CompletedWork, kept_error
 from hpcai.torch.backend.queued_calls import (
@@ -53,6 +55,12 @@ LATE_IN_BACKWARD_S = 1.0
 
 IDLE_S = 10.0
 """A queue's thread ends after so long without a call."""
+
+EARLY_END_S = 2.0
+"""How long a program that a signal or an error has ended still waits for its queued calls."""
+
+PATIENT_ROUNDS = 4
+"""How often Ctrl-C completes the futures, before it lets the calls of callbacks time out."""
 
 RACE = (
     "a future's callback makes a collective while the program makes another on the same group. If "
@@ -85,7 +93,7 @@ class CallQueue:
         self._calls: list[QueuedCall] = []
         self._buckets: set[HookBucket] = set()
         self._unreported: list[QueuedCall] = []
-        self._with_futures: dict[QueuedCall, None] = {}
+        self._with_futures: set[QueuedCall] = set()
         self._thread: threading.Thread | None = None
         self._thread_may_go = threading.Condition(lock)
         self._is_taken_over = False
@@ -324,7 +332,7 @@ class CallQueue:
     def _end(self, call: QueuedCall, error: Exception | None) -> None:
         with lock:
             self._calls.remove(call)
-            self._with_futures.pop(call, None)
+            self._with_futures.discard(call)
             self.holder = 0
             call.run = None
             call.has_ended = True
@@ -333,7 +341,7 @@ class CallQueue:
                 call.tensors = None
                 self._unreported.append(call)
                 _hold(call.caller)
-            if call.future is None:
+            if call.trigger is None:
                 call.is_done = True
                 self.finish(call)
             else:
@@ -389,18 +397,25 @@ class CallQueue:
             call.caller is thread and call.place <= place and call.run for call in self._calls
         )
 
-    def fail_futures(self) -> None:
-        """Give an error to the futures of the queued calls, which themselves go on."""
+    def interrupt(self, raises: bool) -> None:
+        """Complete the futures of the queued calls, which go on. See `QueuedCall.interrupt`."""
         for call in self._calls:
-            if call.future is not None:
-                error = RuntimeError("Ctrl-C has ended the wait for a collective")
-                completions.add(partial(call.future.set_exception, error), is_urgent=True)
-                call.future = None
+            call.interrupt(raises)
+
+    def time_out(self) -> None:
+        """Let the running call fail, and with it all later ones."""
+        if self.holder:
+            self._comm.limit_waits(NAP_S)
+
+    def give_up(self) -> None:
+        """Refuse the calls that have not begun, and all later ones."""
+        if self._calls:
+            self._comm.guard.shut("after the program has ended without waiting for its calls")
 
     def watch_callbacks(self, call: QueuedCall) -> None:
         """Note a call whose future may get callbacks, for `_warn_of_race`."""
         if call.bucket is None:
-            self._with_futures[call] = None
+            self._with_futures.add(call)
 
     def _warn_of_race(self) -> None:
         """Warn if a callback makes a call now, and the program has made one since adding it.
@@ -440,11 +455,49 @@ def wait_for_submitted(*others: threading.Thread) -> None:
     background.wait_for_queued(caller(), *others)
 
 
-def fail_futures() -> None:
-    """End the waits for futures, which are in C++ and do not notice Ctrl-C."""
+def finish_at_exit() -> None:
+    """Wait for the calls and callbacks of all threads, before this rank counts as ended."""
+    state = ended_peers.state
+    is_early = state.has_failed or state.exit_code or signal_log.recent()
+    with lock:
+        try:
+            changed.wait_for(
+                lambda: all(map(_has_finished, _unfinished)), EARLY_END_S if is_early else None
+            )
+        finally:
+            for queue in _queues:
+                queue.give_up()
+            for thread in _unfinished:
+                background.set_queued(thread, None)
+        for queue in list(_queues):
+            try:
+                queue.raise_unreported()
+            except Exception as error:
+                if not is_early:
+                    log.warn(f"an asynchronous collective has failed: {error}", "hpcai.torch")
+    wait_for_requests()
+
+
+def interrupt(rounds: int) -> None:
+    """End the main thread's wait for a future, which is in C++ and does not notice Ctrl-C.
+
+    rounds: how often this was tried before. A callback may be in a call of its own, and only a
+    timeout ends that.
+    """
+    raises = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     with lock:
         for queue in _queues:
-            queue.fail_futures()
+            queue.interrupt(raises)
+            if rounds >= PATIENT_ROUNDS and completions.running:
+                queue.time_out()
+
+
+signal_handlers.interrupt_listeners.append(interrupt)
+
+
+def _has_finished(thread: threading.Thread) -> bool:
+    """Return whether a thread's calls and their callbacks have ended."""
+    return _unfinished[thread] == sum(queue.failures_of(thread) for queue in _queues)
 
 
 def _hold(thread: threading.Thread) -> None:
@@ -476,7 +529,7 @@ def _wait_for_calls_of(thread: threading.Thread) -> None:
         def has_ended() -> bool:
             if within.completed is not None:  # a callback must not wait for itself
                 return not any(queue.has_call(thread, place) for queue in queues)
-            return _unfinished[thread] == sum(queue.failures_of(thread) for queue in _queues)
+            return _has_finished(thread)
 
         with background.waiting():
             changed.wait_for(has_ended)

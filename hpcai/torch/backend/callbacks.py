@@ -23,9 +23,10 @@ SPARE_THREADS = 2
 
 
 class Completions:
-    """Runs functions that complete futures."""
+    """Runs functions that complete futures. `running` counts those that are under way."""
 
     def __init__(self) -> None:
+        self.running = 0
         self._changed = threading.Condition()
         self._waiting = deque[Callable[[], None]]()
         self._urgent = deque[Callable[[], None]]()
@@ -59,6 +60,7 @@ class Completions:
             complete = self._next()
             complete()
             with self._changed:
+                self.running -= 1
                 if self._latest is complete:
                     self._latest = None
                 del complete  # an idle thread keeps no tensors
@@ -77,6 +79,7 @@ class Completions:
             else:
                 complete = self._latest = self._waiting.popleft()
                 self._latest_since = time.monotonic()
+            self.running += 1
             self._idle_threads -= 1
             if self._urgent or self._waiting:
                 self._find_thread()

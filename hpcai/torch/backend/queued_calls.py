@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -20,6 +21,7 @@ from torch.distributed import Work
 from torch.futures import Future
 
 from hpcai.comm import background
+from hpcai.torch.backend import signal_handlers
 from hpcai.torch.backend.callbacks import completions
 from hpcai.torch.backend.calls import raise_again
 from hpcai.torch.backend.work import seconds, timed_out
@@ -86,8 +88,11 @@ class QueuedCall:
         caller: the program's thread for which it is made.
         is_urgent: whether a callback may be waiting for it.
         future: the one that `get_future` has given out, until it is complete.
-        complete: the function that completes this future, while it waits for a thread.
+        trigger: setting it completes that future.
+        complete: the function that sets the trigger, while it waits for a thread.
         is_done: whether the call has ended, and its future has the result.
+        is_of_backward: whether a backward pass or a DDP hook has taken its future.
+        awaits_interrupt: whether that future is complete only so that Ctrl-C is answered.
         has_early_callbacks: whether callbacks may be to come that are older than a later call.
     """
 
@@ -99,26 +104,51 @@ class QueuedCall:
     bucket: HookBucket | None
     is_urgent: bool
     future: Future | None = None
+    trigger: Future | None = None
     complete: Callable[[], None] | None = None
     error: Exception | None = None
     has_ended: bool = False
     is_done: bool = False
     has_early_callbacks: bool = False
+    is_of_backward: bool = False
+    awaits_interrupt: bool = False
 
-    def raise_error(self, *_: Any) -> None:
+    def raise_error(self) -> None:
         """Raise the error of a failed call, which no later call then raises."""
         if self.error is not None:
             self.queue.forget_failure(self)
             raise_again(self.error)
 
-    def set_outcome(self, future: Future) -> None:
-        """Complete a future of this call, which has ended. That runs its callbacks."""
-        if self.error is None:
-            future.set_result(self.tensors)
-        else:
-            # `set_exception` raises one object, whose traceback would keep the future for ever.
-            future._set_unwrap_func(self.raise_error)
-            future.set_result(self.error)
+    def outcome(self, ended: Future) -> Any:
+        """Return the tensors for the call's future, or raise its error. This is a callback.
+
+        Only thus does a future fail for C++ too. DDP would read `set_exception`'s value as tensors.
+        """
+        if not self.awaits_interrupt:
+            self.require_success()
+        return self.tensors
+
+    def require_success(self, *_: Any) -> None:
+        """Raise the error of the call's future, if it has one."""
+        if not self.has_ended:
+            raise RuntimeError("Ctrl-C has ended the wait for a collective")
+        if self.error is not None:
+            raise_again(self.error)
+
+    def interrupt(self, raises: bool) -> None:
+        """Complete the future, though the call goes on. raises: whether Ctrl-C's handler will.
+
+        Then the future gives its error only to Python's `wait` and `value`. One from C++ would come
+        before the KeyboardInterrupt, which would strike within the program's `finally`. A backward
+        pass needs the error, and has a `finally` of its own.
+        """
+        if self.trigger is None or self.future is None:
+            return
+        if raises and not self.is_of_backward:
+            self.awaits_interrupt = True
+            self.future._set_unwrap_func(self.require_success)
+        completions.add(partial(self.trigger.set_result, None), is_urgent=True)
+        self.trigger = self.future = None
 
     def notice_future(self, future: Future) -> None:
         """Wake those who wait for the call. This is the first callback of its future."""
@@ -189,13 +219,17 @@ class BackgroundWork(Work):
         call = self._call
         with lock:
             if self._future is None:
-                self._future = Future()
+                trigger: Future = Future()
+                self._future = trigger.then(call.outcome)
                 if call.has_ended:
-                    call.set_outcome(self._future)
+                    trigger.set_result(None)
                 else:
                     self._future.add_done_callback(call.notice_future)
                     call.future = self._future
+                    call.trigger = trigger
+                    call.is_of_backward = call.bucket is not None or is_in_backward()
                     call.queue.watch_callbacks(call)
+                    signal_handlers.listen()
         return self._future
 
 
@@ -248,16 +282,13 @@ def _hurry(call: QueuedCall) -> None:
 
 def complete_future(call: QueuedCall) -> None:
     """Complete the future of a call that has ended, and run its callbacks."""
-    future = call.future
-    assert future is not None
-    call.future = call.complete = None
+    trigger = call.trigger
+    assert trigger is not None
+    call.future = call.trigger = call.complete = None
     within.completed = call
     try:
         with background.acting(call.caller), _in_bucket(call.bucket):
-            if future.done():  # the program has set it
-                call.notice_future(future)
-            else:
-                call.set_outcome(future)
+            trigger.set_result(None)
     finally:
         within.completed = None
         call.queue.finish(call)

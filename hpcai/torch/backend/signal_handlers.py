@@ -44,11 +44,12 @@ INTERRUPTIBLE = (__name__, "hpcai.torch.horovod.__main__", "hpcai.torch.horovod.
 ANSWER_S = 0.5
 """How long the main thread may take to answer a signal, before it counts as waiting in C++."""
 
-interrupt_listeners: list[Callable[[], object]] = []
+interrupt_listeners: list[Callable[[int], object]] = []
 """Functions that another thread calls when the main thread does not answer Ctrl-C.
 
 They are to end its wait. With Python's default handler they are called at the first Ctrl-C, and
-with any other handler from the second on.
+with any other handler from the second on. Until it answers they are called again every ANSWER_S,
+with the number of earlier rounds.
 """
 
 _set_handler = _signal.signal
@@ -62,6 +63,8 @@ class _Signals:
         pipe: the ends of the pipe into which Python writes each signal's number; None before
             `install`, and in a forked child.
         interrupts: how often Ctrl-C has come since its handler was set.
+        rounds: how often `interrupt_listeners` were called for a Ctrl-C that is still unanswered;
+            None if there is none.
         delayed: the signals whose handlers are still to run, in order.
         call: the outermost frame that delays them.
         repeated: a delayed signal that hpcai has sent again, which is no new arrival; else 0.
@@ -70,6 +73,7 @@ class _Signals:
     def __init__(self) -> None:
         self.pipe: tuple[int, int] | None = None
         self.interrupts = 0
+        self.rounds: int | None = None
         self.delayed = collections.deque[tuple[int, Handler]]()
         self.call: FrameType | None = None
         self.repeated = 0
@@ -87,6 +91,7 @@ class _Wrapped:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         _take_arrivals()  # they are answered
         if number == signal.SIGINT:
+            _signals.rounds = None
             signal_log.note(number)
         if number == signal.SIGINT or _is_of_hpcai(self.handler):
             self.handler(number, frame)
@@ -254,6 +259,7 @@ def _watch() -> None:
             time.sleep(ANSWER_S)
             for number in set(_take_arrivals()):
                 _on_unanswered(number)
+        _end_waits()
         _repeat_lost_signal()
 
 
@@ -266,8 +272,16 @@ def _on_unanswered(number: int) -> None:
     if number == signal.SIGINT:
         signal_log.note(number)
         if handler.handler is signal.default_int_handler or _signals.interrupts > 1:
-            for listener in interrupt_listeners:
-                listener()
+            _signals.rounds = _signals.rounds or 0
+
+
+def _end_waits() -> None:
+    """Call `interrupt_listeners` if a Ctrl-C is unanswered."""
+    rounds = _signals.rounds
+    if rounds is not None:
+        _signals.rounds = rounds + 1
+        for listener in interrupt_listeners:
+            listener(rounds)
 
 
 def _repeat_lost_signal() -> None:

@@ -207,7 +207,7 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
             debugging.warn_of_ignored_switches()
         ended_peers.start_watching()
         # runs before hpcai tells the others that this rank has ended
-        atexit.register(background.wait_for_submitted)
+        atexit.register(background.finish_at_exit)
     return group
 
 

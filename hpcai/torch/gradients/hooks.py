@@ -101,16 +101,10 @@ def hook(
     return new_hook
 
 
-def _complete(waiting: list[Any], finished: Future) -> None:
-    """Complete the futures of the buckets that have waited for the last one."""
-    try:
-        finished.wait()
-    except Exception as error:
-        for future, _, _ in waiting:
-            future.set_exception(error)
-    else:
-        for future, x, _ in waiting:
-            future.set_result(x)
+def _bucket_or_error(x: torch.Tensor, last_call: Future) -> torch.Tensor:
+    """Return a bucket that has waited for the step's last call, or raise that call's error."""
+    last_call.value().wait()
+    return x
 
 
 class Hook:
@@ -145,7 +139,8 @@ class Hook:
         self._begin_step()
 
     def _begin_step(self) -> None:
-        self._waiting: list[tuple[Future, torch.Tensor, list[torch.Tensor]]] = []
+        self._waiting: list[tuple[torch.Tensor, list[torch.Tensor]]] = []
+        self._last_call: Future = Future()  # its value is the future of `_finish`
         self._ready: dict[torch.Tensor, Array] = {}
         self._started: list[Future] = []
         self._seen: set[int] = set()
@@ -179,8 +174,8 @@ class Hook:
             self._ready |= views(self._array(x), parameters)
         overlaps = self._group.queue.overlaps
         if is_regrouped or not overlaps:
-            future = Future()
-            self._waiting.append((future, x, parameters))
+            future = self._last_call.then(partial(_bucket_or_error, x))
+            self._waiting.append((x, parameters))
         else:
             future = self._submit(self._reduce, x, parameters, self._divisor())
         if self._ready and (overlaps or is_last):
@@ -188,7 +183,7 @@ class Hook:
         if is_last:
             if self._waiting:
                 finished = self._submit(self._finish, self._waiting, self._started, self._divisor())
-                finished.add_done_callback(partial(_complete, self._waiting))
+                finished.add_done_callback(self._last_call.set_result)
             self._begin_step()
             self._group.queue.take_over()  # backward has freed the cores
         return future
@@ -210,7 +205,7 @@ class Hook:
         """Reduce the buckets that have waited for the last one."""
         for future in started:
             future.wait()
-        for _, x, parameters in waiting:
+        for x, parameters in waiting:
             self._reduce(x, parameters, divisor)
 
     def _compresses(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> bool:

@@ -50,6 +50,10 @@ IDLE_ROUNDS = 32
 MAX_RING_WIDTH = 16
 """Segments grow with the threads of a rank up to this factor, at which its ring has 6 MiB."""
 
+YIELDS = 500
+NAP_S = 0.00002
+"""`await_ranks` yields the core so often to a rank that has not come, and then sleeps so long."""
+
 ARRIVALS_OFFSET = 0
 INTENT_OFFSET = 4096
 """Where a slot (kernels/cpu/node/slot.hpp) counts its barriers, and where it has unused bytes."""
@@ -160,12 +164,27 @@ class Node:
         rank = self.transport.rank
         barrier = (self._arrivals[rank] + 1) % 2**32
         self._intents[rank] = barrier
-        deadline = time.monotonic() + limit_s
-        for other in range(self.transport.size):
-            while self._intents[other] != barrier and self._arrivals[other] != barrier:
-                if time.monotonic() > deadline:
-                    return False
+        others = iter(range(self.transport.size))
+        for other in others:
+            for _ in range(YIELDS):
+                if barrier in (self._intents[other], self._arrivals[other]):
+                    break
                 os.sched_yield()
+            else:
+                return self._await_late([other, *others], barrier, limit_s)
+        return True
+
+    def _await_late(self, late: list[int], barrier: int, limit_s: float) -> bool:
+        """Go on with `await_ranks`, and leave the GIL to other threads and MPI its messages."""
+        with timeouts.TimedWait(self.transport, for_late=True) as wait:
+            while late:
+                if barrier in (self._intents[late[-1]], self._arrivals[late[-1]]):
+                    late.pop()
+                elif wait.seconds() > limit_s:
+                    return False
+                else:
+                    self.transport.progress()
+                    time.sleep(NAP_S)
         return True
 
     def _probe_abilities(self, may_interrupt: bool) -> None:
