@@ -16,7 +16,7 @@ over pairs.
     gpu-step MODEL [options]       the host's part of a step of gpt or llama, on a simulated GPU
     decode REQUESTS                64 tokens for each prompt, by a small random gpt on each rank
     torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of
-                                   PyTorch's backend
+                                   PyTorch's backend, or async: an all-reduce with async_op=True
 """
 
 from __future__ import annotations
@@ -283,6 +283,7 @@ def make_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
 
     calls: dict[str, Callable[[], Any]] = {
         "all_reduce": partial(dist.all_reduce, full),
+        "async": lambda: dist.all_reduce(full, async_op=True).wait(),
         "all_gather": partial(dist.all_gather_into_tensor, full, part),
         "reduce_scatter": partial(dist.reduce_scatter_tensor, part, full),
         "all_to_all": partial(dist.all_to_all_single, full.clone(), full),

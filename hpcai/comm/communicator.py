@@ -512,7 +512,7 @@ class Communicator:
 
     def repeat(self, kind: str, x: Any, op: Any, root: int, out: Any) -> bool:
         """Internal: run a collective if the kernels need no checks in Python, and say whether."""
-        path = self.dispatch.rooted_path if kind in ("reduce", "gather") else self._fast_path
+        path = self.dispatch.rooted_path if kind in {"reduce", "gather"} else self._fast_path
         try:
             status = path(kind, x, op, root, out)
         except BaseException as error:

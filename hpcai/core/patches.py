@@ -189,7 +189,7 @@ PATCHES = {
     "short all-reduce": Patch(
         targets=(f"{C10D}:all_reduce.__closure__.cell_contents",),
         when=BRIDGE,
-        reason="A blocking all-reduce over hpcai skips PyTorch's options object. The function "
+        reason="An all-reduce over hpcai skips PyTorch's options object. The function "
         "inside the decorator is replaced, since `torch.compile` knows the outer one",
         tested=TORCH,
         without="short all-reduces are slower",

@@ -111,7 +111,7 @@ class CallQueue:
         finally:
             self.holder = 0
             if self.has_work:
-                self._notify()
+                self.notify()
 
     def run(self, call: Callable[..., T], *arguments: Any) -> T:
         """Return `call(*arguments)`, after the earlier calls.
@@ -157,7 +157,7 @@ class CallQueue:
         finally:
             self.holder = 0
             if self.has_work:
-                self._notify()
+                self.notify()
 
     def wait(self) -> None:
         """Wait for the calls made so far. Raises: as `run`."""
@@ -179,7 +179,7 @@ class CallQueue:
                         self._run_queued(call)
         finally:
             self._is_taken_over = False
-            self._notify()
+            self.notify()
 
     def close(self) -> None:
         """End the thread, and let go of the communicator. No call may be left or follow."""
@@ -205,7 +205,7 @@ class CallQueue:
             if self.holder == ident:
                 self.holder = 0
             if self.has_work:
-                self._notify()
+                self.notify()
 
     def _wait_for_turn(self, ident: int) -> None:
         """Make this thread the holder, after the earlier calls. Raises: their unreported error."""
@@ -216,7 +216,7 @@ class CallQueue:
                 self.holder = ident
             finally:
                 self._calls.remove(call)
-                self._notify()
+                self.notify()
             self.raise_unreported()
 
     def _is_anybody_late(self) -> bool:
@@ -347,9 +347,10 @@ class CallQueue:
             else:
                 call.complete = partial(complete_future, call)
                 completions.add(call.complete, call.is_urgent)
-            self._notify()
+            self.notify()
 
-    def _notify(self) -> None:
+    def notify(self) -> None:
+        """Wake the thread whose turn may have come."""
         with lock:
             self.has_work = bool(self._calls or self._buckets or self._unreported)
             if self._calls:
@@ -361,7 +362,7 @@ class CallQueue:
     def forget_bucket(self, bucket: HookBucket) -> None:
         """Let the calls after this bucket begin."""
         self._buckets.discard(bucket)
-        self._notify()
+        self.notify()
 
     def finish(self, call: QueuedCall) -> None:
         """Count a call as finished, with its callbacks."""
@@ -377,7 +378,7 @@ class CallQueue:
             if call in self._unreported:
                 self._unreported.remove(call)
                 _release(call.caller)
-                self._notify()
+                self.notify()
 
     def failures_of(self, thread: threading.Thread) -> int:
         """Return how many of a thread's calls have an unreported error."""

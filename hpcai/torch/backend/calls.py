@@ -9,6 +9,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
+from threading import get_ident
 from typing import Any, NoReturn, TypeVar, cast
 
 import torch
@@ -106,6 +107,10 @@ def raise_again(error: Exception) -> NoReturn:
     raise copy.copy(error).with_traceback(error.__traceback__) from error.__cause__
 
 
+def _completed(outputs: Any) -> CompletedWork:
+    return CompletedWork([outputs] if isinstance(outputs, torch.Tensor) else outputs)
+
+
 def backend_call(
     operator: str, collective: str, input_at: int | None = 0, kind: str = ""
 ) -> Callable[[Method], Method]:
@@ -122,25 +127,44 @@ def backend_call(
     def decorate(method: Any) -> Any:
         """Return the method, profiled, and with its UsageErrors raised as InvalidCall."""
 
+        has_split_sizes = kind == "alltoall"
+
+        def beyond_kernels(group: Any, args: Any, kwargs: Any, even: Any) -> Any:
+            """Make a call that the kernels have not taken as a blocking one."""
+            if profiler._is_profiler_enabled:
+                inputs = () if input_at is None else args[input_at : input_at + 1]
+                with profiled(group, operator, collective, inputs):
+                    return method(group, *args, **kwargs)
+            if kind and even and group.queue.if_idle(group.run_even_async, kind, even):
+                return _completed(args[0])
+            return method(group, *args, **kwargs)
+
         @functools.wraps(method)
         def wrapper(group: Any, *args: Any, **kwargs: Any) -> Any:
-            """Call the method, with profiler events only while the profiler runs."""
+            """Try the kernels, and then the method."""
+            even = args
+            if has_split_sizes:  # the kernels take only a call in which they are empty
+                is_even = len(args) == 5 and not (args[2] or args[3])
+                even = (args[0], args[1], args[4]) if is_even else ()
+            queue = group.queue
+            ident = get_ident()
             try:  # not a context manager, which would cost a microsecond
-                if profiler._is_profiler_enabled:
-                    inputs = () if input_at is None else args[input_at : input_at + 1]
-                    with profiled(group, operator, collective, inputs):
-                        work = method(group, *args, **kwargs)
-                elif kind and group.queue.if_idle(group.run_even, kind, args):
-                    work = COMPLETED
-                else:
-                    work = method(group, *args, **kwargs)
+                has_run = False
+                if kind and not (profiler._is_profiler_enabled or queue.holder or queue.has_work):
+                    queue.holder = ident  # as in `CallQueue.if_idle`, whose call would add 3%
+                    try:
+                        has_run = group.run_even(kind, even)
+                    finally:
+                        queue.holder = 0
+                        if queue.has_work:
+                            queue.notify()
+                work = COMPLETED if has_run else beyond_kernels(group, args, kwargs, even)
             except HpcaiError as error:
                 raise kept_error(error) from error.__cause__
             # Only other callers than torch.distributed may ask a blocking call for its outputs.
             if work is not COMPLETED or sys._getframe(1).f_globals is _OF_TORCH:
                 return work
-            outputs = args[0] if args and input_at is not None else []
-            return CompletedWork([outputs] if isinstance(outputs, torch.Tensor) else outputs)
+            return _completed(args[0] if args and input_at is not None else [])
 
         return wrapper
 

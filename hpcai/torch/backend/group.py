@@ -16,6 +16,7 @@ import functools
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -319,6 +320,23 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             uneven = functools.partial(kernels.run_uneven, exchange, comm.guard, *place)
             self._run_uneven = lambda as_bytes, arguments: uneven(*arguments, as_bytes)
 
+    def run_even_async(self, kind: str, arguments: Sequence[Any]) -> bool:
+        """As `run_even_if_all_come`, with the options of an asynchronous call."""
+        opts = arguments[-1]
+        if self.queue.overlaps or not _is_async(opts):
+            return False
+        blocking = SimpleNamespace(asyncOp=False)
+        if kind in {"allreduce", "reduce", "reduce_scatter"}:
+            blocking.reduceOp = opts.reduceOp
+        if kind in {"broadcast", "reduce", "gather"}:
+            blocking.rootRank = opts.rootRank
+        return self.run_even_if_all_come(kind, (*arguments[:-1], blocking))
+
+    def run_even_if_all_come(self, kind: str, arguments: Sequence[Any]) -> bool:
+        """As `run_even`, but return False instead of waiting for a rank, and across nodes."""
+        memory = None if self.queue.overlaps else self.comm.dispatch.memory
+        return memory is not None and memory.await_ranks(0) and self.run_even(kind, arguments)
+
     def _run(
         self,
         collective: Callable[..., None],
@@ -510,7 +528,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         increment_version(outputs)
         return self._run(collective, outputs, inputs, (operations,), _is_async(opts))
 
-    @backend_call("alltoall_base_", "all_to_all", 1)
+    @backend_call("alltoall_base_", "all_to_all", 1, kind="alltoall")
     def all_to_all_single(
         self,
         output: torch.Tensor,
@@ -528,8 +546,6 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             require_dtype([output], x.dtype)
             arguments = (self._rows(output, output_sizes), self._rows(x, sizes), self._p2p)
             return self._run(collectives.alltoall_rows, [output], [x], arguments, _is_async(opts))
-        if self.queue.if_idle(self.run_even, "alltoall", (output, x, opts)):
-            return COMPLETED
         require_like([output], x)
         if x.numel() % self.comm.size:
             raise InvalidCall(

@@ -1,4 +1,4 @@
-"""A shorter way through `torch.distributed.all_reduce`, for blocking calls on plain tensors.
+"""A shorter way through `torch.distributed.all_reduce`, for plain tensors in an idle group.
 
 PyTorch's function builds an options object, from which the backend reads the operation again. That
 takes three times as long as an all-reduce of 4 KiB. All other calls go on to PyTorch's function.
@@ -18,6 +18,7 @@ from torch.distributed import distributed_c10d
 from torch.overrides import has_torch_function_unary
 
 from hpcai.core import patches
+from hpcai.torch.backend.calls import CompletedWork
 from hpcai.torch.backend.group import ProcessGroupHpcai, exclude_from_tracing
 from hpcai.torch.backend.reductions import NAMES
 
@@ -51,15 +52,16 @@ def _with_shortcut(original: Callable[..., Any]) -> Callable[..., Any]:
         is_plain = (
             type(target) is ProcessGroupHpcai
             and type(tensor) is torch.Tensor
-            and not (async_op or others or profiler._is_profiler_enabled or world.pg_coalesce_state)
+            and not (others or profiler._is_profiler_enabled or world.pg_coalesce_state)
             and not has_torch_function_unary(tensor)
             and not tensor.is_complex()  # which PyTorch sends as pairs
             and "allreduce" not in target.__dict__
         )
         if is_plain:
             options = _SUM_OPTIONS if op is _SUM else _OPTIONS.get(hash(op))
-            if target.queue.if_idle(target.run_even, "allreduce", (tensor, options)):
-                return None
+            run = target.run_even_if_all_come if async_op else target.run_even
+            if target.queue.if_idle(run, "allreduce", (tensor, options)):
+                return CompletedWork([tensor]) if async_op else None
         return original(tensor, op, group, async_op, **others)
 
     exclude_from_tracing(all_reduce)

@@ -50,9 +50,10 @@ IDLE_ROUNDS = 32
 MAX_RING_WIDTH = 16
 """Segments grow with the threads of a rank up to this factor, at which its ring has 6 MiB."""
 
+SPINS = 30
 YIELDS = 500
 NAP_S = 0.00002
-"""`await_ranks` yields the core so often to a rank that has not come, and then sleeps so long."""
+"""`await_ranks` polls so often, then so often yields the core between polls, and then sleeps."""
 
 ARRIVALS_OFFSET = 0
 INTENT_OFFSET = 4096
@@ -161,17 +162,17 @@ class Node:
 
         A rank has come if it is in that collective, or has called this method before it.
         """
+        arrivals, intents = self._arrivals, self._intents
         rank = self.transport.rank
-        barrier = (self._arrivals[rank] + 1) % 2**32
-        self._intents[rank] = barrier
-        others = iter(range(self.transport.size))
-        for other in others:
-            for _ in range(YIELDS):
-                if barrier in (self._intents[other], self._arrivals[other]):
-                    break
-                os.sched_yield()
-            else:
-                return self._await_late([other, *others], barrier, limit_s)
+        barrier = intents[rank] = (arrivals[rank] + 1) & 0xFFFFFFFF
+        polls = 0
+        for other in range(len(intents)):
+            while intents[other] != barrier and arrivals[other] != barrier:
+                polls += 1
+                if polls > SPINS + YIELDS:
+                    return self._await_late(list(range(other, len(intents))), barrier, limit_s)
+                if polls > SPINS:
+                    os.sched_yield()
         return True
 
     def _await_late(self, late: list[int], barrier: int, limit_s: float) -> bool:
