@@ -17,6 +17,8 @@ over pairs.
     decode REQUESTS                64 tokens for each prompt, by a small random gpt on each rank
     torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of
                                    PyTorch's backend, or async: an all-reduce with async_op=True
+    torch ddp[-HOOK] BYTES         a step of DDP on 8 MiB with buckets of this size; HOOK: PyTorch's
+                                   fp16, or a codec
 """
 
 from __future__ import annotations
@@ -281,6 +283,8 @@ def make_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
         for call in (dist.send, dist.recv) if comm.rank % 2 else (dist.recv, dist.send):
             call(full, comm.rank ^ 1)
 
+    if name.startswith("ddp"):
+        return make_ddp_step(name.removeprefix("ddp").strip("-"), size_of(size))
     calls: dict[str, Callable[[], Any]] = {
         "all_reduce": partial(dist.all_reduce, full),
         "async": lambda: dist.all_reduce(full, async_op=True).wait(),
@@ -290,6 +294,23 @@ def make_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
         "send": ping_pong,
     }
     return calls[name]
+
+
+def make_ddp_step(hook: str, bucket_bytes: int) -> Callable[[], Any]:
+    import torch
+    from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+    import hpcai.torch
+
+    torch.set_num_threads(1)
+    layers = torch.nn.Sequential(*(torch.nn.Linear(512, 512) for _ in range(8)))
+    model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=bucket_bytes / 2**20)
+    if hook == "fp16":
+        model.register_comm_hook(None, fp16_compress_hook)
+    elif hook:
+        hpcai.torch.hook(model, hook)
+    x = torch.randn(64, 512)
+    return lambda: (model.zero_grad(), model(x).sum().backward())
 
 
 def make_collective(name: str, comm: Any, size: str, way: str = "") -> Callable[[], Any]:

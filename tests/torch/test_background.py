@@ -152,7 +152,7 @@ def test_a_call_follows_a_blocking_call_that_another_thread_is_in(group, comm):
     gate = Gate(group)
     first = threading.Thread(target=dist.all_reduce, args=[x])
     first.start()
-    while first.is_alive() and not group.queue.holder:
+    while first.is_alive() and not comm.waiting_since:
         time.sleep(0.001)
     second = dist.all_reduce(y, async_op=True)
     gate.open()
