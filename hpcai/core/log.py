@@ -98,7 +98,7 @@ def info(message: str, *arguments: object, program: str = ROOT, speaks: bool | N
         text = " ".join((message % arguments if arguments else message).splitlines())
         label = f"[rank {_rank()}]"
         if not _offer_line(f"{label} {text}", program, _level_of_line(speaks)):
-            line = f"{_timestamp()} {label} {program}: {text}"
+            line = f"{timestamp()} {label} {program}: {text}"
             # One write, lest the lines of ranks mix.
             output.write_stderr(line[: output.MAX_WRITE_CHARS - 1] + "\n")
 
@@ -116,7 +116,8 @@ def _rank() -> str:
     return (importing.launcher_rank() or "0") if mpi_rank is None else str(mpi_rank)
 
 
-def _timestamp() -> str:
+def timestamp() -> str:
+    """Return the local date and time, to the millisecond."""
     seconds, milliseconds = divmod(time.time_ns() // 10**6, 1000)
     return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(seconds))}.{milliseconds:03}"
 

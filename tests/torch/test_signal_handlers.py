@@ -76,7 +76,7 @@ train(hvd.elastic.TorchState(model, optimizer))
 def test_horovod_runs_a_handler_after_its_call_and_logs_the_signal():
     code, out, err = command.run(2, program=("-c", HOROVOD))
     assert (code, out) == (0, "[2.0, 2.0]\n" * 2), err
-    assert "SIGUSR1 arrived on rank 0: the program's handler save answers it, so hpcai" in err
+    assert "SIGUSR1 arrived on rank 0: the program's handler save() answers it. hpcai" in err
 
 
 BACKEND = {"__name__": "hpcai.torch.backend.calls"}

@@ -81,6 +81,8 @@ def advises(cls: type[T]) -> type[T]:
 def mismatch_advice(calls: Iterable[str]) -> str:
     """Return a sentence of advice on these mismatched calls; empty if no habit explains them."""
     kinds = {call.partition(" of ")[0] for call in calls}
+    if any(kind.startswith("left ") for kind in kinds):
+        return " If a rank has exited on a signal, send the signal to all ranks."
     if kinds == {"allgather"}:
         return f" {OWN_ROWS}."
     if kinds == {"gather"}:

@@ -81,7 +81,9 @@ def wait_for_lines(limit_s: float = SKEW_S + watch.REPORT_S) -> None:
 def _write_line(watcher: watch.Watch | None, rank: int, number: int, answer: str) -> None:
     line = f"{signal.Signals(number).name} arrived on rank {rank}: {answer}"
     if rank == 0 or (watcher is not None and _is_lowest(watcher, number)):
-        output.write_stderr(f"hpcai: {line}\n")  # no level of logging may hide it
+        output.write_stderr(
+            f"hpcai: {line} ({log.timestamp()})\n"
+        )  # no level of logging may hide it
     else:
         log.info("%s", line)
 

@@ -184,8 +184,8 @@ def _accept(number: int, handler: Handler) -> None:
         name = f"{named.__module__}.{named.__qualname__}".removeprefix("__main__.")
         signal_log.announce(
             number,
-            f"the program's handler {name} answers it, so hpcai does not save, and the job is "
-            "requeued only if the program exits with 85",
+            f"the program's handler {name}() answers it. hpcai writes no checkpoint, and the job "
+            "is requeued only if the program exits with 85",
         )
 
 

@@ -38,8 +38,8 @@ TRAINER_MODULES = (
 )
 
 NOBODY_ANSWERS = (
-    "nothing answers it, so there is no checkpoint and no requeue, unless a Trainer or an "
-    "hpcai.Run starts later"
+    "nothing answers it. The program goes on without a checkpoint and is not requeued, unless a "
+    "Trainer or an hpcai.Run starts later"
 )
 TRAINER_ANSWERS = "the Trainer saves a checkpoint after the step, and the job can be requeued"
 
