@@ -83,6 +83,7 @@ def start(library):
         "async": lambda: dist.all_reduce(x, async_op=True).wait(),
         "backward": lambda: model and loss.backward(),  # which needs the model alive
         "recv": lambda: dist.recv(x, 1),
+        "new group": dist.new_group,
         "group": lambda: dist.all_reduce(x, group=group),
     }
 

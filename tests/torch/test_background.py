@@ -122,6 +122,50 @@ def test_a_callback_that_races_with_the_program_gets_a_warning(group, comm, monk
     assert warnings == [background.RACE] * (comm.rank == 0)
 
 
+WAITS = {
+    "wait": lambda work, group: work.wait(),
+    "barrier": lambda work, group: dist.barrier(group),
+    "destroy": lambda work, group: dist.destroy_process_group(group),
+}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_wait_for_a_call_includes_its_callbacks(group, comm, wait):
+    subgroup = random_groups(group)[1][1]
+    x = torch.ones(1)
+    gate = Gate(group)
+    work = dist.all_reduce(x, group=subgroup, async_op=True)
+
+    def sum_again(_):
+        work.wait()
+        time.sleep(0.02)
+        dist.all_reduce(x, group=subgroup)
+
+    work.get_future().then(sum_again)
+    gate.open()
+    WAITS[wait](work, subgroup)
+    assert x.item() == comm.size**2
+
+
+def test_a_new_group_does_not_wait_for_a_queued_call(group, comm):
+    x = torch.ones(1)
+    works = [] if comm.rank else [dist.all_reduce(x, async_op=True)]
+    dist.barrier(dist.new_group(timeout=LIMIT))
+    (work,) = works or [dist.all_reduce(x, async_op=True)]
+    work.wait()
+    assert x.item() == comm.size
+
+
+def test_a_method_of_the_group_without_options_is_asynchronous(group, comm):
+    if not hasattr(dist.AllToAllOptions(), "asyncOp"):
+        pytest.skip("this PyTorch does not tell which calls are")
+    gate = Gate(group)
+    work = group.broadcast(x := torch.tensor([comm.rank]), 1)
+    gate.open()
+    work.wait()
+    assert x.item() == 1
+
+
 def test_the_queue_moves_on_while_a_callback_waits(group, comm):
     x, y = torch.ones(1), torch.ones(1)
     gate = Gate(group)

@@ -30,6 +30,7 @@ JOBS = {
     "handler after an async call": (IMPORT, "torch", "exit 85", "async", "handler", 85),
     "handler with os._exit": (COMMAND, "torch", "os._exit 0", "recv", "handler", 0),
     "finally after backward": (COMMAND, "torch", "exit 4", "backward", "finally", 4),
+    "finally after new_group": (COMMAND, "torch", "exit 4", "new group", "finally", 4),
     "thread": (COMMAND, "torch", "os._exit 85", "group", "thread", 85),
     "exit function": (COMMAND, "torch", "exit 1", "all", "exit function", 1),
     "plain code": (COMMAND, "torch", "exit 143", "none", "body", 143),
@@ -53,3 +54,22 @@ def test_the_job_waits_for_a_rank_that_saves(how, ranks_per_node):
         2, *arguments, program=program, HPCAI_RANKS_PER_NODE=ranks_per_node
     )
     assert (code, out) == (expected_code, "saved\n"), err
+
+
+SAVES_IN_A_CALLBACK = """
+import sys, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+time.sleep(0.2 * rank)
+summed = dist.all_reduce(torch.ones(1), async_op=True).get_future()
+summed.then(lambda _: rank or (time.sleep(4), print("saved")))
+sys.exit(2 if rank else 85)
+"""
+
+
+@command.needs_mpirun
+@pytest.mark.long
+def test_a_callback_saves_after_the_exit_and_the_job_has_the_largest_code(tmp_path):
+    (tmp_path / "program.py").write_text(SAVES_IN_A_CALLBACK)
+    code, out, err = command.run(2, program=("-m", "hpcai.torch", tmp_path / "program.py"))
+    assert (code, out) == (85, "saved\n"), err

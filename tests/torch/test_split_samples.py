@@ -102,12 +102,12 @@ def test_a_halo_costs_two_requests_for_each_neighbor(call, monkeypatch):
     rows = [int(abs(other - 500) in (1, 8, 64)) for other in range(1024)]
     parts = list(map(torch.zeros, rows))
     if call == "list":
-        group.alltoall(parts, parts)
+        group.alltoall(parts, parts).wait()
     elif call == "single":
-        group.all_to_all_single(torch.zeros(6), torch.zeros(6), rows, rows)
+        group.all_to_all_single(torch.zeros(6), torch.zeros(6), rows, rows).wait()
     else:
         for root, part in enumerate(parts):
-            group.scatter([part], [parts], SimpleNamespace(rootRank=root))
+            group.scatter([part], [parts], SimpleNamespace(rootRank=root)).wait()
     assert request.call_count == 12
 
 

@@ -133,9 +133,12 @@ class Farewell:
             self._end_other_waits()
 
     def exit_as_others(self) -> None:
-        """After MPI's end, keep this rank's failure from hiding the code that a program chose."""
+        """After MPI's end, let no other code hide the largest one that a program chose.
+
+        A launcher may return the first code, or combine the bits of all.
+        """
         chosen_code = int(self._largest[0])
-        if not state.has_failed:
+        if not state.has_failed and state.exit_code in (0, chosen_code):
             return
         if not chosen_code:
             time.sleep(LINGER_S)

@@ -252,7 +252,7 @@ def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:
         arguments["group_rank"] = rank
         arguments["group_size"] = size
         arguments["store"] = dist.PrefixStore("default_pg", store)
-    world = start.all_ranks()
+    world = start.ranks_for_group(arguments["global_ranks_in_group"])
     rank, size = _position(arguments)
     if size != world.size:
         return "gloo"

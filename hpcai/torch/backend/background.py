@@ -11,19 +11,31 @@ waits only for the earlier calls of its group. Messages pass beside the queue.
 from __future__ import annotations
 
 import bisect
+import contextlib
 import operator
 import signal
+import sys
 import threading
+import time
 import weakref
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Any, TypeVar
 
 import torch
 from torch.distributed import Work
 
-from hpcai.comm import NAP_S, Communicator, background, ended_peers, outstanding, queued, signal_log
+from hpcai.comm import (
+    NAP_S,
+    Communicator,
+    background,
+    ended_peers,
+    outstanding,
+    queued,
+    signal_log,
+    timeouts,
+)
 from hpcai.core import log
 from hpcai.ops import threads
 from hpcai.torch.backend import signal_handlers
@@ -57,7 +69,10 @@ IDLE_S = 10.0
 """A queue's thread ends after so long without a call."""
 
 EARLY_END_S = 2.0
-"""How long a program that a signal or an error has ended still waits for its queued calls."""
+"""How long a program that a signal or an error has ended still waits for its queued calls.
+
+A callback that may be saving has until the timeout.
+"""
 
 PATIENT_ROUNDS = 4
 """How often Ctrl-C completes the futures, before it lets the calls of callbacks time out."""
@@ -91,6 +106,7 @@ class CallQueue:
         self.has_work = False
         self._comm = comm
         self._calls: list[QueuedCall] = []
+        self._undone = 0  # asynchronous calls that are queued or run their callbacks
         self._buckets: set[HookBucket] = set()
         self._unreported: list[QueuedCall] = []
         self._with_futures: set[QueuedCall] = set()
@@ -160,8 +176,15 @@ class CallQueue:
                 self.notify()
 
     def wait(self) -> None:
-        """Wait for the calls made so far. Raises: as `run`."""
+        """Wait for the calls made so far, and their callbacks. Raises: as `run`."""
+        self.wait_for_callbacks()
         self.run(lambda: None)
+
+    def wait_for_callbacks(self) -> None:
+        """Wait for the asynchronous calls and their callbacks, unless this thread runs one."""
+        if self._undone and within.completed is None and self.holder != threading.get_ident():
+            with background.waiting(), lock:
+                changed.wait_for(lambda: not self._undone)
 
     def take_over(self) -> None:
         """Run the queued calls on this thread, if they get OpenMP's threads only here."""
@@ -241,6 +264,7 @@ class CallQueue:
             self._keep(*operands)
         with lock:
             call = self._insert(place, run, tensors)
+            self._undone += 1
             _hold(call.caller)
             if call.bucket is not None:
                 call.bucket.unfinished += 1
@@ -342,7 +366,6 @@ class CallQueue:
                 self._unreported.append(call)
                 _hold(call.caller)
             if call.trigger is None:
-                call.is_done = True
                 self.finish(call)
             else:
                 call.complete = partial(complete_future, call)
@@ -367,6 +390,8 @@ class CallQueue:
     def finish(self, call: QueuedCall) -> None:
         """Count a call as finished, with its callbacks."""
         with lock:
+            call.is_done = True
+            self._undone -= 1
             if call.bucket is not None:
                 call.bucket.finish_part()
             _release(call.caller)
@@ -456,15 +481,28 @@ def wait_for_submitted(*others: threading.Thread) -> None:
     background.wait_for_queued(caller(), *others)
 
 
+@contextlib.contextmanager
+def beside_queues() -> Iterator[None]:
+    """Within this context, this thread's calls on a new communicator wait for no queue."""
+    within.is_beside_queues = True
+    try:
+        yield
+    finally:
+        within.is_beside_queues = False
+
+
 def finish_at_exit() -> None:
     """Wait for the calls and callbacks of all threads, before this rank counts as ended."""
     state = ended_peers.state
-    is_early = state.has_failed or state.exit_code or signal_log.recent()
+    has_raised = hasattr(sys, "last_value")
+    is_early = has_raised or state.has_failed or state.exit_code or signal_log.recent()
+    deadline = time.monotonic() + timeouts.timeout_s()
     with lock:
         try:
-            changed.wait_for(
-                lambda: all(map(_has_finished, _unfinished)), EARLY_END_S if is_early else None
-            )
+            while not changed.wait_for(lambda: all(map(_has_finished, _unfinished)), EARLY_END_S):
+                may_save = completions.running and not any(queue.holder for queue in _queues)
+                if is_early and not (may_save and time.monotonic() < deadline):
+                    break
         finally:
             for queue in _queues:
                 queue.give_up()
@@ -523,7 +561,7 @@ def _wait_for_calls_of(thread: threading.Thread) -> None:
     ident = threading.get_ident()
     with lock:
         queues = list(_queues)
-        if any(queue.holder == ident for queue in queues):
+        if within.is_beside_queues or any(queue.holder == ident for queue in queues):
             return  # the call is part of one that has its turn
         place = next_place()
 

@@ -154,6 +154,11 @@ Tensors = Sequence[torch.Tensor]
 
 SUM = ReduceOp(ReduceOp.SUM)
 
+BLOCKING = SimpleNamespace(asyncOp=False)
+"""The options of a blocking call that has no others."""
+
+_TELLS_OF_ASYNC_OP = hasattr(dist.AllToAllOptions(), "asyncOp")
+
 LONG_MESSAGE_ELEMENTS = 1 << 14
 """A tensor of at least this many elements is certainly not sent as a short message."""
 
@@ -187,8 +192,8 @@ def _reduce_op(opts: Any) -> Any:
 
 
 def _is_async(opts: Any) -> bool | None:
-    """Return the call's `async_op`; None for a direct call, or if this PyTorch does not tell."""
-    return getattr(opts, "asyncOp", None)
+    """Return the call's `async_op`, by default True; None if this PyTorch does not tell."""
+    return getattr(opts, "asyncOp", _TELLS_OF_ASYNC_OP or None)
 
 
 def _run_on_copies(
@@ -323,7 +328,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def run_even_async(self, kind: str, arguments: Sequence[Any]) -> bool:
         """As `run_even_if_all_come`, with the options of an asynchronous call."""
         opts = arguments[-1]
-        if self.queue.overlaps or not _is_async(opts):
+        if self.queue.overlaps or not getattr(opts, "asyncOp", False):
             return False
         blocking = SimpleNamespace(asyncOp=False)
         if kind in {"allreduce", "reduce", "reduce_scatter"}:
@@ -585,7 +590,12 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
     @backend_call("barrier", "barrier", None)
     def barrier(self, opts: Any = None) -> Work:
-        """Wait until all ranks have arrived, at most for the call's timeout if it has one."""
+        """Wait until all ranks have arrived, at most for the call's timeout if it has one.
+
+        As over Gloo, a rank arrives after the callbacks of its earlier calls.
+        """
+        if not _is_async(opts):
+            self.queue.wait_for_callbacks()
         limit_s = seconds(getattr(opts, "timeout", None))
         return self._run(_barrier, [], [], (limit_s,), _is_async(opts))
 

@@ -90,7 +90,7 @@ class QueuedCall:
         future: the one that `get_future` has given out, until it is complete.
         trigger: setting it completes that future.
         complete: the function that sets the trigger, while it waits for a thread.
-        is_done: whether the call has ended, and its future has the result.
+        is_done: whether the call has ended, and the callbacks of its future too.
         is_of_backward: whether a backward pass or a DDP hook has taken its future.
         awaits_interrupt: whether that future is complete only so that Ctrl-C is answered.
         has_early_callbacks: whether callbacks may be to come that are older than a later call.
@@ -150,12 +150,6 @@ class QueuedCall:
         completions.add(partial(self.trigger.set_result, None), is_urgent=True)
         self.trigger = self.future = None
 
-    def notice_future(self, future: Future) -> None:
-        """Wake those who wait for the call. This is the first callback of its future."""
-        with lock:
-            self.is_done = self.has_ended
-            changed.notify_all()
-
     def pass_early_callbacks(self, future: Future) -> None:
         """Note that the callbacks from before the later call have run. This is a callback too."""
         self.has_early_callbacks = False
@@ -166,6 +160,7 @@ class _ThreadState(threading.local):
 
     bucket: HookBucket | None = None
     completed: QueuedCall | None = None
+    is_beside_queues = False
 
 
 within = _ThreadState()
@@ -180,12 +175,12 @@ class BackgroundWork(Work):
         self._future: Future | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the call has finished.
+        """Wait until the call has finished, and as over Gloo the callbacks of its future.
 
         Raises: the call's error; WaitTimeout after `timeout`.
         """
         call = self._call
-        if not call.is_done:
+        if not call.is_done and call is not within.completed:
             limit_s = seconds(timeout)
             with background.waiting(), lock:
                 if within.completed is not None:
@@ -224,7 +219,6 @@ class BackgroundWork(Work):
                 if call.has_ended:
                     trigger.set_result(None)
                 else:
-                    self._future.add_done_callback(call.notice_future)
                     call.future = self._future
                     call.trigger = trigger
                     call.is_of_backward = call.bucket is not None or is_in_backward()

@@ -19,9 +19,10 @@ from datetime import timedelta
 from typing import Any
 from urllib.parse import parse_qsl
 
+import numpy as np
 import torch.distributed as dist
 
-from hpcai.comm import Communicator, descriptors, ended_peers, job, timeouts, votes
+from hpcai.comm import Communicator, descriptors, ended_peers, job, queued, tagged, timeouts, votes
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment, patches
@@ -191,11 +192,15 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     torch.distributed calls this function only on the group's members.
     """
     signal_handlers.install()
-    world = all_ranks()
     members = options.global_ranks_in_group
+    world = ranks_for_group(members)
     if members:
         tag = zlib.crc32(options.group_id.encode()) % TAGS
-        group = ProcessGroupHpcai(world.group(members, tag), options.store, owns=True)
+        with waits_limited(world, seconds(options.timeout)):
+            _meet(world, members)
+        with background.beside_queues():
+            comm = Communicator(world.transport.among(members, tag), world, -1 - tag)
+        group = ProcessGroupHpcai(comm, options.store, owns=True)
     else:
         _require_same_rank(options.group_rank, options.group_size, world)
         with waits_limited(world, seconds(options.timeout)):
@@ -209,6 +214,28 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
         # runs before hpcai tells the others that this rank has ended
         atexit.register(background.finish_at_exit)
     return group
+
+
+def ranks_for_group(members: list[int]) -> Communicator:
+    """Return `all_ranks`. A subgroup of these members need not wait for the queued calls."""
+    return job.default() if members and queued else all_ranks()
+
+
+def _meet(world: Communicator, members: list[int]) -> None:
+    """Wait for the members of a new group by messages.
+
+    MPI's own wait for them would notice neither the timeout, nor Ctrl-C, nor a rank's end.
+    """
+    transport: Any = world.transport
+    tag = tagged.max_tag(transport)
+    index = members.index(world.rank)
+    distance = 1
+    while distance < len(members):
+        to = members[(index + distance) % len(members)]
+        sending = tagged.send(transport, np.zeros(1, np.uint8), to, tag)
+        tagged.receive(transport, np.zeros(1, np.uint8), members[index - distance], tag).wait()
+        sending.wait()
+        distance *= 2
 
 
 def _default_group(world: Communicator, store: Any) -> ProcessGroupHpcai:

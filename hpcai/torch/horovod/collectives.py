@@ -15,7 +15,7 @@ from torch.distributed import ReduceOp, ReduceScatterOptions
 
 from hpcai.comm import Communicator
 from hpcai.torch.backend import reductions
-from hpcai.torch.backend.group import LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
+from hpcai.torch.backend.group import BLOCKING, LONG_MESSAGE_ELEMENTS, ProcessGroupHpcai
 from hpcai.torch.backend.tensors import (
     array,
     contiguous,
@@ -115,11 +115,11 @@ def alltoall(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
     outputs: list[torch.Tensor] = []
     for x, rows in zip(tensors[::2], tensors[1::2], strict=True):
         received_rows = torch.empty_like(rows)
-        group.all_to_all_single(received_rows, rows, [], [])
+        group.all_to_all_single(received_rows, rows, [], [], BLOCKING)
         output = x.new_empty((int(received_rows.sum()), *x.shape[1:]))
         received = list(output.split(received_rows.tolist()))
         sent = list(x.detach().split(rows.tolist()))
-        group.alltoall(received, sent)
+        group.alltoall(received, sent, BLOCKING)
         outputs += [output, received_rows]
     return outputs
 
