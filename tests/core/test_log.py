@@ -137,6 +137,7 @@ def test_no_warning_is_printed_past_logging():
                 if "warning: " in text or (text.startswith("hpcai: ") and "error: " not in text):
                     printed.add("/".join(path.parts[-2:]))
     assert printed <= {
+        "watchdog/signal_log.py",  # a signal's arrival, which no level may hide
         "core/__init__.py",  # the installation is damaged
         "monitor/prometheus.py",  # the address of the metrics
         "run/signals.py",  # the answer to Ctrl-C
@@ -165,7 +166,7 @@ SWITCHES = {
 @pytest.mark.parametrize("name", SWITCHES)
 def test_info_arrives_once_if_it_is_asked_for(tmp_path, name):
     setup, printed, logged = SWITCHES[name]
-    code, stderr, file = run(tmp_path, "import logging, os", setup, INFO)
+    code, stderr, file = run(tmp_path, "import logging, os, hpcai", setup, INFO)
     assert (code, file) == (0, logged)
     assert re.fullmatch(printed, stderr)
 

@@ -225,7 +225,7 @@ import sys, time, hpcai, numpy as np, torch
 from hpcai import ops
 from hpcai.comm.watchdog import background
 from hpcai.ops import threads
-from hpcai.torch.backend.background import start
+from hpcai.torch.backend.background import CallQueue
 from pathlib import Path
 
 def fold():
@@ -233,6 +233,9 @@ def fold():
         time.sleep(0.001)
     ops.fold_into(*np.ones((2, 1 << 18), np.float32), "sum")
 
+queue = CallQueue(hpcai.init())
+queue.overlaps = True
+start = queue.submit
 torch.set_num_threads(3)
 x = torch.ones(1 << 20, requires_grad=True)
 threads.limit(4)
