@@ -38,12 +38,14 @@ def test_a_signal_within_a_write_is_logged_after_it(monkeypatch):
     lines = []
     writing = threading.Lock()
 
-    def notice(line):
+    def write(line):
         with writing:
             lines.append(line)
 
-    monkeypatch.setattr(signal_log.log, "notice", notice)
+    monkeypatch.setattr(signal_log.output, "write_stderr", write)
     with writing:
         signal_log.announce(signal.SIGTERM, "nobody")
     signal_log.wait_for_lines(60)
-    assert lines == ["SIGTERM arrived on rank 0: nobody"]
+    assert [line.rpartition(" (")[0] for line in lines] == [
+        "hpcai: SIGTERM arrived on rank 0: nobody"
+    ]
