@@ -38,7 +38,7 @@ def test_a_destroyed_group_refuses_calls(world):
     group = torch.distributed.new_group()
     torch.distributed.destroy_process_group(group)
     with pytest.raises(RuntimeError, match="destroy_process_group has ended"):
-        torch.distributed.all_reduce(torch.ones(1), group=group)
+        group.allreduce([torch.ones(1)])
 
 
 @command.needs_mpirun
