@@ -73,7 +73,8 @@ struct Slot {
     Announcement announcements[2];
     Report report;
     Report verdict;  // a leader's copy for its group
-    alignas(4096) unsigned char unused[kRingOffset];  // but for a word of Python's `await_ranks`
+    // Python's `await_ranks` (shared_memory/node.py) has its first word.
+    alignas(4096) unsigned char unused[kRingOffset];
     unsigned char ring[kRing];
 };
 
