@@ -40,7 +40,7 @@ from hpcai.core import log
 from hpcai.ops import threads
 from hpcai.torch.backend import signal_handlers
 from hpcai.torch.backend.callbacks import completions
-from hpcai.torch.backend.calls import CompletedWork, kept_error
+from hpcai.torch.backend.calls import CompletedWork, detached_error
 from hpcai.torch.backend.queued_calls import (
     BackgroundWork,
     HookBucket,
@@ -339,7 +339,7 @@ class CallQueue:
         try:
             error = self._error_of(call)
             if error is not None:
-                error = kept_error(error)
+                error = detached_error(error)
         finally:
             self._end(call, error)
 

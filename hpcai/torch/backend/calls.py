@@ -102,6 +102,14 @@ def kept_error(error: Exception) -> Exception:
     return _as_invalid_call(error) if isinstance(error, UsageError) else error
 
 
+def detached_error(error: Exception) -> Exception:
+    """As `kept_error`. An error of hpcai also loses its traceback, whose frames have its keeper."""
+    error = kept_error(error)
+    if isinstance(error, HpcaiError):
+        error.__traceback__ = error.__context__ = None
+    return error
+
+
 def raise_again(error: Exception) -> NoReturn:
     """Raise a copy of a kept error, whose own traceback would keep the program's frames."""
     raise copy.copy(error).with_traceback(error.__traceback__) from error.__cause__

@@ -18,7 +18,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.ops import native
 from hpcai.torch.backend import progress
-from hpcai.torch.backend.calls import CompletedWork, InvalidCall, kept_error, raise_again
+from hpcai.torch.backend.calls import CompletedWork, InvalidCall, detached_error, raise_again
 from hpcai.torch.backend.tensors import (
     array,
     contiguous,
@@ -163,7 +163,7 @@ class MessageWork(CompletedWork):
         if self._copies_back and error is None:
             overwrite(self._tensors[0], self._buffer)
         if error is not None:
-            self._error = kept_error(error).with_traceback(None)
+            self._error = detached_error(error)
             self._tensors = []
             del self._buffer
         self._ended = True

@@ -35,6 +35,7 @@ def transport(rank, pair):
         in_flight=[0],
         advice="",
         family=SimpleNamespace(has_host=False),
+        waiting_since=0.0,
         MPI=SimpleNamespace(ANY_SOURCE=-1),
     )
 
