@@ -114,4 +114,6 @@ def gpu(monkeypatch):
 @pytest.fixture
 def transport():
     """Of rank 7 of the job, which is the second of three."""
-    return MagicMock(rank=1, ranks=[4, 7, 2], size=3, timeout_s=5, in_flight=[0], expected={})
+    return MagicMock(
+        rank=1, ranks=[4, 7, 2], size=3, timeout_s=5, in_flight=[0], expected={}, waiting_since=0.0
+    )
