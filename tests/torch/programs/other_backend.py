@@ -1,7 +1,9 @@
 """DDP over Gloo under another name, which stands for NCCL. Arguments: a scene, and a run's folder."""
 
+import logging
 import sys
 import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -16,6 +18,7 @@ dist.Backend.register_backend(
 )
 dist.init_process_group("vendor")
 rank = dist.get_rank()
+WARNED = Path(sys.argv[2]).with_name("warned")
 
 
 def say(text):
@@ -37,13 +40,23 @@ def compress():
     say("sharded")
 
 
+class WarningMarker(logging.Handler):
+    def emit(self, record):
+        say(f"hpcai: warning: {record.getMessage()}")
+        WARNED.touch()
+
+
 def read_batch(step):
+    """Rank 1 stays here until it has been warned of, however slow the machine is."""
     if step == 2 and rank == 1:
-        time.sleep(9)
+        while not WARNED.exists():
+            time.sleep(0.05)
+        WARNED.unlink()
     return torch.ones(2, 8)
 
 
 def stall():
+    logging.getLogger("hpcai").addHandler(WarningMarker(logging.WARNING))
     model = DistributedDataParallel(torch.nn.Linear(8, 1))
     timeouts.policy.limit_s = 5  # without the limits of waits that `set_timeout` would give
     with hpcai.Run(sys.argv[2]) as run:
