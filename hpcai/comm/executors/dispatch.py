@@ -69,7 +69,7 @@ class Dispatch:
         memory: the memory that all ranks share, or None.
         native: the kernels' object that has the fast path, or None.
         fast_path: fast_path(kind, x, op, root[, out]) returns a status; NOT_HERE if it did nothing.
-        fast_chunk: the same for a vector's reduce-scatter; on success it returns the own chunk.
+        fast_chunk: the same for a reduce-scatter in place; on success it returns the own chunk.
         rooted_path: the same for a reduce or a gather; see `allow_repeats`.
         checked_calls: the number of calls that did not take the fast path.
         algorithm: what "auto" stands for in an all-reduce: $HPCAI_ALGORITHM, or "auto".

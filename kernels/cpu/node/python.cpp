@@ -228,14 +228,16 @@ bool takes_rows(PyObject* object, PyObject* source, std::int64_t rows) {
            std::equal(shape + 1, shape + PyArray_NDIM(out), PyArray_DIMS(x) + 1);
 }
 
-bool is_vector(PyObject* x) {
-    return Py_TYPE(x) == &PyArray_Type && PyArray_NDIM(reinterpret_cast<PyArrayObject*>(x)) == 1;
+bool has_plain_chunk(PyObject* x, PyObject* view) {
+    if (Py_TYPE(view) != &PyArray_Type) return false;
+    const int axes = PyArray_NDIM(reinterpret_cast<PyArrayObject*>(view));
+    return axes == 1 || (axes > 1 && x == view);
 }
 
-PyObject* own_chunk(PyObject* x, PyObject* vector, int rank, int size) {
-    auto* whole = reinterpret_cast<PyArrayObject*>(vector);
-    const auto [from, to] = chunk(std::size_t(PyArray_DIM(whole, 0)), size, rank);
-    if (x != vector) return PySequence_GetSlice(x, Py_ssize_t(from), Py_ssize_t(to));
+PyObject* own_chunk(PyObject* x, PyObject* viewed, int rank, int size) {
+    auto* whole = reinterpret_cast<PyArrayObject*>(viewed);
+    const auto [from, to] = chunk(std::size_t(PyArray_SIZE(whole)), size, rank);
+    if (x != viewed) return PySequence_GetSlice(x, Py_ssize_t(from), Py_ssize_t(to));
     auto length = npy_intp(to - from);
     Py_INCREF(PyArray_DESCR(whole));
     PyObject* const view = PyArray_NewFromDescr(

@@ -61,10 +61,11 @@ bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* 
 std::function<bool(bool)> serving_python(unsigned long main_thread, nanobind::object kept,
                                          nanobind::object progress);
 
-bool is_vector(PyObject* x);
+// Whether x is a numpy array with axes, or a tensor with one axis. view: x as numpy sees it.
+bool has_plain_chunk(PyObject* x, PyObject* view);
 
-// x[comm.chunk(len(x))], of a contiguous vector or of the tensor that it views.
-PyObject* own_chunk(PyObject* x, PyObject* vector, int rank, int size);
+// x.reshape(-1)[comm.chunk(x.size)], of such an x in C order.
+PyObject* own_chunk(PyObject* x, PyObject* viewed, int rank, int size);
 
 // The method `try_fast_path` of an object. It is bound by hand: nanobind's dispatch takes a
 // noticeable part of a short all-reduce.
@@ -81,8 +82,8 @@ nanobind::object bind_fast_path(nanobind::handle_t<T> owner) {
             const nanobind::object out = viewed(count == 5 ? arguments[4] : Py_None);
             PyObject* const all[] = {arguments[0], x.ptr(), arguments[2], arguments[3], out.ptr()};
             T& runner = *nanobind::inst_ptr<T>(self);
-            const Status status =
-                kReturnsChunk && !is_vector(x.ptr()) ? NOT_HERE : kTry(runner, all);
+            const bool is_plain = !kReturnsChunk || has_plain_chunk(arguments[1], x.ptr());
+            const Status status = is_plain ? kTry(runner, all) : NOT_HERE;
             if (kReturnsChunk && status == DONE)
                 return own_chunk(arguments[1], x.ptr(), runner.rank, runner.size);
             return PyLong_FromLong(status);
