@@ -22,6 +22,11 @@ constexpr std::size_t kSmallScratch = 264 << 10;  // the opening's inbox has 256
 constexpr double kYieldSeconds = 0.001;
 constexpr double kNap = 0.0001;
 constexpr double kOverlapNap = 0.0004;  // the longest sleep while another thread computes
+// On a slow link that sleep is longer, since each poll interrupts the computation. Meanwhile at most
+// so many bytes arrive, which a socket's buffer holds.
+constexpr double kBytesPerNap = 256 << 10;
+constexpr double kSlowLinkNap = 0.002;
+constexpr int kPollsPerNap = 16;  // since a poll of MPI may move only one packet
 // between two polls for the headers of the program's own messages
 constexpr double kProgress = 0.00005;
 // A wait on the connections lets MPI move its messages after so long, and then ever more rarely:
@@ -110,8 +115,12 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
     const auto bytes = std::size_t(step.nbytes);
     const int slot = int(step.slot);
     switch (Action(step.action)) {
-        case SEND: return started(slot, link_->send(slot, int(step.peer), place, bytes));
-        case RECEIVE: return started(slot, link_->receive(slot, int(step.peer), place, bytes));
+        case SEND:
+            incoming_bytes_[slot] = 0;
+            return started(slot, link_->send(slot, int(step.peer), place, bytes));
+        case RECEIVE:
+            incoming_bytes_[slot] = bytes;
+            return started(slot, link_->receive(slot, int(step.peer), place, bytes));
         case WAIT: return wait(slot);
         case ENCODE:
         case DECODE: code(routine, step); return DONE;
@@ -264,10 +273,20 @@ void Executor::count_wait(double seconds) {
                        std::memory_order_relaxed);
 }
 
+// The time for which the link stays busy without a poll; 0 if that is unknown.
+double Executor::transfer_nap() const {
+    if (!is_checked_) return 0;
+    double bytes = 0;
+    for (std::uint64_t slots = in_flight_; slots; slots &= slots - 1)
+        bytes += double(incoming_bytes_[__builtin_ctzll(slots)]);
+    return std::min(kSlowLinkNap, std::min(bytes / 4, kBytesPerNap) * link_byte_s);
+}
+
 // Yield the core, then sleep. `begin` moves on by the time for which the job was suspended.
 Status Executor::wait_long(int slot, double& begin) {
     if (!signals_due_) signals_due_ = begin + kSignalInterval;
     double overlap_nap = kOverlapNap / 16;
+    unsigned polls = 0;
     double progress_due = begin;
     double mpi_pause = kFirstMpiPause;
     double mpi_due = begin + mpi_pause;
@@ -292,7 +311,9 @@ Status Executor::wait_long(int slot, double& begin) {
             progress_due = polled_at + kProgress;
         }
         if (yields_core() && polled_at >= keeps_core_until_) {
-            if (!lend_core(overlap_nap)) keeps_core_until_ = polled_at + kKeepCoreSeconds;
+            const double nap = std::max(overlap_nap, transfer_nap());
+            if (nap > overlap_nap && ++polls % kPollsPerNap) continue;
+            if (!lend_core(nap)) keeps_core_until_ = polled_at + nap + kKeepCoreSeconds;
             overlap_nap = std::min(2 * overlap_nap, kOverlapNap);
         } else if (polled_at - begin < kYieldSeconds) {
             sched_yield();

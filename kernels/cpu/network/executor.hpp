@@ -116,6 +116,7 @@ public:
     bool must_keep_array = false;
 
     double timeout_s = 0;
+    double link_byte_s = 0;  // the time of a byte on the node's link; 0 if it was not measured
     // A long wait calls `on_wait` for signals, and often (with true) while `expected` is above 0.
     // It returns false to end the wait.
     std::function<bool(bool)> on_wait;
@@ -144,6 +145,7 @@ private:
     Status poll(int slot, bool& complete);
     Status wait(int slot);
     Status wait_long(int slot, double& begin);
+    double transfer_nap() const;
     void count_wait(double seconds);
     bool yields_core() const {
         return !has_spare_core_ && is_computing.load(std::memory_order_relaxed);
@@ -166,6 +168,7 @@ private:
     unsigned char** buffers_ = nullptr;
     std::uint32_t key_ = 0;
     std::uint64_t in_flight_ = 0;  // a bit for each slot
+    std::size_t incoming_bytes_[kMaxInFlight] = {};
     bool is_checked_ = false;
     bool node_differs_ = false;
     double signals_due_ = 0;

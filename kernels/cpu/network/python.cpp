@@ -315,6 +315,7 @@ void add_executor(nb::module_& module) {
         .def_ro("fast_calls", &E::fast_calls)
         .def_ro("coding_s", &E::coding_s)
         .def_rw("timeout_s", &E::timeout_s)
+        .def_rw("link_byte_s", &E::link_byte_s)
         .def_ro("failed_on_node", &E::failed_on_node)
         .def_ro("link_error", &E::link_error)
         .def_prop_ro(
