@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
-from hpcai.comm.algorithms import schedule
+from hpcai.comm.algorithms import schedule, to_owners
 from hpcai.comm.base import descriptors, pickles, same_values, votes
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, split_levels
@@ -131,6 +131,7 @@ class Communicator:
         )
         self.dispatch.connect(is_whole, is_flat)
         self.layout: NodeLayout = self.dispatch.layout
+        self.gains_by_rounding = to_owners.needs_rounding(self.layout)
         if parent is None and isinstance(transport, MpiTransport):
             explain.start(transport, self.layout)
         self.dispatch.log_transports()
@@ -519,6 +520,21 @@ class Communicator:
             self.dispatch.note_interruption(error)
             raise
         return not status or self.dispatch.complete(status, kind, x, op, root, out)
+
+    def reduce_rounding(self, kind: str, x: Array, op: str, out: Array | None = None) -> None:
+        """Internal: an all-reduce or a reduce-scatter that may round partial sums to 16 bits."""
+        algorithm = self._preferred if kind == "allreduce" else "auto"
+        self.collective(kind, x, op, self._rounding(x, op), algorithm, out)
+
+    def repeat_rounding(self, kind: str, x: Array, op: str, root: int, out: Any) -> bool:
+        """Internal: as `repeat`, with the reductions of `reduce_rounding`."""
+        if x.itemsize == 2 and kind in checks.REDUCING:
+            root = self._rounding(x, op)
+        return self.repeat(kind, x, op, root, out)
+
+    def _rounding(self, x: Array, op: str) -> int:
+        is_sum_of_halves = x.itemsize == 2 and op in ("sum", "mean") and x.dtype.kind not in "iu"
+        return schedule.MAY_ROUND if is_sum_of_halves and self.gains_by_rounding else 0
 
     def _checked(
         self, status: int, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any

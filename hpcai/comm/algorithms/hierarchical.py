@@ -16,6 +16,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
+from hpcai.comm.algorithms import to_owners
 from hpcai.comm.algorithms.schedule import (
     Builder,
     Call,
@@ -135,9 +136,12 @@ class Place:
         for _local_rank, offset, buffer, start, nbytes in pieces.tolist():
             builder.copy(Span(buffer, start, start + nbytes), offer.at(offset, nbytes))
 
-    def reduce_to_rails(self, builder: Builder, span: Span, itemsize: int) -> None:
+    def reduce_to_rails(
+        self, builder: Builder, span: Span, itemsize: int, divisor: int = 1
+    ) -> None:
         """Leave the rank of each rail with its part of the span, folded over the node."""
-        self.on_node(builder, "reduce_scatter", span, itemsize, self.rail_ranks)
+        if self.local_size > 1:
+            builder.on_node("reduce_scatter", span, itemsize, self.rail_ranks, 0, divisor=divisor)
 
     def spread(self, builder: Builder, span: Span, itemsize: int) -> None:
         """Copy each rail's part of the span to all ranks of the node."""
@@ -154,9 +158,11 @@ class Place:
 def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
     """Reduce on the node, all-reduce along the rails, and all-gather on the node.
 
-    16-bit floats are rounded once, between the laps. While the last messages of a block travel, the
-    node spreads the block before it, and sums the next.
+    While the last messages of a block travel, the node spreads the block before it, and sums the
+    next.
     """
+    sends_16_bits = to_owners.serves(place.layout, call)
+    node_divisor = _node_divisor(place, call)
     nodes = len(place.layout.nodes)
     rail = place.rail
     block_bytes = BYTES_PER_PEER * nodes * place.rails
@@ -169,19 +175,32 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
     blocks = call.array.cut(block_count, call.itemsize)
     for index, block in enumerate(blocks):
         sums = block
-        if call.widens:
+        if call.widens and (place.local_size > 1 or not sends_16_bits):
             longest_block = ceil_div(call.length, block_count)
             as_f32 = builder.scratch("block", longest_block * call.fold_itemsize)
             sums = as_f32.at(0, 2 * block.nbytes)  # an f32 for each 16-bit float
             builder.copy(sums, block)
-        place.reduce_to_rails(builder, sums, call.fold_itemsize)
-        if rail is not None:
+        place.reduce_to_rails(builder, sums, call.fold_itemsize, node_divisor)
+        own_part = place.rail_part(block, call.itemsize)
+        results = [] if rail is None else own_part.cut(nodes, call.itemsize)
+        if rail is not None and sends_16_bits:
+            if sums != block:
+                builder.copy(own_part, place.rail_part(sums, call.fold_itemsize))
+            to_owners.reduce_scatter(builder, rail, results, call.divisor // node_divisor)
+            rail_algorithm.allgather(builder, rail, call, results)
+        elif rail is not None:
             chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
-            results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
             rail_algorithm.allreduce(builder, rail, call, chunks, results)
         if index:
             place.spread(builder, blocks[index - 1], call.itemsize)
     place.spread(builder, blocks[-1], call.itemsize)
+
+
+def _node_divisor(place: Place, call: Call) -> int:
+    """Return the factor of a mean's divisor by which each node divides before it rounds."""
+    if not to_owners.serves(place.layout, call):
+        return 1
+    return to_owners.partial_divisor(call.divisor, place.layout.largest)
 
 
 def broadcast(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
@@ -208,15 +227,23 @@ def reduce_scatter(
 ) -> None:
     """Sort the chunks by rail, reduce on the node and along the rails, and hand out the chunks."""
     rail = place.rail
-    # With one rank on every node and no widening, the array needs no table.
-    if rail is not None and place.layout.largest == 1 and not call.widens:
-        rail_algorithm.reduce_scatter(builder, rail, call, call.array.cut(rail.size, call.itemsize))
-        return
+    sends_16_bits = to_owners.serves(place.layout, call)
+    node_divisor = _node_divisor(place, call)
+    if rail is not None and place.layout.largest == 1:  # only widened messages need a table
+        chunks = call.array.cut(rail.size, call.itemsize)
+        if sends_16_bits:
+            to_owners.reduce_scatter(builder, rail, chunks, call.divisor)
+            return
+        if not call.widens:
+            rail_algorithm.reduce_scatter(builder, rail, call, chunks)
+            return
     for table in _tables(builder, place, call):
         for node, ranks in enumerate(place.layout.nodes):
             builder.pack_ranks(ranks, table.pieces, table.slots(node))
-        place.reduce_to_rails(builder, table.span, call.fold_itemsize)
-        if rail is not None:
+        place.reduce_to_rails(builder, table.span, call.fold_itemsize, node_divisor)
+        if rail is not None and sends_16_bits:
+            _reduce_rounded(builder, rail, table.row(), call.divisor // node_divisor)
+        elif rail is not None:
             rail_algorithm.reduce_scatter(builder, rail, call, table.row())
         if rail is not None and place.local_size == place.rails:
             slot = table.row()[place.node]
@@ -228,6 +255,16 @@ def reduce_scatter(
             slot = table.own_slot()
         piece = table.own_piece()
         builder.copy(piece, slot.at(0, piece.nbytes // call.itemsize * call.fold_itemsize))
+
+
+def _reduce_rounded(builder: Builder, rail: Rail, cells: Sequence[Span], divisor: int) -> None:
+    """Reduce-scatter adjacent cells of f32 along the rail, rounded to 16 bits."""
+    row = cells[0]._replace(stop=cells[-1].stop)
+    rounded = builder.scratch("rounded", row.nbytes // 2)
+    chunks = [rounded.at((cell.start - row.start) // 2, cell.nbytes // 2) for cell in cells]
+    builder.copy(rounded, row)
+    to_owners.reduce_scatter(builder, rail, chunks, divisor)
+    builder.copy(cells[rail.position], chunks[rail.position])
 
 
 def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:

@@ -60,7 +60,7 @@ def _add(builder: Builder, node: Rail, step: OnNode) -> None:
                 for segment, row in zip(segments, arrived, strict=True):
                     builder.copy(segment, row)
             else:
-                _fold(builder, local, arrived)
+                _fold(builder, local, arrived, step.divisor)
         if step.kind in ("allreduce", "allgather"):
             _exchange(builder, node, [local] * node.size, segments)
 
@@ -91,9 +91,10 @@ def _exchange(
         builder.send(node.peer(distance), outgoing[(node.position + distance) % node.size])
 
 
-def _fold(builder: Builder, out: Span, operands: Sequence[Span]) -> None:
+def _fold(builder: Builder, out: Span, operands: Sequence[Span], divisor: int) -> None:
     """Fold the operands in their order. `out` is one of them, and the first is overwritten."""
     total = operands[0]
-    for operand in operands[1:]:
-        builder.fold(total, total, operand, 1)
+    for operand in operands[1:-1]:
+        builder.fold(total, total, operand)
+    builder.fold(total, total, operands[-1], divisor)
     builder.copy(out, total)

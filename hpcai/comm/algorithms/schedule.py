@@ -232,8 +232,8 @@ class OnNode(NamedTuple):
         kind: one of checks.NATIVE_KINDS.
         owners: the local ranks that own the chunks of a reduce-scatter or an all-gather, ascending.
         root: a local rank.
-        out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk
-            there, divided by `divisor`.
+        out: a reduce-scatter with `out` only reads the span, and writes this rank's chunk there.
+        divisor: of a reduce-scatter's result.
         joins: whether it may run at once with the step before it; equal on the node's ranks.
     """
 
@@ -316,12 +316,18 @@ class Schedule(NamedTuple):
 
     widens: whether folds work on f32 in place of the array's 16-bit floats.
     form: the wire format of its `Code` steps.
+    sends_16_bits: whether no message after the `Check` has widened values.
     """
 
     steps: Sequence[Step]
     scratch_bytes: int
     widens: bool
     form: str = ""
+    sends_16_bits: bool = False
+
+
+MAY_ROUND = 1
+"""In place of the root, which a sum or a mean does not have, this asks for `Call.may_round`."""
 
 
 class Call(NamedTuple):
@@ -335,6 +341,7 @@ class Call(NamedTuple):
         buffer: the one that holds the array.
         has_source: whether SOURCE has the input too (out_of_place.py). This alone may differ
             between ranks.
+        may_round: whether the sum of a node or of a group of nodes may be rounded to 16 bits.
     """
 
     kind: str
@@ -345,6 +352,7 @@ class Call(NamedTuple):
     root: int = 0
     buffer: int = ARRAY
     has_source: bool = False
+    may_round: bool = False
 
     @property
     def array(self) -> Span:

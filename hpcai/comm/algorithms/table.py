@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
+from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring, to_owners
 from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
 from hpcai.comm.algorithms.schedule import FABRIC, FIRST_RUN, Builder, Call, Pacing, Schedule
 from hpcai.comm.base import domains
@@ -170,7 +170,14 @@ def build(
         opening.agree(builder, place)
         nodes = layout if len(layout.nodes) > 1 else layout.flat
         ALGORITHMS[algorithm].add(builder, nodes, rank, call)
-    return builder.finish(call.widens)
+    schedule = builder.finish(call.widens)
+    return schedule._replace(sends_16_bits=sends_to_owners(layout, call, algorithm))
+
+
+def sends_to_owners(layout: NodeLayout, call: Call, algorithm: str) -> bool:
+    """Return whether to_owners.py takes the place of the algorithm's first lap."""
+    is_flat = algorithm == "ring" or len(layout.nodes) == 1
+    return call.widens and to_owners.serves(layout.flat if is_flat else layout, call)
 
 
 def build_joined(

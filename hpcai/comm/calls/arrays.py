@@ -123,7 +123,7 @@ def to_out(
         with gpu_of(whole):
             whole = whole.copy()
         operands.release(x)
-        operands.store(out, reduce_scatter(comm, whole, op, algorithm).reshape(shape))
+        operands.store(out, reduce_scatter(comm, whole, op, algorithm, root).reshape(shape))
     else:
         whole = comm.collective(kind, out, op, root, algorithm)
     are_plain = type(foreign.viewed(x)) is type(foreign.viewed(out)) is np.ndarray
@@ -132,15 +132,15 @@ def to_out(
         dispatch.runner.plan_out(CallRecord(kind, foreign.viewed(whole), op, root, algorithm).key())
 
 
-def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str) -> Any:
-    """As Communicator.reduce_scatter in place."""
+def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str, choice: int = 0) -> Any:
+    """As Communicator.reduce_scatter in place. choice: as for `CallRecord`."""
     if borrowed := foreign.borrow(x):
         with borrowed.using() as view:
             if not foreign.is_torch(x):
-                return reduce_scatter(comm, view, op, algorithm)
-            comm.collective("reduce_scatter", view, op, 0, algorithm)
+                return reduce_scatter(comm, view, op, algorithm, choice)
+            comm.collective("reduce_scatter", view, op, choice, algorithm)
     else:
-        x = view = comm.collective("reduce_scatter", x, op, 0, algorithm)
+        x = view = comm.collective("reduce_scatter", x, op, choice, algorithm)
     own_slice = chunk_slice(view.size, comm.size, comm.rank)
     if view.ndim == 1:
         return x[own_slice]

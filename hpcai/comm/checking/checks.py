@@ -123,7 +123,7 @@ class CallRecord(NamedTuple):
 
     Attributes:
         x: its array; only dtype, shape, order and device count.
-        choice: the root, or the description of a compressed call; else 0.
+        choice: the root, MAY_ROUND, or the description of a compressed call; else 0.
         problem: the error in this rank's arguments, if any.
     """
 
@@ -169,7 +169,7 @@ def key(
     it.
 
     Args:
-        choice: the root, or the description of a compressed call; else 0.
+        choice: the root, MAY_ROUND, or the description of a compressed call; else 0.
         problem: the error in this rank's arguments, if any. The key then equals no other rank's.
         thread: the calling thread's number (guard.py).
     """
@@ -303,7 +303,9 @@ def describe(
             parts.append("on a GPU")
     if op:
         parts.append(f"op {op}")
-    if choice:
+    if choice and kind in REDUCING:
+        parts.append("with rounded partial sums")
+    elif choice:
         parts.append(choice if isinstance(choice, str) else f"root {choice}")
     if algorithm != "auto":
         parts.append(f"by {algorithm}")

@@ -233,8 +233,11 @@ def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
     """Return the algorithm for a call."""
     algorithm = _choose_schedule(call, shape, constants)
     if call.kind == "allreduce" and constants.library_byte_s:
-        library_s = predict("mpi", call.array.nbytes, shape, constants)
-        schedule_s = predict(algorithm, call.length * call.fold_itemsize, shape, constants)
+        nbytes = call.length * call.fold_itemsize
+        library_s = predict("mpi", nbytes, shape, constants)
+        if algorithm != SHORT and table.sends_to_owners(shape.layout(), call, algorithm):
+            nbytes = call.array.nbytes
+        schedule_s = predict(algorithm, nbytes, shape, constants)
         if library_s < schedule_s:
             return "mpi"
     return algorithm

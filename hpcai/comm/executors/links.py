@@ -266,6 +266,8 @@ class Links:
         The TCP connections join only the neighbors on a rail, so only a ring can use them.
         """
         is_ring = algorithm == "hierarchical" or (algorithm == "ring" and self.layout.largest == 1)
+        if len(self.layout.nodes) > 2 and table.sends_to_owners(self.layout, call, algorithm):
+            is_ring = False
         plain = self._ring_way(call) if is_ring and call.kind != "alltoall" else self.message_way
         coding = self._coding_of(call, dtype)
         if coding is None:
@@ -336,6 +338,8 @@ class Links:
         if len(self.layout.nodes) > 1 and not _is_one_machine(facts):
             self.bytes_per_s = self._node_bytes / self._try_links(facts.may_connect)
             is_slow = self.bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * self._place.rails)
+            if is_slow and self._executor.native is not None:
+                self._executor.native.link_byte_s = 1 / self.bytes_per_s
         settings = facts.lossless  # "0" on any rank forbids the codec; else "1" on any forces it
         if "0" not in settings and ("1" in settings or is_slow):
             assert self._coded_executor.coder is not None

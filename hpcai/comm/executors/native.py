@@ -343,13 +343,14 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
                 right=-1,
                 nbytes=span.nbytes,
                 peer=root,
+                divisor=divisor,
                 kind=kind_code,
                 itemsize=itemsize,
                 owners=len(owners),
             )
             if out_span is None:
                 return row
-            return row._replace(slot=1, left=_place(out_span), divisor=divisor)
+            return row._replace(slot=1, left=_place(out_span))
         case Compare(span):
             return Row(COMPARE, _place(span))
         case Check():

@@ -67,9 +67,8 @@ def by_messages(
     local = chunks.pop(node.rank, None)
     others = [rank for rank in range(node.size) if rank != node.rank]
     if step.kind in checks.REDUCING:
-        _reduce_scatter(node, order(domains), local, chunks, op)
+        _reduce_scatter(node, order(domains), local, chunks, op, step.divisor)
     if step.out is not None and local is not None:
-        assert step.divisor == 1  # without shared memory, a single node counts as many
         buffers[step.out.buffer][step.out.start : step.out.stop] = local.view(np.uint8)
     if step.kind in ("allreduce", "allgather"):
         _transfer(node, {} if local is None else dict.fromkeys(others, local), chunks)
@@ -97,7 +96,12 @@ def _fetch(node: Transport, pieces: Array, offer: Array, buffers: Sequence[Array
 
 
 def _reduce_scatter(
-    node: Transport, ranks: list[int], local: Array | None, outgoing: dict[int, Array], op: str
+    node: Transport,
+    ranks: list[int],
+    local: Array | None,
+    outgoing: dict[int, Array],
+    op: str,
+    divisor: int,
 ) -> None:
     """Send chunks to their owners, and fold the local chunk of these ranks, one after the other."""
     sends = _start(node.send, outgoing)
@@ -109,7 +113,7 @@ def _reduce_scatter(
             if total is None:
                 total = operand
             else:
-                fold(total, total, operand, op)
+                fold(total, total, operand, op, divisor if rank == ranks[-1] else 1)
         local[...] = total
     for message in sends:
         message.wait()

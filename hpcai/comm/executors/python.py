@@ -138,7 +138,8 @@ class PythonExecutor:
         for step in routine.schedule.steps:
             match step:
                 case Send(slot, peer, span) if is_checked and self.coder is not None:
-                    dtype = routine.dtype if span.buffer == ARRAY else routine.fold_dtype
+                    is_as_given = span.buffer == ARRAY or routine.schedule.sends_16_bits
+                    dtype = routine.dtype if is_as_given else routine.fold_dtype
                     in_flight[slot] = self.coder.send(
                         slot, memory(span), peer, LANE, dtype.itemsize
                     )

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcai.comm.algorithms import compressed, out_of_place, table
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Schedule, split
+from hpcai.comm.algorithms.schedule import MAY_ROUND, Builder, Call, Pacing, Schedule, split
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.checking import checks
@@ -47,7 +47,11 @@ def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
     # a single fold rounds once anyway
     widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype
     divisor = size if op == "mean" else 1
-    return Call(kind, x.size, x.itemsize, widens, divisor, int(root))
+    call = Call(kind, x.size, x.itemsize, widens, divisor)
+    if kind in checks.REDUCING:
+        is_exact = op in ("max", "min")
+        return call._replace(may_round=widens and (root == MAY_ROUND or is_exact))
+    return call._replace(root=int(root))
 
 
 class Runner:

@@ -206,7 +206,7 @@ class GpuExecutor:
                     kernels.copy_spans(
                         spans, bases[out.buffer], bases[source.buffer], longest, cast, dtype
                     )
-                case NodeSteps(OnNode(kind, span, itemsize, owners, root), spans):
+                case NodeSteps(OnNode(kind, span, itemsize, owners, root, _, divisor), spans):
                     assert self._node is not None
-                    call = NodeCall(kind, owners, root, fold_dtype, op)
+                    call = NodeCall(kind, owners, root, fold_dtype, op, divisor)
                     self._node.run(bases[span.buffer], spans, itemsize, call)

@@ -32,7 +32,7 @@ def allreduce(comm: Communicator, outputs: Arrays, _: Arrays, op: Operation) -> 
     if op.factor != 1:
         x[:] = op.scaled(x)
     if comm.size > 1:
-        comm.allreduce(x, op.name)
+        comm.reduce_rounding("allreduce", x, op.name)
 
 
 def allreduce_joined(comm: Communicator, outputs: Arrays, _: Arrays, op: Operation) -> None:
@@ -40,7 +40,9 @@ def allreduce_joined(comm: Communicator, outputs: Arrays, _: Arrays, op: Operati
     if len(outputs) == 1:
         allreduce(comm, outputs, [], op)
     else:
-        _split_into(outputs, comm.allreduce(op.scaled(np.concatenate(outputs)), op.name))
+        joined = np.concatenate(outputs)
+        allreduce(comm, [joined], [], op)
+        _split_into(outputs, joined)
 
 
 def broadcast(comm: Communicator, outputs: Arrays, inputs: Arrays, root: int) -> None:
@@ -95,10 +97,11 @@ def reduce_scatter(
 ) -> None:
     """Reduce each input, and write this rank's equal part of it to its output."""
     for part, x, op in zip(outputs, inputs, ops, strict=True):
-        if np.may_share_memory(part, x):  # the communicator would copy all of x
-            part[:] = comm.reduce_scatter(op.scaled(x), op.name, out=np.empty_like(part))
-        else:
-            comm.reduce_scatter(op.scaled(x), op.name, out=part)
+        # If they overlap, the communicator would copy all of x.
+        out = np.empty_like(part) if np.may_share_memory(part, x) else part
+        comm.reduce_rounding("reduce_scatter", op.scaled(x), op.name, out)
+        if out is not part:
+            part[:] = out
 
 
 def reduce_scatter_lists(
@@ -108,7 +111,7 @@ def reduce_scatter_lists(
     for index, (output, op) in enumerate(zip(outputs, ops, strict=True)):
         parts = inputs[index * comm.size : (index + 1) * comm.size]
         if all(part.size == output.size for part in parts):
-            comm.reduce_scatter(op.scaled(np.concatenate(parts)), op.name, out=output)
+            reduce_scatter(comm, [output], [np.concatenate(parts)], [op])
             continue
         own = np.empty_like(output)
         for root, part in enumerate(parts):

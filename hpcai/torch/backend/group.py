@@ -319,8 +319,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if kernels and comm.dispatch.algorithm == "auto":
             place = (comm.rank, comm.size)
             exchange = functools.partial(collectives.uneven, comm)
+            repeat = comm.repeat_rounding if comm.gains_by_rounding else comm.repeat
             self.run_even = functools.partial(
-                kernels.run_even, comm.repeat, reductions.NAMES, increment_version, *place
+                kernels.run_even, repeat, reductions.NAMES, increment_version, *place
             )
             uneven = functools.partial(kernels.run_uneven, exchange, comm.guard, *place)
             self._run_uneven = lambda as_bytes, arguments: uneven(*arguments, as_bytes)

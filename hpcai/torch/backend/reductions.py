@@ -85,7 +85,7 @@ def kernel_op(x: torch.Tensor, op: Any) -> str:
 def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     """Reduce a contiguous tensor in place, by any ReduceOp but PREMUL_SUM. Raises: UsageError."""
     total = widened(x)
-    comm.allreduce(array(total), operation(op, x.dtype).name)
+    comm.reduce_rounding("allreduce", array(total), operation(op, x.dtype).name)
     if total is not x:
         overwrite(x, total)
 

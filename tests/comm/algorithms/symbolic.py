@@ -217,7 +217,7 @@ def collective(step, arrays):
         elif step.kind == "reduce_scatter":
             x[:] = 12345
             if local_rank in owners:
-                x[chunks[local_rank]] = before[:, chunks[local_rank]].sum(0)
+                x[chunks[local_rank]] = divided(before[:, chunks[local_rank]].sum(0), step.divisor)
         elif step.kind == "allgather":
             x[:] = np.concatenate([before[owner, chunks[owner]] for owner in owners])
         elif step.kind == "broadcast":
@@ -231,7 +231,9 @@ def symbols(rng, count):
 
 
 def divided(x, divisor):
-    return x * np.uint64(2 * divisor - 1)
+    """Multiply by an odd number. Two divisions equal one by the product of their divisors."""
+    twos = (divisor & -divisor).bit_length() - 1
+    return x * np.uint64((divisor >> twos) * 1_000_003**twos % (1 << 64))
 
 
 def resized(x, nbytes, widens):
