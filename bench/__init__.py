@@ -8,7 +8,7 @@
     results/        a page for each measurement, with its command
     harness/        what the benchmarks share
     versions.py     compares two checkouts
-    two_hosts.sh    runs a command on two network namespaces
+    two_hosts.sh    runs a command on two or more network namespaces
 
 All of them let OpenBLAS choose the kernel for the processor: OPENBLAS_CORETYPE is removed before
 numpy is loaded.

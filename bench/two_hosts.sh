@@ -1,8 +1,12 @@
 #!/usr/bin/env bash
-# Two hosts on one machine: network namespaces joined by a rate-limited link, half of the cores each, a command across them
+# Hosts on one machine: network namespaces joined by rate-limited links, a share of the cores each, a command across them
 # under Open MPI, or with MPI=mpich or MPI=intel under MPICH or Intel MPI, and all of it removed again. Needs root and iproute2.
 #
 #   bench/two_hosts.sh RATE RANKS_PER_HOST COMMAND...   e.g. bench/two_hosts.sh 1gbit 2 python -m bench.core.allreduce --of ordinary
+#
+# HOSTS=N makes N hosts on a switch in place of two. With a slow link they may outnumber the cores.
+# MPI=torchrun starts torchrun on each host; COMMAND is then its script or its -m MODULE.
+# REPORT=1 prints the command's time, the bytes on the busiest link, and the time that the link needs for them.
 #
 # STRIKE=FILE cuts the link as soon as that file exists: for CUT_S seconds or for good, CUTS times, EVERY_S seconds apart.
 # With KILL=1 everything on the second host is killed instead.
@@ -14,7 +18,12 @@ if (($# < 3)); then
     echo "usage: $0 RATE RANKS_PER_HOST COMMAND..." >&2
     exit 2
 fi
-rate=$1 per_host=$2
+rate=$1 per_host=$2 hosts=${HOSTS:-2}
+if [[ ! $hosts =~ ^[1-9][0-9]{0,2}$ || ! $per_host =~ ^[1-9][0-9]*$ ]] || ((hosts < 2 || hosts > 254)); then
+    echo "$0: expected 2 to 254 HOSTS and a number of ranks for each, got $hosts and $per_host" >&2
+    exit 2
+fi
+ranks=$((hosts * per_host))
 shift 2
 temporary=${TMPDIR:-/tmp}
 
@@ -27,11 +36,11 @@ started() { # PID: when that process began, in the kernel's units; nothing if th
 }
 
 remove() { # NAME: the namespaces, their processes and the folder of that name
-    local i
-    for i in 1 2; do
-        if [ -e "/run/netns/$1-$i" ]; then
-            ip netns pids "$1-$i" | xargs -r kill -KILL 2>/dev/null || true
-            ip netns del "$1-$i" 2>/dev/null || true
+    local i path
+    for path in "/run/netns/$1"-*; do
+        if [ -e "$path" ]; then
+            ip netns pids "${path##*/}" | xargs -r kill -KILL 2>/dev/null || true
+            ip netns del "${path##*/}" 2>/dev/null || true
         fi
     done
     for i in {1..50}; do # what was killed may still write there for a moment
@@ -42,9 +51,9 @@ remove() { # NAME: the namespaces, their processes and the folder of that name
 
 remove_of_the_dead() {
     local path name pid
-    for path in /run/netns/hpcai-*-*-[12] "$temporary"/hpcai-*-*; do
+    for path in /run/netns/hpcai-*-*-* "$temporary"/hpcai-*-*; do
         name=${path##*/}
-        if [[ $name =~ ^(hpcai-([0-9]+)-([0-9]+))(-[12])?$ && $(started "${BASH_REMATCH[2]}") != "${BASH_REMATCH[3]}" ]]; then
+        if [[ $name =~ ^(hpcai-([0-9]+)-([0-9]+))(-[0-9]+)?$ && $(started "${BASH_REMATCH[2]}") != "${BASH_REMATCH[3]}" ]]; then
             remove "$(sed -E 's/^(hpcai-[0-9]+-[0-9]+).*/\1/' <<<"$name")"
         fi
     done
@@ -71,16 +80,26 @@ burst=256
 if [[ $rate == *mbit ]]; then burst=$((${rate%mbit} / 4)); fi
 burst=$((burst < 64 ? 64 : burst > 256 ? 256 : burst))
 
-for i in 1 2; do ip netns add "$name-$i"; done
-ip link add hpa netns "$name-1" type veth peer name hpb netns "$name-2"
-for i in 1 2; do
-    ip -n "$name-$i" link set "$([ "$i" = 1 ] && echo hpa || echo hpb)" name eth0
+limit() { ip netns exec "$name-$1" tc qdisc replace dev "$2" root tbf rate "$rate" burst ${burst}kb latency 50ms; }
+
+for i in $(seq "$hosts"); do ip netns add "$name-$i"; done
+if ((hosts == 2)); then
+    ip -n "$name-1" link add eth0 type veth peer name eth0 netns "$name-2"
+else # namespace 0 is the switch, whose ports limit what a host receives
+    ip netns add "$name-0"
+    ip -n "$name-0" link add switch0 up type bridge
+    for i in $(seq "$hosts"); do
+        ip -n "$name-0" link add "port$i" up master switch0 type veth peer name eth0 netns "$name-$i"
+        limit 0 "port$i"
+    done
+fi
+for i in $(seq "$hosts"); do
     ip -n "$name-$i" addr add "10.77.7.$i/24" dev eth0
     ip -n "$name-$i" link set eth0 up
     ip -n "$name-$i" link set lo up
     # Linux's default congestion control, whatever this machine has: BBR mistakes the token bucket's bursts for bandwidth.
     ip -n "$name-$i" route replace 10.77.7.0/24 dev eth0 src "10.77.7.$i" congctl "${CONGESTION:-cubic}"
-    ip netns exec "$name-$i" tc qdisc replace dev eth0 root tbf rate "$rate" burst ${burst}kb latency 50ms
+    limit "$i" eth0
 done
 
 strike() {
@@ -105,32 +124,47 @@ if [ -n "${STRIKE:-}" ]; then
     striking=$!
 fi
 
-half=$(($(env -u OMP_NUM_THREADS -u OMP_THREAD_LIMIT nproc) / 2)) # nproc would report these variables as the core count
-cores() { if [ "$half" -eq 0 ]; then echo 0; elif [ "$1" = 1 ]; then echo "0-$((half - 1))"; else echo "$half-$((2 * half - 1))"; fi; }
+all_cores=$(env -u OMP_NUM_THREADS -u OMP_THREAD_LIMIT nproc) # nproc would report these variables as the core count
+share=$((all_cores > hosts ? all_cores / hosts : 1))
+cores() { # HOST
+    local first=$((($1 - 1) * share % all_cores))
+    echo "$first-$((first + share - 1))"
+}
+listed() { seq -s , -f "$1" "$hosts"; } # FORMAT: of each host's number
 
-# The launcher reaches the other "host", whose name or address ends in 2, by this agent instead of ssh; Intel's reaches both so.
+# The launcher reaches the other "hosts", whose names or addresses end in their numbers, by this agent instead of ssh.
 cat > "$work/agent" <<AGENT
 #!/bin/bash
 while [[ \$1 == -* ]]; do shift; done
-host=\${1: -1}; shift
-if [ "\$host" = 1 ]; then cores=$(cores 1); else cores=$(cores 2); fi
-exec taskset -c "\$cores" ip netns exec "$name-\$host" unshare --uts sh -c "hostname host\$host; \$*"
+host=\${1##*[!0-9]}; shift
+cores=(none $(for i in $(seq "$hosts"); do cores "$i"; done))
+exec taskset -c "\${cores[host]}" ip netns exec "$name-\$host" unshare --uts sh -c "hostname host\$host; \$*"
 AGENT
 chmod +x "$work/agent"
 
+if ((ranks > all_cores)); then # no rank may spin while it waits
+    export OMPI_MCA_mpi_yield_when_idle=1 MPIR_CVAR_CH4_PROGRESS_THROTTLE=1 I_MPI_THREAD_YIELD=2 I_MPI_SPIN_COUNT=1
+fi
+
 if [ "${MPI:-openmpi}" = mpich ]; then # its UCX would go round the link through shared memory
     export UCX_TLS=tcp,self UCX_NET_DEVICES=eth0
-    launch=(mpiexec -launcher ssh -launcher-exec "$work/agent" -hosts "10.77.7.1:$per_host,10.77.7.2:$per_host" -iface eth0
-        -n $((2 * per_host)))
+    launch=(mpiexec -launcher ssh -launcher-exec "$work/agent" -hosts "$(listed "10.77.7.%g:$per_host")" -iface eth0 -n "$ranks")
 elif [ "${MPI:-}" = intel ]; then
     prefix=$(dirname "$(dirname "$(command -v mpiexec)")")
     export I_MPI_ROOT=${I_MPI_ROOT:-$prefix} FI_PROVIDER_PATH=${FI_PROVIDER_PATH:-$prefix/lib/libfabric:$prefix/lib}
-    export I_MPI_FABRICS=ofi FI_PROVIDER=tcp FI_TCP_IFACE=eth0 I_MPI_PIN=0
-    launch=(mpiexec -bootstrap ssh -bootstrap-exec "$work/agent" -hosts 10.77.7.1,10.77.7.2 -iface eth0 -ppn "$per_host"
-        -n $((2 * per_host)))
+    export I_MPI_FABRICS=shm:ofi FI_PROVIDER=tcp FI_TCP_IFACE=eth0 I_MPI_PIN=0
+    launch=(mpiexec -bootstrap ssh -bootstrap-exec "$work/agent" -hosts "$(listed 10.77.7.%g)" -iface eth0 -ppn "$per_host" -n "$ranks")
+elif [ "${MPI:-}" = torchrun ]; then
+    cat > "$work/torchruns" <<TORCHRUNS
+for i in \$(seq $hosts); do
+    "$work/agent" "host\$i" torchrun --nnodes $hosts --nproc-per-node $per_host --node-rank \$((i - 1)) --master-addr 10.77.7.1 "\${@@Q}" &
+done
+for i in \$(seq $hosts); do wait -n || exit; done
+TORCHRUNS
+    launch=(bash "$work/torchruns")
 else
-    launch=(mpirun --prtemca plm_ssh_agent "$work/agent" --host "host1:$per_host,host2:$per_host" --map-by "ppr:$per_host:node"
-        --bind-to none -n $((2 * per_host)) -x HPCAI_RANKS_PER_NODE -x PATH -x MASTER_ADDR -x GLOO_SOCKET_IFNAME
+    launch=(mpirun --prtemca plm_ssh_agent "$work/agent" --host "$(listed "host%g:$per_host")" --map-by "ppr:$per_host:node"
+        --bind-to none -n "$ranks" -x HPCAI_RANKS_PER_NODE -x PATH -x MASTER_ADDR -x GLOO_SOCKET_IFNAME
         --mca pml ob1 --mca btl tcp,self,sm --mca btl_tcp_if_include eth0)
     for variable in HPCAI_CONNECTIONS HPCAI_EXECUTOR HPCAI_INTERFACE HPCAI_LOSSLESS HPCAI_ZERO_COPY; do
         if [ -n "${!variable:-}" ]; then launch+=(-x "$variable"); fi
@@ -142,6 +176,7 @@ export HPCAI_LOSSLESS=${HPCAI_LOSSLESS:-0}
 
 # Ranks on different "hosts" share this machine's memory all the same: HPCAI_RANKS_PER_NODE keeps hpcai from using it. In the
 # background, since a shell attends to signals between commands alone; with its standard input, which bash would take away.
+began=$(date +%s.%N)
 setpriv --pdeathsig TERM taskset -c "$(cores 1)" ip netns exec "$name-1" \
     unshare --uts sh -c 'hostname host1; exec "$@"' host1 timeout -k 5 "${LIMIT_S:-500}" \
     env OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1 HPCAI_RANKS_PER_NODE="$per_host" TMPDIR="$work" \
@@ -149,3 +184,11 @@ setpriv --pdeathsig TERM taskset -c "$(cores 1)" ip netns exec "$name-1" \
     "${launch[@]}" "$@" <&0 &
 command=$!
 wait "$command"
+
+if [ -n "${REPORT:-}" ]; then
+    ended=$(date +%s.%N)
+    bytes=$(for i in $(seq "$hosts"); do ip netns exec "$name-$i" cat /sys/class/net/eth0/statistics/{rx,tx}_bytes; done | sort -n | tail -1)
+    bytes_per_s=$(tc -n "$name-1" -j qdisc show dev eth0 | grep -oP '"rate":\K[0-9]+')
+    awk "BEGIN { printf \"%.2f s; %.1f MB on the busiest link, which needs %.2f s for them\n\", \
+        $ended - $began, $bytes / 1e6, $bytes / $bytes_per_s }" >&2
+fi

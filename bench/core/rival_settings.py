@@ -1,4 +1,4 @@
-"""The settings of each MPI that bench/core/rivals.py tries, as variables of the environment."""
+"""The settings of each MPI that rivals.py and layouts.py try, as variables of the environment."""
 
 from __future__ import annotations
 
@@ -57,6 +57,41 @@ BETWEEN_HOSTS = {
     },
 }
 """The settings of all-reduces over TCP, by MPI and name."""
+
+
+def _algorithms(variable: str, *values: object) -> dict[str, str]:
+    """Return the variables that choose an all-reduce, a reduce-scatter and an all-gather."""
+    calls = ("allreduce", "reduce_scatter_block", "allgather")
+    names = [variable.format(call=call, CALL=call.upper()) for call in calls]
+    return dict(zip(names, map(str, values), strict=True))
+
+
+_TUNED = "OMPI_MCA_coll_tuned_{call}_algorithm"
+_MPICH = "MPIR_CVAR_{CALL}_INTRA_ALGORITHM"
+_NO_DEVICE = {"MPIR_CVAR_DEVICE_COLLECTIVES": "none", "MPIR_CVAR_COLLECTIVE_FALLBACK": "silent"}
+_INTEL = "I_MPI_ADJUST_{CALL}"
+
+ON_FULL_HOSTS = {
+    "openmpi": {
+        "default": {},
+        "no han": FORCED,
+        "tuned 4, 3, 4": FORCED | _algorithms(_TUNED, 4, 3, 4),
+        "tuned 6, 4, 5": FORCED | _algorithms(_TUNED, 6, 4, 5),
+    },
+    "mpich": {
+        "default": {},
+        "ring, pairwise, ring": _NO_DEVICE | _algorithms(_MPICH, "ring", "pairwise", "ring"),
+        "smp, noncommutative, doubling": _NO_DEVICE
+        | _algorithms(_MPICH, "smp", "noncommutative", "recursive_doubling"),
+    },
+    "intel": {
+        "default": {},
+        "adjust 8, 2, 3": _algorithms(_INTEL, 8, 2, 3),
+        "adjust 2, 1, 1": _algorithms(_INTEL, 2, 1, 1),
+        "adjust 4, 4, 4": _algorithms(_INTEL, 4, 4, 4),
+    },
+}
+"""The settings for hosts of several ranks, by MPI and name. The default comes first."""
 
 
 class Side(NamedTuple):

@@ -3,6 +3,7 @@
     cli         the argument parser
     cores       binding ranks to cores
     jobs        MPI jobs that live at the same time and work in turn
+    link        the rate and the bytes of a link of two_hosts.sh
     machine     the line that describes the machine
     output      Markdown tables, printing on rank 0, silencing a run, plots
     processes   mpirun's command line, and Gloo among the ranks

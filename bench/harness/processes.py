@@ -30,7 +30,7 @@ def mpi_of(prefix: Path) -> str:
 
 
 def launcher_of(
-    prefix: Path, ranks: int, rate: str, variables: dict[str, str]
+    prefix: Path, ranks: int, rate: str, variables: dict[str, str], hosts: int = 2
 ) -> tuple[list[str], dict[str, str]]:
     """Return the command and the variables that start bound ranks of this checkout.
 
@@ -38,6 +38,7 @@ def launcher_of(
         prefix: a virtual environment with an MPI.
         rate: of the link between the hosts of two_hosts.sh; empty for one host.
         variables: more variables for the ranks.
+        hosts: their number, if there is a rate.
     """
     mpi = mpi_of(prefix)
     dropped = ("OPENBLAS_CORETYPE", "VIRTUAL_ENV", "HPCAI_")
@@ -49,10 +50,10 @@ def launcher_of(
         "I_MPI_ROOT": str(prefix),
     }
     if rate:
-        command = [f"{ROOT}/bench/two_hosts.sh", rate, str(ranks // 2)]
+        command = [f"{ROOT}/bench/two_hosts.sh", rate, str(ranks // hosts)]
         if mpi == "openmpi":
             command += [word for name in exported for word in ("-x", name)]
-        return command, environment | {"MPI": mpi, "LIMIT_S": "3600"}
+        return command, environment | {"MPI": mpi, "HOSTS": str(hosts), "LIMIT_S": "3600"}
     oversubscribed = ranks > (os.cpu_count() or 1)
     binding = []
     if mpi == "openmpi":
