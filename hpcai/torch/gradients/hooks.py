@@ -4,6 +4,7 @@ Gradients can be compressed with error feedback, and lie in memory that the rank
 
 DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step.
 Compression has buckets of its own, which never change, so that a resumed run continues bit for bit.
+Each starts as soon as the backward pass has made its gradients.
 Without compression on three or more nodes, an element's position decides the order of its sum, so
 the first step after a resume may round differently.
 """
@@ -136,6 +137,7 @@ class Hook:
         self._buckets = BucketMover()
         self._regroups = regroups and not self._skips_buckets
         self._own_buckets: list[list[torch.Tensor]] = []
+        self._bucket_of: dict[torch.Tensor, int] = {}
         self._begin_step()
 
     def _begin_step(self) -> None:
@@ -143,6 +145,7 @@ class Hook:
         self._last_call: Future = Future()  # its value is the future of `_finish`
         self._ready: dict[torch.Tensor, Array] = {}
         self._started: list[Future] = []
+        self._lacking = [len(parameters) for parameters in self._own_buckets]
         self._seen: set[int] = set()
 
     def reduce(self, bucket: Any) -> Future:
@@ -178,8 +181,10 @@ class Hook:
             self._waiting.append((x, parameters))
         else:
             future = self._submit(self._reduce, x, parameters, self._divisor())
-        if self._ready and (overlaps or is_last):
-            self._start_own_buckets(is_last)
+        if overlaps and self._own_buckets:
+            self._start_completed(parameters)
+        elif is_last and self._ready:
+            self._start_all()
         if is_last:
             if self._waiting:
                 finished = self._submit(self._finish, self._waiting, self._started, self._divisor())
@@ -191,15 +196,26 @@ class Hook:
     def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
         return self._group.queue.submit(partial(call, written, *arguments), written).get_future()
 
-    def _start_own_buckets(self, has_all: bool) -> None:
-        """Start the next buckets of compression, as far as their gradients are ready."""
-        if has_all and not self._own_buckets:
+    def _start_all(self) -> None:
+        """Start all buckets of compression. The order of their first means numbers their states."""
+        if not self._own_buckets:
             self._own_buckets = self._compressed.buckets(self._ready)
-        for parameters in self._own_buckets[len(self._started) :]:
-            if not all(parameter in self._ready for parameter in parameters):
-                break
-            gradients = {parameter: self._ready[parameter] for parameter in parameters}
-            self._started.append(self._submit(self._compressed.mean, gradients))
+            for number, parameters in enumerate(self._own_buckets):
+                self._bucket_of |= dict.fromkeys(parameters, number)
+        for parameters in self._own_buckets:
+            self._start_mean(parameters)
+
+    def _start_completed(self, arrived: list[torch.Tensor]) -> None:
+        """Start the buckets of compression whose last gradients are among these."""
+        for parameter in arrived:
+            if (number := self._bucket_of.get(parameter)) is not None:
+                self._lacking[number] -= 1
+                if not self._lacking[number]:
+                    self._start_mean(self._own_buckets[number])
+
+    def _start_mean(self, parameters: list[torch.Tensor]) -> None:
+        gradients = {parameter: self._ready[parameter] for parameter in parameters}
+        self._started.append(self._submit(self._compressed.mean, gradients))
 
     def _finish(self, waiting: list[Any], started: list[Future], divisor: int) -> None:
         """Reduce the buckets that have waited for the last one."""
@@ -222,7 +238,7 @@ class Hook:
             x.mul_(self._group.comm.size / divisor)
 
     def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
-        """Replace a bucket by its mean over the ranks, unless `_start_own_buckets` does that."""
+        """Replace a bucket by its mean over the ranks, unless `_start_mean` does that."""
         if not self._compresses(x, parameters):
             self._average_exactly(x)
         elif not self._regroups:
@@ -235,7 +251,7 @@ class Hook:
         if x.is_sparse:
             reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
         else:
-            self._group.enter().allreduce(array(x), "mean")
+            self._group.enter().reduce_rounding("allreduce", array(x), "mean")
 
     def state_dict(self) -> dict[str, Any]:
         """Return the residuals of all ranks, by parameter.
@@ -255,6 +271,7 @@ class Hook:
         Raises: CheckpointError (residuals of parameters that the model does not have).
         """
         self._compressed.load_state_dict(saved)
+        self._own_buckets = []  # so the next step takes `_start_all`
 
 
 class GpuHook(Hook):
