@@ -33,6 +33,7 @@ else()
     nanobind_add_module(_native NB_STATIC NOMINSIZE ${CPU}/python/module.cpp ${CPU}/python/tensors.cpp ${CPU}/python/process_group.cpp
                         ${CPU}/node/python.cpp ${COLLECTIVES} ${OTHERS})
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
+    target_link_libraries(_native PRIVATE ${CMAKE_DL_LIBS})
     # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.
     include(CheckLinkerFlag)
     check_linker_flag(CXX -static-libstdc++ HAS_STATIC_LIBSTDCXX)
@@ -93,4 +94,6 @@ if(HPCAI_SANITIZE)
     set(CHECKS -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -g)
     target_compile_options(${BUILT} PRIVATE ${CHECKS} -O1)
     target_link_options(${BUILT} PRIVATE ${CHECKS})
+    # tensor_pages.hpp calls PyTorch's allocator through a declaration of its own.
+    set_source_files_properties(${CPU}/python/tensors.cpp PROPERTIES COMPILE_OPTIONS -fno-sanitize=vptr)
 endif()

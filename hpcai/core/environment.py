@@ -83,6 +83,7 @@ VARIABLES: dict[str, Variable] = {
     "DATA": _TEXT,
     "ENCRYPT": _one_of("0", "1"),
     "FIRST_JOB": _TEXT,
+    "FSDP_OVERLAP": _one_of("0", "1"),
     "GPU_MPI": _one_of("auto", "0", "1"),
     "IDENTITY": _TEXT,
     "INTERFACE": _TEXT,

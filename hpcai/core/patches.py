@@ -63,6 +63,7 @@ CUDA_AS_CPU = "`hpcai torch --cuda-as-cpu`"
 
 C10D = "torch.distributed.distributed_c10d"
 DDP = "torch.nn.parallel:DistributedDataParallel"
+FSDP2 = "torch.distributed.fsdp._fully_shard"
 DEFAULT_DEVICE = "torch.utils._device:CURRENT_DEVICE"
 GROUP_CREATION = (f"{C10D}:_new_process_group_helper", f"{C10D}:_world.pg_map")
 """The names of the patch "choice of backend", on which others rely."""
@@ -232,6 +233,19 @@ PATCHES = {
             "torch.nn:SyncBatchNorm._check_non_zero_input_channels",
         ),
     ),
+    "overlap of FSDP2": Patch(
+        targets=(f"{FSDP2}._fsdp_state:FSDPState._init_shared_state",),
+        when=f"the import of `torch.distributed.fsdp`, with {BRIDGE}; not with "
+        "`HPCAI_FSDP_OVERLAP=0`",
+        reason="In its first forward pass, a model on several nodes gets asynchronous collectives "
+        "and a prefetch, through FSDP2's own hooks",
+        tested=TORCH,
+        without="FSDP2 waits for each collective",
+        needs=(
+            f"{FSDP2}._fsdp_collectives:DefaultAllGather",
+            f"{FSDP2}._fsdp_collectives:DefaultReduceScatter",
+        ),
+    ),
     "encryption of RPC": Patch(
         targets=("torch.distributed.rpc:backend_registry.init_backend",),
         when=UNLESS_PLAIN,
@@ -316,6 +330,15 @@ PATCHES = {
         "`horovod.runner`",
         tested=PYTHON,
         without="the import fails",
+    ),
+    "symmetric buckets": Patch(
+        targets=(f"{DDP}.__init__",),
+        when=f"{COMMAND}; not with `--private-buckets`",
+        reason="A model of 4 MiB or more gets a communication hook that moves its buckets into "
+        "shared memory. The program's own hook takes its place",
+        tested=TORCH,
+        without="DDP's buckets stay in private memory",
+        needs=("torch.distributed:_register_comm_hook", f"{DDP}._register_builtin_comm_hook"),
     ),
     "hook on DDP": Patch(
         targets=(f"{DDP}.__init__", f"{DDP}.register_comm_hook"),

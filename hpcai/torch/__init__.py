@@ -13,18 +13,23 @@ __main__.py      the command `hpcai torch`
 horovod/         Horovod's API, and the command that runs its programs
 launcher/        what the command does in place of torchrun: variables, spawn, threads, the end
 frameworks/      preemption for Lightning and Trainer
+sharded/         FSDP2's collectives beside the computation
 gradients/       `hook`: the gradients of DDP and FSDP2, compressed or in symmetric memory
 fit/             `model` and `load`: PyTorch modules that `hpcai.fit` trains
 data/            a loader that resumes on any number of ranks
 backend/         the process group: its calls and their queue, its start, the choice of backend
+allocator.py     malloc's settings, and huge pages
 availability.py  the error if PyTorch is missing
 """
 
 # Importing `availability` checks for PyTorch, so it comes first.
 from hpcai.torch import availability  # noqa: F401
+
+# isort: split
+from hpcai.torch import allocator, sharded
 from hpcai.torch.backend import batch_norm, encryption, shortcut
 from hpcai.torch.backend.backends import install
-from hpcai.torch.backend.start import is_mpi_rank, keep_freed_memory, register
+from hpcai.torch.backend.start import is_mpi_rank, register
 from hpcai.torch.fit.modules import load, model
 from hpcai.torch.frameworks import preemption
 from hpcai.torch.gradients.hooks import Hook, hook
@@ -37,6 +42,8 @@ register()
 install()
 shortcut.install()
 batch_norm.install()
-keep_freed_memory()
+sharded.install()
+allocator.keep_freed_memory()
+allocator.ask_for_huge_pages()
 if is_mpi_rank():
     preemption.install()

@@ -24,7 +24,7 @@ from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.reduce import has_made_reducer
 from hpcai.torch.backend import backends, encryption, start, versions
 from hpcai.torch.frameworks import preemption
-from hpcai.torch.gradients import every_model
+from hpcai.torch.gradients import by_default, every_model
 from hpcai.torch.gradients.compressed import by_name
 from hpcai.torch.launcher import compare, cuda_as_cpu, ending, program, spawn, threads
 from hpcai.torch.launcher.program import UserProgram
@@ -47,7 +47,10 @@ class TorchOptions:
         metavar="NAME",
     )
     symmetric: bool = option(
-        False, "keep the gradients of every DDP model in memory that a node's ranks share"
+        False, "make DDP's gradients views of its buckets in shared memory, which saves a copy"
+    )
+    private_buckets: bool = option(
+        False, "keep DDP's buckets out of the memory that a node's ranks share"
     )
     threads: int | None = option(
         None,
@@ -133,6 +136,8 @@ def _parse(arguments: Sequence[str]) -> TorchOptions:
         parser.error("expected either a program or --compare gloo")
     if (options.compress or options.symmetric) and (options.compare or options.backend != "hpcai"):
         parser.error("--compress and --symmetric need a program that runs over hpcai")
+    if options.private_buckets and (options.compress or options.symmetric):
+        parser.error("--compress and --symmetric share DDP's buckets: omit --private-buckets")
     return options
 
 
@@ -189,6 +194,8 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         say(f"each rank's program gets {local_rank_flag}, as from torch.distributed.launch")
     if options.compress or options.symmetric:
         every_model.install(options.compress or "none", options.symmetric, say)
+    if not options.private_buckets:
+        by_default.install()
     preemption.install()
     preemption.hold_signal(world)
     with ending.supervised():

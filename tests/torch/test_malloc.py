@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import hpcai.torch  # noqa: E402, F401
-from hpcai.torch.backend.start import MALLOC_VARIABLES  # noqa: E402
+from hpcai.torch.allocator import MALLOC_VARIABLES  # noqa: E402
 
 MIB = 1 << 18
 """Elements."""

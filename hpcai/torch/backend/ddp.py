@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -25,6 +26,29 @@ _join_counts: weakref.WeakKeyDictionary[Any, _JoinCount] = weakref.WeakKeyDictio
 
 The reducer keeps only the C++ part of the handle, whose `wait` would never return.
 """
+
+
+@dataclass
+class _HookSlot:
+    """Holds a reducer's hook, since PyTorch lets nobody replace one."""
+
+    reduce: Callable[[Any], Any]
+
+
+_provisional: weakref.WeakKeyDictionary[Any, _HookSlot] = weakref.WeakKeyDictionary()
+"""The reducers whose hook the program may still replace by its own."""
+
+
+def register_provisional_hook(reducer: Any, reduce: Callable[[Any], Any]) -> None:
+    """Let `reduce(bucket)` average the buckets, until the program registers a hook."""
+    slot = _HookSlot(reduce)
+    dist._register_comm_hook(reducer, slot, run_slot)
+    _provisional[reducer] = slot
+
+
+def run_slot(slot: _HookSlot, bucket: Any) -> Any:
+    """Return the future from the hook in a slot."""
+    return slot.reduce(bucket)
 
 
 def divisor(reducer: Any, ranks: int) -> int:
@@ -67,6 +91,8 @@ def _with_python_hook(
 
             model.register_comm_hook(model.process_group, fp16_compress_hook)
             model.logger._set_comm_hook_name(str(comm_hook_type))
+        elif _provisional.pop(model.reducer, None):  # it is the other built-in hook, an all-reduce
+            model.logger._set_comm_hook_name(str(comm_hook_type))
         else:
             register_builtin(model, comm_hook_type)
 
@@ -82,6 +108,10 @@ def _registering_in_order(register: Callable[..., None]) -> Callable[..., None]:
             return queued_calls.in_bucket_order(functools.partial(comm_hook, state, bucket))
 
         is_own = getattr(comm_hook, "__module__", "").startswith("hpcai.")  # it has no callbacks
-        register(reducer, state, comm_hook if is_own else in_order)
+        hook = comm_hook if is_own else in_order
+        if slot := _provisional.pop(reducer, None):
+            slot.reduce = functools.partial(hook, state)
+        else:
+            register(reducer, state, hook)
 
     return register_in_order

@@ -1,13 +1,9 @@
-"""Registers the backend with PyTorch, and starts process groups from MPI: ranks and the store.
-
-It also tunes malloc for PyTorch's steps.
-"""
+"""Registers the backend with PyTorch, and starts process groups from MPI: ranks and the store."""
 
 from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import functools
 import os
 import resource
@@ -425,35 +421,3 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
     # otherwise rank 0 might finish and close its store before the other ranks have connected
     world.barrier()
     return store
-
-
-TRIM_THRESHOLD = -1
-MMAP_THRESHOLD = -3
-"""Numbers of mallopt's options, from malloc.h."""
-
-TRIM_THRESHOLD_BYTES = 1 << 30
-"""The largest amount of free memory that malloc keeps at the top of the heap."""
-
-MMAP_THRESHOLD_BYTES = 32 << 20
-"""Larger arrays get their own mapping, which is returned when they are freed.
-
-malloc's own threshold grows to this size over time.
-"""
-
-MALLOC_VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
-"""The variables with which users tune malloc themselves."""
-
-
-def keep_freed_memory() -> None:
-    """Make glibc's malloc keep freed memory for the next step, unless MALLOC_VARIABLES tune it.
-
-    Other C libraries are left unchanged.
-
-    Each step frees its gradients. By default malloc returns free memory at the top of the heap to
-    the system, and the next step faults it in again page by page. Without DistributedDataParallel,
-    whose buckets stay, that took a quarter of a small model's step on a virtual machine.
-    """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None and not any(name in os.environ for name in MALLOC_VARIABLES):
-        mallopt(MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-        mallopt(TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -41,13 +42,16 @@ class ShardedHook:
 
     def __call__(
         self, output_tensor: Any, input_tensor: Any, group: Any, op: Any, async_op: bool = False
-    ) -> None:
-        """Write this rank's chunk of the reduced input to the output. Collective."""
+    ) -> Any:
+        """Write this rank's chunk of the reduced input to the output. Collective.
+
+        Returns: a handle with `async_op`, else None.
+        """
         if not isinstance(group, ProcessGroupHpcai):
             warnings.warn('gradients are compressed only over the backend "hpcai"', stacklevel=1)
-            dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group)
-            return
-        group.queue.run(self._reduce_scatter, output_tensor, input_tensor, group.comm, op)
+            return dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
+        call = partial(self._reduce_scatter, output_tensor, input_tensor, group.comm, op)
+        return group.queue.submit(call, [output_tensor]) if async_op else group.queue.run(call)
 
     def _reduce_scatter(
         self, output_tensor: Any, input_tensor: Any, comm: Communicator, op: Any
@@ -60,7 +64,7 @@ class ShardedHook:
 
         x = input_tensor
         if codec in ("none", "auto") or x.dtype == torch.float64 or x.is_complex() or not n:
-            comm.reduce_scatter(array(x), "mean")
+            comm.reduce_rounding("reduce_scatter", array(x), "mean")
         else:
             x = x.float()
             reducer = self._reducers.get(n) or self._new_reducer(FOR_SHARDS[codec], n, comm.size)

@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 
 from hpcai.errors import UsageError
+from hpcai.torch import allocator
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.backend.tensors import array
 
@@ -39,14 +40,18 @@ class BucketMover:
         storage = x.untyped_storage()
         if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch
             return
-        if step != 1 or self._out_of_memory or not group.comm.shares_memory:
+        if step != 1 or self._out_of_memory or group.comm.layout.largest == 1:
             return
         comm = group.enter()
-        shared = torch.from_numpy(comm.symmetric_empty(storage.nbytes(), "u1"))
-        self._out_of_memory = comm.addresses(array(shared)) is None  # the same on all ranks
-        if not self._out_of_memory:
+        raw = comm.symmetric_empty(storage.nbytes(), "u1")
+        is_shared = not raw.flags.owndata
+        self._out_of_memory = not comm.allreduce(int(is_shared), "max")  # on every node
+        if is_shared:
+            shared = torch.from_numpy(raw)
             shared.copy_(torch.from_numpy(array(x).view("u1")))
             storage._swap_data_ptr_(shared.untyped_storage())
+            del shared  # which now has the bucket's former memory
+            allocator.release_freed_memory()
 
 
 def symmetric_empty(

@@ -13,6 +13,8 @@
 
 #include <cstdint>
 
+#include "tensor_pages.hpp"
+
 namespace nb = nanobind;
 
 namespace hpcai::cpu {
@@ -181,6 +183,7 @@ void add_tensors(nb::module_& module) {
     torch_name = nb::str("torch").release().ptr();
     module.def("viewed", &viewed, nb::arg().none());
     module.def("flat_views", &flat_views);
+    module.def("give_tensors_huge_pages", &tensor_pages::install);
 }
 
 }  // namespace hpcai::cpu
