@@ -533,8 +533,12 @@ class Communicator:
         return self.repeat(kind, x, op, root, out)
 
     def _rounding(self, x: Array, op: str) -> int:
-        is_sum_of_halves = x.itemsize == 2 and op in ("sum", "mean") and x.dtype.kind not in "iu"
-        return schedule.MAY_ROUND if is_sum_of_halves and self.gains_by_rounding else 0
+        """Return MAY_ROUND where that saves bytes and keeps a mean in range; else 0."""
+        if not self.gains_by_rounding or x.itemsize != 2 or x.dtype.kind in "iu":
+            return 0
+        if op == "mean" and x.dtype == np.float16 and not to_owners.has_equal_groups(self.layout):
+            return 0
+        return schedule.MAY_ROUND if op in ("sum", "mean") else 0
 
     def _checked(
         self, status: int, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any

@@ -38,6 +38,15 @@ def needs_rounding(layout: NodeLayout) -> bool:
     return nodes > RADIX or (nodes > 1 and layout.smallest > 1)
 
 
+def has_equal_groups(layout: NodeLayout) -> bool:
+    """Return whether each partial sum of a mean is itself a mean of equally many ranks.
+
+    Otherwise the rounded parts of the largest f16 can add up to infinity.
+    """
+    rounds = halving.rounds(len(layout.nodes), RADIX)
+    return layout.smallest == layout.largest and not any(sent % kept for kept, sent in rounds)
+
+
 def serves(layout: NodeLayout, call: Call) -> bool:
     """Return whether a long call takes this way between the nodes."""
     if not call.widens or layout.smallest == 1 < layout.largest:

@@ -91,6 +91,24 @@ def test_every_collective_has_the_bytes_of_the_cpu(size, per_node, algorithm, wa
     run_on_gpus(size, program)
 
 
+@pytest.mark.long_except("aware", "pinned without IPC")
+def test_a_mean_with_rounded_partial_sums_has_the_bytes_of_the_cpu(way, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    choose(monkeypatch, "hierarchical")
+
+    def program(comm):
+        for kind in ("allreduce", "reduce_scatter"):
+            x = np.random.default_rng(comm.rank).uniform(0, 65000, 907).astype(np.float16)
+            on_gpu = device.library("cupy").asarray(x)
+            comm.reduce_rounding(kind, x, "mean")
+            comm.reduce_rounding(kind, on_gpu, "mean")
+            own = comm.chunk(x.size)
+            assert np.isfinite(x[own]).all()
+            assert on_gpu.get()[own].tobytes() == x[own].tobytes()
+
+    run_on_gpus(4, program)
+
+
 def test_communicators_whose_ranks_alternate_between_nodes_and_their_levels(way, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     choose(monkeypatch, "hierarchical")
