@@ -13,11 +13,12 @@ reductions.py  asynchronous reductions of gradients
 from __future__ import annotations
 
 import functools
+import os
 import sys
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.core import environment, patches
+from hpcai.core import patches
 from hpcai.core.importing import after_import
 
 FSDP = "torch.distributed.fsdp"
@@ -25,7 +26,7 @@ FSDP = "torch.distributed.fsdp"
 
 def install() -> None:
     """Adapt FSDP2 as soon as the program has imported it, which takes a second."""
-    if environment.value_of("FSDP_OVERLAP") == "0":
+    if os.environ.get("HPCAI_FSDP_OVERLAP") == "0":  # the start of MPI refuses invalid values
         return
     if hasattr(sys.modules.get(FSDP), "FSDPModule"):
         _patch()

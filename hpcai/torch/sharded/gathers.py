@@ -51,15 +51,45 @@ class BlockGather(DefaultAllGather):
             async_op = True
         return super().__call__(output_tensor, input_tensor, group, async_op)
 
+    def prefetch(self) -> Any:
+        """Start the block's gather, and return FSDP2's record of it."""
+        self.block.modules[0].unshard(async_op=True)
+        result = self.block._all_gather_result
+        checked = PrefetchWork(result.all_gather_work, self)
+        self.block._all_gather_result = result._replace(all_gather_work=checked)
+        return self.block._all_gather_result
+
     def digest(self) -> int:
         """Return a hash of this rank's shard. Versions would miss a change through `.data`."""
         hashed = xxhash.xxh3_64()
         for shard in self._shards():
-            hashed.update(array(contiguous(shard)).view(np.uint8))
+            hashed.update(array(contiguous(shard)).view(np.uint8).data)
         return hashed.intdigest()
 
     def _shards(self) -> list[torch.Tensor]:
         return [parameter.sharded_param._local_tensor for parameter in self.block.fsdp_params]
+
+
+class PrefetchWork(torch.distributed.Work):
+    """The handle of a prefetch. work: that of the gather itself."""
+
+    def __init__(self, work: Any, gather: BlockGather):
+        super().__init__()
+        self.work = work
+        self._gather = gather
+        self._digest = gather.digest()
+
+    def wait(self, timeout: Any = None) -> bool:
+        """Wait for the weights. Raises: UsageError if they are stale."""
+        is_stale = self._gather.digest() != self._digest
+        self.work.wait(timeout)
+        if is_stale:
+            raise UsageError(
+                f"the program has changed the weights of {self._gather.block._module_fqn!r} within "
+                "a forward pass, after hpcai had prefetched them; change them before the pass, or "
+                "set HPCAI_FSDP_OVERLAP=0"
+            )
+        return True
 
 
 @dataclass
@@ -75,7 +105,7 @@ class Expectation:
     """What a block's call has prepared for its successor.
 
     Attributes:
-        digest: of the successor's shard at that time; None if nothing is prepared.
+        digest: of the successor's shard at that time, in step 2.
         prefetch: FSDP2's record of the gather, if it was started.
     """
 
@@ -95,7 +125,7 @@ class Expectation:
         if self.is_prefetching():
             assert self.successor.gather is not None
             self.successor.gather.block._all_gather_result = None
-            self.prefetch.all_gather_work.wait()
+            self.prefetch.all_gather_work.work.wait()
         self.successor.gather = actual
         self.successor.is_proven = False
 
@@ -105,6 +135,8 @@ class Prefetcher:
 
     def __init__(self) -> None:
         self._is_in_pass = True
+        self._sees_passes = False  # not those of `register_fsdp_forward_method`, which skip hooks
+        self._has_gradients = torch.is_grad_enabled()  # of the pass; recomputed blocks may differ
         self._expected: dict[Any, Expectation] = {}  # by process group
 
     def follow(self, gather: BlockGather) -> None:
@@ -120,7 +152,8 @@ class Prefetcher:
 
     def _begin_pass(self) -> None:
         self._end_pass()  # Ctrl-C skips that hook
-        self._is_in_pass = True
+        self._is_in_pass = self._sees_passes = True
+        self._has_gradients = torch.is_grad_enabled()
 
     def _end_pass(self) -> None:
         self._is_in_pass = False
@@ -129,34 +162,28 @@ class Prefetcher:
             expectation.correct(None)
 
     def _arrive(self, gather: BlockGather) -> None:
-        """Take the block's prefetch, if it has one. Raises: UsageError if that is stale."""
+        """Forget the block's last gather, unless that is the prefetch for this call."""
         expectation = self._expected.get(gather.group)
         is_expected = expectation is not None and expectation.successor.gather is gather
         if expectation is None or not is_expected or not expectation.is_prefetching():
             gather.group = None
-        elif gather.digest() != expectation.digest:
-            raise UsageError(
-                f"the program has changed the weights of {gather.block._module_fqn!r} within a "
-                "forward pass, after hpcai had prefetched them; change them before the pass, or "
-                "set HPCAI_FSDP_OVERLAP=0"
-            )
 
     def _look_ahead(self, gather: BlockGather) -> None:
         """Learn from a block that FSDP2 has just gathered, and prepare for the next."""
         if not self._is_in_pass or gather.group is None:
             return
         self._learn(gather)
-        mode = (torch.is_grad_enabled(), gather.block.modules[0].training)
+        mode = (self._has_gradients, gather.block.modules[0].training)
         successor = gather.successors.setdefault(mode, Successor())
         expectation = self._expected[gather.group] = Expectation(successor)
         following = successor.gather
-        if following is None or not following.may_prefetch:
+        if following is None or not following.may_prefetch or not self._sees_passes:
             return
         if following.block.is_sharded and following.block._all_gather_result is None:
             if successor.is_proven:
-                following.block.modules[0].unshard(async_op=True)
-                expectation.prefetch = following.block._all_gather_result
-            expectation.digest = following.digest()
+                expectation.prefetch = following.prefetch()
+            else:
+                expectation.digest = following.digest()
 
     def _learn(self, gather: BlockGather) -> None:
         """Compare this block with the expected one. Collective in step 2."""
@@ -166,7 +193,7 @@ class Prefetcher:
         successor = expectation.successor
         if successor.gather is not gather:
             expectation.correct(gather)
-        elif expectation.digest is not None and not successor.is_proven:
+        elif expectation.digest is not None:
             is_unchanged = np.array([gather.digest() == expectation.digest], np.int32)
             gather.group.queue.run(gather.group.comm.allreduce, is_unchanged, "min")
             successor.is_proven = gather.may_prefetch = bool(is_unchanged[0])

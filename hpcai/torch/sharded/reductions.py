@@ -37,9 +37,10 @@ class Reduction:
 
     def mark(self, x: Any, pending_class: type) -> Any:
         """Give a tensor this class until the reduction has ended, and return it."""
-        self._marked.append((x, type(x)))
-        x.__class__ = pending_class
-        _reductions[id(x)] = self
+        if type(x) is not pending_class:
+            self._marked.append((x, type(x)))
+            x.__class__ = pending_class
+            _reductions[id(x)] = self
         return x
 
     def apply(self, function: Any, args: Any, kwargs: Any) -> Any:
@@ -48,9 +49,9 @@ class Reduction:
             return function(*args)
         if function is torch.as_strided:
             return self.mark(function(*args, **kwargs), PendingTensor)
-        if function in _UPDATES:
+        if function in _UPDATES and type(args[0]) in (torch.Tensor, PendingTensor):
             self._steps.append(partial(function, *args, **kwargs))
-            return args[0]
+            return self.mark(args[0], PendingTensor)
         if function is torch.Tensor.to and isinstance(args[-1], torch.dtype):
             cast = torch.empty_like(args[0], dtype=args[-1])
             self._steps.append(partial(cast.copy_, args[0]))
@@ -84,6 +85,11 @@ _reductions: dict[int, Reduction] = {}
 """The reduction of each pending tensor and parameter, by its ID."""
 
 
+def _reductions_of(*arguments: Any) -> set[Reduction]:
+    operands = torch.utils._pytree.tree_leaves(arguments)
+    return {_reductions[id(x)] for x in operands if id(x) in _reductions}
+
+
 def _is_called_by_fsdp() -> bool:
     """Return whether FSDP2 has called this function's caller, directly or within PyTorch."""
     frame: Any = sys._getframe(2)
@@ -101,14 +107,26 @@ class PendingTensor(torch.Tensor):
     def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Note one of FSDP2's steps for later. Before anything else, wait."""
         kwargs = kwargs or {}
-        operands = torch.utils._pytree.tree_leaves((args, kwargs))
-        reductions = {_reductions[id(x)] for x in operands if type(x) is cls}
+        reductions = _reductions_of(args, kwargs)
         with torch._C.DisableTorchFunctionSubclass():
             if len(reductions) == 1 and _is_called_by_fsdp():
                 return reductions.pop().apply(function, args, kwargs)
         for reduction in reductions:
             reduction.finish()
         return function(*args, **kwargs)
+
+
+class PendingGradient(DTensor):
+    """An accumulated gradient that lacks its last term. The program may have kept it."""
+
+    __slots__ = ()
+
+    @classmethod
+    def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Wait, and call the function."""
+        for reduction in _reductions_of(args, kwargs):
+            reduction.finish()
+        return function(*args, **kwargs or {})
 
 
 class PendingParameter(DTensor):
@@ -163,6 +181,8 @@ class BlockScatter(DefaultReduceScatter):
             return
         reduction.mark(output_tensor, PendingTensor)
         for parameter in parameters:
+            if type(parameter.grad) is DTensor:
+                reduction.mark(parameter.grad, PendingGradient)
             reduction.mark(parameter, PendingParameter)
         _finish_with_backward(reduction)
 

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.checkpoint import checkpoint
 
@@ -41,7 +41,7 @@ CHOICES = {
     "order": ["forward", "backward", "unused", "random", "twice"],
     "reshard": [True, True, False, 2],
     "compress": ["", "", "int8"],
-    "reader": ["", "", "tensor hook", "parameter hook"],
+    "reader": ["", "", "tensor hook", "parameter hook", "kept gradient"],
     "clips": [False, True],
     "keeps_gradients": [False, True],
     "evaluates": [False, True],
@@ -85,8 +85,13 @@ class Network(nn.Module):
             block = self.blocks[number]
             if changes_weights and number == 2 and hasattr(block.up.weight, "to_local"):
                 block.up.weight.data.mul_(0.9)
+                if self.options.changes_weights_from:
+                    block.unshard()
             if self.options.reader == "tensor hook" and x.requires_grad:
                 x.register_hook(lambda _, block=block: self.read(block.down.weight))
+            kept = block.down.weight.grad
+            if self.options.reader == "kept gradient" and x.requires_grad and kept is not None:
+                x.register_hook(lambda _, kept=kept: self.read(SimpleNamespace(grad=kept)))
             if self.options.recomputation and x.requires_grad:
                 x = checkpoint(block, x, use_reentrant=self.options.recomputation == "reentrant")
             else:
@@ -209,11 +214,22 @@ def pending_after_failure():
     return len(reductions._reductions)
 
 
-def error_of_late_change():
+def error_of(fault=None, **chosen):
     try:
-        train(SimpleNamespace(**PLAIN | {"changes_weights_from": 3}))
+        with fault or contextlib.nullcontext():
+            train(SimpleNamespace(**PLAIN | chosen))
     except UsageError as error:
         return str(error)
+
+
+@torch.no_grad()
+def sees_new_weights_in_a_registered_method():
+    model = build(SimpleNamespace(**PLAIN), [])
+    model.encode = model.forward
+    register_fsdp_forward_method(model, "encode")
+    losses = [model.encode(torch.ones(3, 5), range(BLOCKS)) for _ in range(4)]
+    model.blocks[0].up.weight.zero_()
+    return bool(model.encode(torch.ones(3, 5), range(BLOCKS)) != losses[-1])
 
 
 def drawn(seed):
@@ -235,14 +251,16 @@ found = {
     "missing wait": differs(
         mock.patch.object(reductions.Reduction, "__init__", without_wait), dtypes=BF16
     ),
-    "kept prefetch": differs(
+    "kept prefetch": error_of(
         mock.patch.object(gathers.Prefetcher, "_end_pass", without_dropping), evaluates=True
     ),
+    "kept gradient": differs(reader="kept gradient", keeps_gradients=True),
+    "registered method": sees_new_weights_in_a_registered_method(),
     "in flight": calls_in_flight(dtypes=BF16),
     "in flight, compressed": calls_in_flight(compress="int8"),
     "in flight, replicas": calls_in_flight(mesh="replicas"),
     "pending after a failure": pending_after_failure(),
-    "late change": error_of_late_change(),
+    "late change": error_of(changes_weights_from=3),
 }
 if rank == 0:
     print(json.dumps(found))
