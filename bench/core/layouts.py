@@ -12,6 +12,7 @@ from __future__ import annotations
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -102,7 +103,7 @@ def serve(side: str, address: str) -> None:
     world = MPI.COMM_WORLD
     x = np.zeros(NBYTES // 4 // world.size * world.size, np.float32)
     part = np.zeros(x.size // world.size, np.float32)
-    calls = {
+    calls: dict[str, Callable[[], object]] = {
         "allreduce": lambda: world.Allreduce(MPI.IN_PLACE, x),
         "reduce_scatter": lambda: world.Reduce_scatter_block(x, part),
         "allgather": lambda: world.Allgather(MPI.IN_PLACE, x),

@@ -125,7 +125,5 @@ class _Models:
             option = "--symmetric" if self._compress == "none" else "--compress"
             self._say(f"warning: {option} has no effect on a model of {kind}: {obstacle}")
         elif self._compress != "none":
-            self._say(
-                f"{kind} models compress gradients with {self._compress}; the program's "
-                "checkpoints do not hold the residuals"
-            )
+            note = "; the program's checkpoints do not hold the residuals" if kind == "DDP" else ""
+            self._say(f"{kind} models compress gradients with {self._compress}{note}")

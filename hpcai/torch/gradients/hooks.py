@@ -171,8 +171,8 @@ class Hook:
         self._seen.update(map(id, parameters))
         # In the first step of a static graph, every bucket claims to be the first.
         is_last = bucket.is_last() or len(self._seen) == self._parameter_count
-        self._buckets.move(self._group, x, is_last)
         is_regrouped = self._regroups and self._compresses(x, parameters)
+        self._buckets.move(self._group, x, is_last, waits=is_regrouped)
         if is_regrouped:
             self._ready |= views(self._array(x), parameters)
         overlaps = self._group.queue.overlaps

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import torch
 import torch.distributed as dist
 
+from hpcai.comm import Communicator
+from hpcai.core import log
 from hpcai.errors import UsageError
 from hpcai.torch import allocator
 from hpcai.torch.backend.group import ProcessGroupHpcai
@@ -26,11 +29,18 @@ class BucketMover:
     def __init__(self) -> None:
         self._steps = 0
         self._out_of_memory = False
+        self._former_memory: list[torch.UntypedStorage] = []
 
-    def move(self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool) -> None:
-        """Move the memory of a bucket. is_last: whether it is the last bucket of its step.
+    def move(
+        self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool, waits: bool = True
+    ) -> None:
+        """Move the memory of a bucket, by a call in the group's queue.
 
         Collective in the second step, even on a rank without data, which contributes zeros.
+
+        Args:
+            is_last: whether it is the last bucket of its step.
+            waits: whether the caller needs the new address at once.
         """
         step = self._steps
         if is_last:
@@ -40,18 +50,28 @@ class BucketMover:
         storage = x.untyped_storage()
         if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch
             return
-        if step != 1 or self._out_of_memory or group.comm.layout.largest == 1:
+        if step == 1 and group.comm.layout.largest > 1:
+            work = group.queue.submit(partial(self._swap, group.comm, x, is_last), [x])
+            if waits:
+                work.wait()
+        if self._former_memory:  # freed on the program's thread, which may have been reading it
+            self._former_memory.clear()
+            allocator.release_freed_memory()
+
+    def _swap(self, comm: Communicator, x: torch.Tensor, is_last: bool) -> None:
+        if self._out_of_memory:
             return
-        comm = group.enter()
+        storage = x.untyped_storage()
         raw = comm.symmetric_empty(storage.nbytes(), "u1")
         is_shared = not raw.flags.owndata
         self._out_of_memory = not comm.allreduce(int(is_shared), "max")  # on every node
-        if is_shared:
-            shared = torch.from_numpy(raw)
-            shared.copy_(torch.from_numpy(array(x).view("u1")))
-            storage._swap_data_ptr_(shared.untyped_storage())
-            del shared  # which now has the bucket's former memory
-            allocator.release_freed_memory()
+        if is_shared and storage.resizable():  # else an array from `grad.numpy()` has its address
+            raw[:] = array(x).view("u1")
+            other = torch.from_numpy(raw).untyped_storage()
+            storage._swap_data_ptr_(other)
+            self._former_memory.append(other)
+            if is_last:
+                log.info("DDP's buckets have moved into shared memory", program="hpcai.torch")
 
 
 def symmetric_empty(
