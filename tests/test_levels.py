@@ -28,9 +28,14 @@ def test_list(n): ...
 @pytest.mark.parametrize("n", [1, 2, 3])
 @pytest.mark.parametrize("letter", "ab")
 def test_product(n, letter): ...
+
+@pytest.mark.slow
+@pytest.mark.every_third
+@pytest.mark.parametrize("n", range(4))
+def test_alike(n): ...
 """
 QUICK = {"quick", "list[2]", "product[a-1]", "product[b-2]", "product[a-3]"}
-LONG = {"long", "list[1]", "product[b-1]", "product[a-2]", "product[b-3]"}
+LONG = {"long", "list[1]", "product[b-1]", "product[a-2]", "product[b-3]", "alike[1]", "alike[2]"}
 
 
 COLLECTS = """
@@ -51,7 +56,7 @@ def test_a_level_has_its_cases_and_an_unknown_case_is_refused(tmp_path):
     *cases, refusal = printed.split("== 0\n")
     assert [set(re.findall(r"::test_(\S+)", text)) for text in cases] == [
         QUICK,
-        QUICK | {"slow"},
+        QUICK | {"slow", "alike[0]", "alike[3]"},
         LONG,
     ]
     assert "long_except expected some of ['1', '2'], got ['3']" in refusal

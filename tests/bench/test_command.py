@@ -53,6 +53,7 @@ def bench(ranks, path, *arguments, program=("-m", "hpcai.bench"), **variables):
     return code, " ".join(out.split()), err, json.loads(path.read_text())
 
 
+@pytest.mark.long
 @launches
 def test_uneven_nodes(tmp_path):
     plot = ["--plot", tmp_path / "new/plot.png"] if find_spec("matplotlib") else []
@@ -133,7 +134,7 @@ def test_planted_faults_are_counted_named_and_fail_the_run(tmp_path):
     )
 
 
-@pytest.mark.long_except("ipc_open")
+@pytest.mark.long
 @launches
 @device.only_standin
 @pytest.mark.parametrize("way", ["staged", "aware", "ipc_open"])

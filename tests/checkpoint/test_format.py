@@ -243,6 +243,7 @@ BITWISE = {
 }
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("case", BITWISE)
 def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, case, monkeypatch):  # noqa: F811
@@ -363,6 +364,7 @@ def continues(tmp_path, flags, stages, total, relative=1e-4):
     assert worst < relative
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", STEPS)
 @pytest.mark.parametrize("case", CURVES)

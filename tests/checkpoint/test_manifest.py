@@ -166,6 +166,7 @@ def kinds_of_fields(fields):
     ]
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.long_except("format 9-missing", "format 9-null", "format 9--1", "format 2-1.5")
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: value[:8])

@@ -89,6 +89,7 @@ def test_rows_with_negative_labels_do_not_count(library):
     assert not dy[labels < 0].any()
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize(
     ("context", "heads", "width", "length"),
     [

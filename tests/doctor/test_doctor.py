@@ -192,6 +192,7 @@ def test_the_table_shows_the_cost_of_a_suboptimal_choice(capsys):
     ]
 
 
+@pytest.mark.long
 @needs_mpirun
 def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_path):
     code, out, err = doctors(2, "--tune", "--largest", "65536", HPCAI_CACHE=str(tmp_path))

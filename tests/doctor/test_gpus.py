@@ -157,6 +157,7 @@ def test_without_a_launcher_the_finding_tells_how_to_start_the_trial(monkeypatch
     assert text == f"not tried (no launcher here is known to start a trial); {gpus.BY_HAND}"
 
 
+@pytest.mark.long
 def test_a_result_that_cannot_be_cached_is_still_reported(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path / "file" / "cache"))

@@ -41,6 +41,7 @@ def test_the_cpu_agrees_with_the_references():
     assert failures(operations.cases(np, 512)) == []
 
 
+@pytest.mark.long
 @device.only_standin
 def test_every_cuda_kernel_has_a_case_that_passes(found):
     for name in WITHOUT_LAUNCHER:

@@ -22,6 +22,7 @@ CAPPED = '--model llama --architecture {"logit_cap":0.05}'
 SLOW = pytest.mark.slow
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize(
     "ranks, flags",
     [

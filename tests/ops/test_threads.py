@@ -392,6 +392,7 @@ print(threads.team, names.count("hpcai kernels\\n"), os.environ["OPENBLAS_THREAD
 """
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "library, expected",

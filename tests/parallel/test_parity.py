@@ -112,6 +112,7 @@ CASES = [(*case, "f64") for case in cases()]
 CASES += [(*case, "f32") for case in list(cases())[:: 1 if os.environ.get("HPCAI_ALL") else 3]]
 
 
+@pytest.mark.every_third
 @pytest.mark.long_except(
     "dp=1,tp=1,pp=2-zb-h1-0-f64",
     "dp=1,tp=1,pp=4-gpipe-0-f64",
@@ -158,6 +159,7 @@ SPLITS = {
 }
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("split", SPLITS)
 @pytest.mark.long_except(
@@ -174,6 +176,7 @@ def test_variants_of_the_model_do_not_depend_on_the_split(tmp_path, text, alone,
     )
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("more", ["--tied", "--zero 1", "--zero 2"])
 @pytest.mark.parametrize(
     "mesh", ["dp=2", "dp=1,tp=2", "dp=1,pp=2", "dp=2,tp=2", "dp=2,pp=2", "dp=2,tp=2,pp=2"]

@@ -58,6 +58,7 @@ def assert_close(tmp_path, atol=1e-9):
         np.testing.assert_allclose(found[name], expected[name], atol=atol, err_msg=name)
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [MLP, OWN], ids=["mlp", "own"])
 @pytest.mark.parametrize(
@@ -84,6 +85,7 @@ def test_a_checkpoint_moves_between_meshes(tmp_path):
     assert_close(tmp_path)
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags, atol",

@@ -81,6 +81,7 @@ def steps_of(n, *kinds):
     return lambda rank: [values(kind, n, 10 * rank + step) for step, kind in enumerate(kinds)]
 
 
+@pytest.mark.every_third
 @pytest.mark.long_except(
     "bf16-2 ranks",
     "fp16-uneven",

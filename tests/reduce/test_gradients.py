@@ -349,6 +349,7 @@ def test_the_same_ranks_resume_bit_for_bit_and_nothing_is_lost(compress, hosts):
     np.testing.assert_allclose(undisturbed + owed, true_sum(len(hosts), range(3)), atol=2e-5)
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_what_is_owed_survives_other_ranks_and_codecs(seed):

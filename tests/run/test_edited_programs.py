@@ -61,6 +61,7 @@ def edited(text, rng):
     return "def body(run, make):\n" + textwrap.indent(text, "    ")
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(600))
 @pytest.mark.long_except(*map(str, range(45)))

@@ -159,6 +159,7 @@ BODIES = (
 )
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 def test_loops_resume_from_every_step_on_other_ranks(tmp_path, body):

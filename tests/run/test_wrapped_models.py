@@ -26,6 +26,7 @@ def test_a_sharded_model_resumes_bit_for_bit_and_under_other_wrappers(tmp_path, 
         torch.testing.assert_close(torch.load(f"{name}.pt"), expected, rtol=0, atol=limit)
 
 
+@pytest.mark.long
 def test_stock_objects_resume_bit_for_bit_and_on_other_ranks(tmp_path, monkeypatch):
     pytest.importorskip("accelerate")
 

@@ -37,6 +37,15 @@ def mark(cases: list[pytest.Function]) -> None:
             case.add_marker("long")
         if not is_quick or case.get_closest_marker("long") or case.get_closest_marker("open_mpi"):
             case.add_marker("slow")
+    if cases[0].get_closest_marker("every_third"):
+        _keep_every_third(cases)
+
+
+def _keep_every_third(cases: list[pytest.Function]) -> None:
+    slow = [case for case in cases if case.get_closest_marker("slow")]
+    for index, case in enumerate([case for case in slow if not case.get_closest_marker("long")]):
+        if index % 3:
+            case.add_marker("long")
 
 
 def _chosen(cases: list[pytest.Function]) -> list[pytest.Function]:

@@ -93,6 +93,7 @@ mp.spawn(worker, args=(2,), nprocs=2)
 """
 
 
+@pytest.mark.long
 def test_an_old_program_gets_its_local_rank_and_the_ranks_replace_its_processes(tmp_path):
     code, out, err = run_source(2, OLD, tmp_path, "--compress", "bf16")
     assert sorted(out.splitlines()) == [

@@ -64,6 +64,7 @@ def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
     assert torch.equal(train(net, steps=range(3, 6), optimizer=optimizer), expected)
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("value", [np.inf, np.nan])
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")

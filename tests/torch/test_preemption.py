@@ -142,7 +142,7 @@ def submit(tmp_path, monkeypatch, request):
 
 @pytest.mark.parametrize("framework", ["lightning", "trainer"])
 @pytest.mark.parametrize("kind", [SlurmJob, PbsJob])
-@pytest.mark.long_except("SlurmJob-lightning", "PbsJob-trainer")
+@pytest.mark.long_except("PbsJob-trainer")
 def test_a_job_is_requeued_after_signals_at_any_moment(tmp_path, submit, kind, framework):
     rng = random.Random(f"{kind.__name__} {framework}")
     (tmp_path / "slow").touch()
@@ -241,6 +241,7 @@ with hpcai.Run("run") as run:
 """
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize(
     "source, warnings", [(STEP, ["answers USR1", "trains alone", "never used"]), (IN_A_RUN, [])]
 )

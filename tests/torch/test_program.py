@@ -241,6 +241,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.long
 def test_a_program_may_start_mpi_number_its_ranks_and_exit_at_once(tmp_path):
     code, out, err = run_source(3, OWN_MPI, tmp_path, HPCAI_RANKS_PER_NODE="2")
     assert (code, out) == (3, "saved\n"), err

@@ -74,6 +74,7 @@ def run_source(ranks, source, tmp_path, **more):
     return run(ranks, script, **more)
 
 
+@pytest.mark.long
 def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
     # the job starts many processes that import PyTorch
     code, out, err = run(2, SPAWNING, tmp_path, limit=900, PYTHONPATH="")

@@ -32,6 +32,7 @@ OVER_TCP = {
 }
 
 
+@pytest.mark.long
 @command.needs_mpirun
 def test_no_call_sends_much_more_than_it_must():
     program = ("-m", "hpcai.torch", Path(__file__).parent / "programs" / "traffic.py")

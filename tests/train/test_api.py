@@ -547,6 +547,7 @@ def test_options_may_be_numpys_and_paths(tmp_path):
         trained(tmp_path, 1, data=f"csv:{tmp_path}/absent.csv")
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("path_kind", ["run", "checkpoints", "checkpoint"])
 def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, path_kind):

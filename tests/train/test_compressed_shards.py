@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 FLAGS = ["--hidden", "96,96", "--optimizer", "sgd", "--batch", "48", "--checkpoint-steps", "100"]
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aa", "abc", "aabb"])
 @pytest.mark.parametrize("dtype", ["f32", "bf16", "f16"])
@@ -47,6 +48,7 @@ def test_the_summary_counts_a_quarter_of_the_gradients_and_all_parameters(tmp_pa
     assert 0.25 < (report["sent_bytes"] - report["exact_bytes"]) / half_bytes < 0.3
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("zero", "12")
 def test_a_few_exact_arrays_leave_the_others_their_reduce_scatter(tmp_path, zero):

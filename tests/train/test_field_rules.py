@@ -168,6 +168,7 @@ def test_a_stored_run_keeps_a_time_that_only_its_release_recognized(monkeypatch)
     assert fit(data, run_dir="new", **options).summary["test_loss"] != expected
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("version", ["0.4", None])
 def test_snapshots_of_an_ensemble_keep_their_samples_in_a_resume(tmp_path, version):
     field = noise("member lat lon")[:4]
@@ -257,6 +258,7 @@ def dense(data):
     return nn.sequential("dense", *layers, inputs=data.shape, loss=nn.mean_squared_error())
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("mean, deviation", [(1, 0.01), (0.3, 0.1), (0, 5), (300, 5)])
 def test_no_seed_costs_an_ordinary_model_its_standardized_targets(capsys, mean, deviation):
     x = np.random.default_rng(0).normal(size=(100, 4))

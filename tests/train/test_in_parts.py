@@ -54,6 +54,7 @@ SAME = [
 ]
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.long_except("fragments", "quantised", "random")
 @pytest.mark.parametrize("case", KEPT)

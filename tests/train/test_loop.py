@@ -33,6 +33,7 @@ from tests.support.train.planned import new_replica
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
@@ -140,6 +141,7 @@ def test_reduction_sum_is_the_mean_times_the_batch(tmp_path):
     )
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adam", "lamb"])
 @pytest.mark.parametrize("cut", [7, 23, 30])
@@ -176,6 +178,7 @@ COMPRESSIONS = [
 ]
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("compress", COMPRESSIONS)
 @pytest.mark.long_except("int8", "int8sum", "topk:0.02", "powersgd:2")
@@ -204,6 +207,7 @@ def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_p
         assert array.tobytes() == cut[name].tobytes()
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks_before", [2, 3])
 @pytest.mark.parametrize("codec", ["int4", "dynamiq:4"])

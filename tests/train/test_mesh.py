@@ -360,6 +360,7 @@ def test_16_bits_with_a_master_copy_learn_what_f32_learns_on_any_split(
     )
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("split", ["alone", "zero 1", "zero 3"])
 def test_16_bits_go_on_bit_for_bit(tmp_path, text, split):
     ranks, mesh = HALVES[split]

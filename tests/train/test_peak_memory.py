@@ -70,6 +70,7 @@ def export_peak(*arguments):
     return int(done.stdout.split()[-1])
 
 
+@pytest.mark.long
 @command.needs_mpirun
 def test_a_rank_holds_its_share_and_a_few_layers_from_start_to_end(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -129,8 +130,8 @@ def test_a_recovery_holds_the_old_and_the_new_share():
     assert share < peak / RANKS < 1.1 * share + 3 * MLP_LAYER_BYTES
 
 
+@pytest.mark.long
 @device.only_standin
-@pytest.mark.long_except("--zero 3")
 @pytest.mark.parametrize("flags", ["--zero 3", "--mesh tp=2,pp=2"])
 def test_a_simulated_gpu_holds_its_share_and_a_few_layers(tmp_path, monkeypatch, flags):
     monkeypatch.chdir(tmp_path)

@@ -76,6 +76,7 @@ def test_other_ways_to_compute_give_the_same_parameters(rule, options):
     assert distance(train(**usual, **options).parameters, train(**usual).parameters) < 1e-12
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("zero", [0, 1])
 def test_a_resumed_run_has_the_same_bits(tmp_path, zero):
     train(**STATEFUL, zero=zero, steps=5, run_dir=str(tmp_path))
@@ -83,6 +84,7 @@ def test_a_resumed_run_has_the_same_bits(tmp_path, zero):
     assert distance(resumed.parameters, train(**STATEFUL, zero=zero).parameters) == 0
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize(
     "before, ranks, after", [({}, 4, STATEFUL), (STATEFUL, 4, {}), (STATEFUL, 3, STATEFUL)]
 )

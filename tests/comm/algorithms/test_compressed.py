@@ -168,6 +168,7 @@ def test_the_node_works_while_messages_travel(nodes):
     assert all(overlapped[1:-1])
 
 
+@pytest.mark.every_third
 @pytest.mark.long_except("16", "100")
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [16, 100, 1000])

@@ -181,6 +181,7 @@ def test_fewer_bytes_are_sent(size, dtype, least, monkeypatch):
     assert totals[0] == totals[1] if least == 1 else totals[0] / totals[1] > least
 
 
+@pytest.mark.every_third
 @pytest.mark.long_except("3---zero 2", "3---dtype bf16")
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -160,6 +160,7 @@ def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
         print(f"{counted(comm.size, 'rank')}: {ways.total()} collectives, no wrong byte: {went}")
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.slow
 def test_arrays_in_flight_are_not_written(size, monkeypatch):

@@ -275,6 +275,7 @@ def test_the_advice_for_a_tensor_that_cannot_be_written_keeps_the_result():
     threads.run(2, program)
 
 
+@pytest.mark.long_except("jax")
 @pytest.mark.slow
 @command.needs_mpirun
 @pytest.mark.parametrize("library", ["torch", "jax"])

@@ -11,6 +11,7 @@ from tests.support.command import needs_mpirun, run
 ON_THREADS = [cell for cell in misuse.CELLS if not cell.only_mpi]
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("cell", ON_THREADS, ids=lambda cell: cell.name)

@@ -224,6 +224,7 @@ WAYS = {
 }
 
 
+@pytest.mark.every_third
 @needs_mpirun
 @device.only_standin
 @pytest.mark.slow

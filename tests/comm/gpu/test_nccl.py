@@ -208,6 +208,7 @@ def sweep(folder):
     assert used[3] <= used[1], (used, len(comm.family))
 
 
+@pytest.mark.long
 @needs_mpirun
 def test_a_sweep_does_not_fill_the_gpu(tmp_path):
     program = "-c", f"from {__name__} import sweep; sweep({str(tmp_path)!r})"

@@ -400,6 +400,7 @@ def test_pytorch_takes_the_programs_ranks(job, start):
     assert sorted(out.splitlines()) == ["0 0 2 0 2.0", "1 1 2 1 2.0"]
 
 
+@pytest.mark.long
 def test_pytorch_variables_are_the_programs_before_a_group_is_made(job):
     pytest.importorskip("torch")
     split = (

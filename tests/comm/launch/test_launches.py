@@ -87,6 +87,7 @@ def test_a_rank_works_on_all_its_cores(request, launcher, binding, openmp, libra
     check_launch(request, launcher, binding, openmp, library)
 
 
+@pytest.mark.every_third
 @pytest.mark.long_except("free-after", "spread-before", "spread-late openmp")
 @pytest.mark.parametrize(
     "openmp, library",
@@ -134,6 +135,7 @@ if comm.rank == 0:
 """
 
 
+@pytest.mark.every_third
 @pytest.mark.long_except("1-0-expected0-1", "1-1-expected1-0")
 @pytest.mark.parametrize(
     "ranks, own, expected, notices", [(1, 0, (2, 2), 1), (1, 1, (1, 1), 0), (2, 2, (2, 1), 0)]
@@ -166,6 +168,7 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
 """
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("rank_does, more", [("waits", {"OMP_NUM_THREADS": "2"}), ("computes", {})])
 def test_forked_workers_do_not_wait_for_threads_that_the_program_has_not_asked_for(rank_does, more):
     pytest.importorskip("torch")

@@ -115,6 +115,7 @@ QUANTITIES = {
 }
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("name", QUANTITIES)
 def test_a_quantity_written_as_text_is_a_number_as_feature_and_as_label(load, name):
     delimiter, write, factor = QUANTITIES[name]
@@ -233,6 +234,7 @@ DATES = [
 ]  # fmt: skip
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("form", DATES)
 def test_dates_become_numbers(load, form):
     data = load(table(when=[moment.strftime(form) for moment in MOMENTS]))

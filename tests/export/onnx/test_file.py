@@ -220,6 +220,7 @@ def test_models_without_such_a_form_are_refused_by_name(tmp_path, capsys):
         file.content(stored._replace(identity=stored.identity | {"model": "mine"}))
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("form", ["int8", "int4"])
 @pytest.mark.parametrize(
     "model, more",

@@ -83,6 +83,7 @@ def test_replicated_state_ends_as_in_an_undisturbed_run(tmp_path, nodes, before,
         assert_same(comparable(state), expected)
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize(("before", "after"), RANK_PAIRS)
 @pytest.mark.long_except("one node-1-2", "one node-4-1", "nodes-2-4", "nodes-3-3", "nodes-4-3")
 @pytest.mark.slow

@@ -127,6 +127,7 @@ def slowed(monkeypatch, seconds, seen=None, until=None):
     monkeypatch.setattr(training, "load_batch", load_batch)
 
 
+@pytest.mark.every_third
 @pytest.mark.parametrize("mode, bound", [("ssp:2", 2), ("async", None)])
 def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(
     tmp_path, way, monkeypatch, logs, mode, bound

@@ -76,6 +76,7 @@ def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monke
     assert fit(folder, weights=str(folder)).summary["steps"] == 2
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "layout", ["new folder", "linked checkpoints", "tensorboard", "first tensorboard", "private"]

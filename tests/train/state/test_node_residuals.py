@@ -171,6 +171,7 @@ def test_a_released_checkpoint_keeps_its_total_residual(tmp_path, hosts):
     )
 
 
+@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", ["int4", MIXED])
 @pytest.mark.parametrize(

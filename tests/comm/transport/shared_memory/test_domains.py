@@ -241,7 +241,7 @@ for os.environ["HPCAI_EXECUTOR"] in ("auto", "python"):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpirun
 def test_both_executors_keep_their_bits_on_spread_rails():
     code, _, errors = run(8, program=("-c", ON_BOTH_EXECUTORS), HPCAI_RANKS_PER_NODE="4")
