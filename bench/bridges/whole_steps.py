@@ -70,6 +70,7 @@ GLOO = Side(None)
 SIDES = {
     "hpcai": Side([]),
     "best-gloo": Side(None, {"views": True}, {"LD_PRELOAD": TCMALLOC}),
+    "best-hpcai": Side(["--symmetric"], variables={"LD_PRELOAD": TCMALLOC}),
     "alone": Side([], {"wrapper": ""}),
     "symmetric": Side(["--symmetric"]),
     "private": Side(["--private-buckets"]),
@@ -85,8 +86,8 @@ def main() -> None:
     parser.add_argument("--sides", type=some_of(*SIDES), default="hpcai,best-gloo,alone")
     parser.add_argument("--rounds", type=int, default=9)
     options = parser.parse_args()
-    if "best-gloo" in options.sides and not TCMALLOC:
-        parser.error("best-gloo expected tcmalloc: apt-get install libtcmalloc-minimal4")
+    if "best-" in options.sides and not TCMALLOC:
+        parser.error("the best sides expected tcmalloc: apt-get install libtcmalloc-minimal4")
     print(f"{processor()}\n")
     print_header(
         *("step", "side", "Gloo, s", "s", "speedup (95%)", "models sent; by Gloo", "link, s"),

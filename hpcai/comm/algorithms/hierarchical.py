@@ -168,7 +168,9 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
     block_bytes = BYTES_PER_PEER * nodes * place.rails
     if nodes == 2 and place.layout.largest > 1:
         block_bytes //= 4  # a finer pipeline; on two nodes the blocks change no sum
-    if call.widens:
+    if sends_16_bits and place.layout.largest == 1:
+        block_bytes *= 2  # it counts f32, and here no block is widened
+    elif call.widens:
         block_bytes = min(block_bytes, BLOCK_BYTES)
     block_bytes = max(block_bytes, builder.pacing.block_bytes)
     block_count = ceil_div(call.length * call.fold_itemsize, block_bytes)
