@@ -48,6 +48,9 @@ _waits = set[CodeType]()
 _STREAMS = {"allgather_each": "allgather", "exchange_each": "exchange_each"}
 """The collectives on several arrays, each with the name under which it is reported."""
 
+_OF_ANY_KIND = ("repeat", "reduce_rounding")
+"""The methods whose argument `kind` names the collective."""
+
 INNERMOST = 8
 """How many frames of a stack are reported, from the innermost."""
 
@@ -121,7 +124,7 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
         code = frame.f_code
         if code in _methods:
             comm = comm or frame.f_locals["self"]
-            if code.co_name in (*checks.KINDS, *_STREAMS, "repeat"):
+            if code.co_name in (*checks.KINDS, *_STREAMS, *_OF_ANY_KIND):
                 outermost_call_frame = frame
         elif code in _waits and comm is None:
             request = frame.f_locals["self"]
@@ -224,7 +227,7 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
     """
     values = frame.f_locals
     name = frame.f_code.co_name
-    kind = values["kind"] if name == "repeat" else _STREAMS.get(name, name)
+    kind = values["kind"] if name in _OF_ANY_KIND else _STREAMS.get(name, name)
     comm = values["self"]
     x = values.get("x")
     array = x if isinstance(x, namespace(x).ndarray) else None
