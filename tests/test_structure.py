@@ -42,6 +42,7 @@ LIBRARIES = {
         "data/loading/training.py",
         "data/node_cache.py",
         "reduce/verify.py",
+        "torch/sharded/gathers.py",
     },
     "pyarrow": {
         *(

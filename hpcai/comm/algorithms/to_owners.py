@@ -25,7 +25,7 @@ MIN_MESSAGE_BYTES = 64 << 10
 """The messages from all peers share one segment, unless they would be shorter than this."""
 
 
-class Piece(NamedTuple):
+class SummedPiece(NamedTuple):
     """Elements that a rank sums at once, and the number of other ranks that send it theirs."""
 
     span: Span
@@ -107,7 +107,7 @@ def _add_round(
 
 def _pieces(
     chunks: Sequence[Span], position: int, kept: int, sent: int, message_bytes: int
-) -> list[Piece]:
+) -> list[SummedPiece]:
     """Return the pieces of the chunks that a position keeps.
 
     They are cut where the chunks wrap around, and where the farthest sender's chunks end.
@@ -121,11 +121,11 @@ def _pieces(
         run = first._replace(stop=last.stop)
         senders = ceil_div(sent - start, kept)
         messages = run.cut(ceil_div(run.nbytes, message_bytes), itemsize=2)
-        pieces += [Piece(span, senders) for span in messages]
+        pieces += [SummedPiece(span, senders) for span in messages]
     return pieces
 
 
-def _add_sum(builder: Builder, piece: Piece, inbox: Span, sums: Span, divisor: int) -> None:
+def _add_sum(builder: Builder, piece: SummedPiece, inbox: Span, sums: Span, divisor: int) -> None:
     """Widen a piece and its terms into rows of `sums`, add them up, and round the result.
 
     Each fold adds the second half of the rows to the first, so a GPU needs few launches.

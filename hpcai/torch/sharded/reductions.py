@@ -27,7 +27,7 @@ _LIBRARIES = ("torch.", "hpcai.torch.backend.")
 _GRAD: Any = torch.Tensor.grad
 
 
-class Reduction:
+class BlockReduction:
     """A collective in flight, and the steps that follow it."""
 
     def __init__(self, work: Any):
@@ -81,11 +81,11 @@ class Reduction:
                 step()
 
 
-_reductions: dict[int, Reduction] = {}
+_reductions: dict[int, BlockReduction] = {}
 """The reduction of each pending tensor and parameter, by its ID."""
 
 
-def _reductions_of(*arguments: Any) -> set[Reduction]:
+def _reductions_of(*arguments: Any) -> set[BlockReduction]:
     operands = torch.utils._pytree.tree_leaves(arguments)
     return {_reductions[id(x)] for x in operands if id(x) in _reductions}
 
@@ -150,7 +150,7 @@ class LatestReduction:
     """The reduction that a model has in flight, if any. group: that of its reduce-scatter."""
 
     def __init__(self) -> None:
-        self.reduction = Reduction(None)
+        self.reduction = BlockReduction(None)
         self.group: Any = None
 
 
@@ -174,7 +174,7 @@ class BlockScatter(DefaultReduceScatter):
         )
         latest.reduction.finish()
         latest.group = group
-        reduction = latest.reduction = Reduction(work)
+        reduction = latest.reduction = BlockReduction(work)
         parameters = [parameter.sharded_param for parameter in self._block.fsdp_params]
         if self._must_block(parameters):
             reduction.finish()
@@ -195,7 +195,7 @@ class BlockScatter(DefaultReduceScatter):
         )
 
 
-def _finish_with_backward(reduction: Reduction) -> None:
+def _finish_with_backward(reduction: BlockReduction) -> None:
     """End the reduction with the backward pass, which drops its callbacks if it fails."""
     callback = partial(reduction.finish)
     weakref.finalize(callback, reduction.finish).atexit = False

@@ -237,7 +237,7 @@ def drawn(seed):
     return {name: rng.choice(values) for name, values in CHOICES.items()}
 
 
-def without_wait(reduction, work, construct=reductions.Reduction.__init__):
+def without_wait(reduction, work, construct=reductions.BlockReduction.__init__):
     construct(reduction, None)
 
 
@@ -249,7 +249,7 @@ BF16 = (torch.bfloat16, None)
 found = {
     "differing": [str(drawn(seed)) for seed in sys.argv[1:] if differs(**drawn(seed))],
     "missing wait": differs(
-        mock.patch.object(reductions.Reduction, "__init__", without_wait), dtypes=BF16
+        mock.patch.object(reductions.BlockReduction, "__init__", without_wait), dtypes=BF16
     ),
     "kept prefetch": error_of(
         mock.patch.object(gathers.Prefetcher, "_end_pass", without_dropping), evaluates=True
