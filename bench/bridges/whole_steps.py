@@ -23,6 +23,7 @@ from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import ROOT, free_port, launcher_of
 from bench.harness.stats import median_with_interval, paired_ratios
+from hpcai.core import strict_json
 
 WARM_UP_STEPS = 3
 
@@ -120,7 +121,7 @@ def start(workload: Workload, side: Side) -> Job:
         port = free_port("127.0.0.1")
         command = [f"{prefix}/bin/torchrun", f"--nproc-per-node={ranks}", f"--master-port={port}"]
         variables["GLOO_SOCKET_IFNAME"] = "lo"
-    fields = json.dumps(workload._asdict() | side.changes)
+    fields = strict_json.dumps(workload._asdict() | side.changes)
     return Job([*command, "-m", "bench.bridges.step_ranks", fields], ranks, variables, ROOT, 300)
 
 

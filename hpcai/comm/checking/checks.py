@@ -303,7 +303,7 @@ def describe(
             parts.append("on a GPU")
     if op:
         parts.append(f"op {op}")
-    if choice and kind in REDUCING:
+    if choice and kind in REDUCING and op in ("sum", "mean"):
         parts.append("with rounded partial sums")
     elif choice:
         parts.append(choice if isinstance(choice, str) else f"root {choice}")

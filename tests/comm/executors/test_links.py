@@ -320,6 +320,16 @@ def test_only_rings_along_rails_use_the_connections(hosts, kind, algorithm, nbyt
     assert (way.link, way.has_fast_path) == (link, link != LinkKind.ZERO_COPY)
 
 
+@pytest.mark.parametrize(
+    "hosts, link", [("aabb", LinkKind.CONNECTIONS), ("abc", LinkKind.MESSAGES)]
+)
+def test_16_bits_use_the_connections_only_if_the_owners_are_neighbors(hosts, link):
+    chosen = links_of(hosts)
+    chosen.connections = Mock(has_zero_copy=False)
+    call = Call("allreduce", 2**20, 2, widens=True, may_round=True)
+    assert chosen.way(call, np.dtype("f2"), "hierarchical").link == link
+
+
 @needs_kernels
 def test_the_codec_takes_floats_of_256_kib_a_node_and_never_the_fast_path(monkeypatch):
     monkeypatch.setenv("HPCAI_LOSSLESS", "1")
@@ -343,7 +353,9 @@ def test_a_link_is_slow_below_5_gbit_a_rail_and_fast_from_40(monkeypatch, rails,
     monkeypatch.setattr(tcp_ring, "connect", lambda transport, rail: None)
     chosen = links_of("ab" * rails)
     chosen._time_transfer = Mock(side_effect=lambda way, n, repeats: 8 * n * rails / (gbit * 1e9))
+    chosen._executor.native = Mock(link_byte_s=0)
     chosen.choose(Call("broadcast"), F32)
+    assert chosen._executor.native.link_byte_s == pytest.approx(is_slow * 8e-9 / gbit)
     assert (chosen.coding is not None, chosen.message_way) == (is_slow, Way())
     long = (max(2**20 // rails, 2**17), 3)
     transfers = [timed.args[1:] for timed in chosen._time_transfer.mock_calls]
