@@ -23,10 +23,10 @@ def test_an_error_is_one_line_that_can_be_printed(message, expected):
 
 def test_memory_that_ran_out_is_told_with_what_helps():
     helps = "take less data or a smaller model, more ranks, or more memory"
-    assert one_line(MemoryError()) == f"memory ran out; {helps}"
+    assert one_line(MemoryError()) == f"out of memory; {helps}"
     assert (
         one_line(MemoryError("Unable to allocate 1 GiB"))
-        == f"memory ran out (Unable to allocate 1 GiB); {helps}"
+        == f"out of memory (Unable to allocate 1 GiB); {helps}"
     )
 
 

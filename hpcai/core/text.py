@@ -27,7 +27,7 @@ def one_line(error: BaseException) -> str:
     if isinstance(error, MemoryError):
         detail = f" ({text})" if text else ""
         text = (
-            f"memory ran out{detail}; take less data or a smaller model, more ranks, or more memory"
+            f"out of memory{detail}; take less data or a smaller model, more ranks, or more memory"
         )
     text = "".join(char if char.isprintable() else " " for char in text)
     line = " ".join(text.split())

@@ -98,7 +98,7 @@ static inline void hpcai_fail(const char *name, const char *message) {
 
 static inline void *hpcai_allocate(int64_t bytes) {
     void *memory = calloc((size_t)bytes, 1);
-    if (!memory) hpcai_fail("calloc", "memory ran out");
+    if (!memory) hpcai_fail("calloc", "out of memory");
     return memory;
 }
 

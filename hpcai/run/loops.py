@@ -27,17 +27,16 @@ CHANGED_LOOPS = (
 )
 
 ALIKE_ROUNDS = (
-    "A resume cannot tell the iterations of your outer loop apart, so it skips the finished ones "
-    "by counting from the first. If your code skips them too, as range(start_epoch, N) does, some "
-    "are never trained. Remove any such skipping code, and write the outer loop as "
-    "`for epoch in run.epochs(N)`."
+    "A resume skips the finished iterations of your outer loop by itself. It cannot tell the "
+    "iterations apart, so it counts them. If your code skips them too, as range(start_epoch, N) "
+    "does, some are never trained: write `for epoch in run.epochs(N)` instead. If the loop goes "
+    "through the same iterations in each start, no action is needed."
 )
 
 _NEW_FILE = (
-    "The checkpoint does not know this loop's data file, so it counts as a new one. If you added "
-    "it after the finished files, no action is needed. If it is a finished file under another "
-    "name, it may be trained twice: match files by position, with "
-    "`for number, path in enumerate(all_paths)`."
+    "The data file {} is not in the checkpoint, so it counts as a new one. It is trained only if "
+    "it comes after all finished files: put new files last. If it is a finished file that you "
+    "renamed, restore its old name, or it is trained twice."
 )
 
 COMPARED_BYTES = 1 << 14
@@ -80,10 +79,15 @@ class LoopRecord:
     batch_index: int | None = None
 
     def __str__(self) -> str:
+        return f"loop {self.number + 1:,}, {self.call}"
+
+    @property
+    def call(self) -> str:
+        """Its method and arguments, as in "steps(total=100)"."""
         steps = "steps" if self.has_batches else "total"
         given = {"epochs": self.epochs, steps: self.total, "name": self.name}
         arguments = ", ".join(f"{key}={value!r}" for key, value in given.items() if value)
-        return f"loop {self.number + 1:,}, {self.kind}({arguments})"
+        return f"{self.kind}({arguments})"
 
     @property
     def kind(self) -> str:
@@ -323,7 +327,7 @@ class LoopHistory:
         is_temporary = any(_TEMPORARY.fullmatch(os.path.basename(path)) for path in loop.paths)
         may_be_copy = copies or (is_temporary and not is_compared)
         if not may_be_copy and folders[0] == folders[1] and self.ahead[-1].has_ended(self._step):
-            self._warn(_NEW_FILE)
+            self._warn(_NEW_FILE.format(loop.paths[-1]))
             return None
         if len(fitting) > 1 or best.paths:
             self._warn(ALIKE_ROUNDS)

@@ -262,9 +262,10 @@ class LoopProgram:
             loops.is_catching_up = bool(self.outer[-1].ahead)
             if saved is not None and saved.limits != loop.limits:
                 self._warn(
-                    f"This epoch's inner loop has a new length, which now applies: it was {saved} "
-                    f"in the checkpoint and is {loop}. If you meant that, no action is needed. "
-                    "Otherwise compute the length from run.epoch, and not from run.step."
+                    "The length of this epoch's inner loop has changed since the checkpoint, from "
+                    f"{saved.call} to {loop.call}. The new length applies. If you meant that, no "
+                    "action is needed. Otherwise compute the length from run.epoch, and not from "
+                    "run.step."
                 )
             return saved, call_site.LoopSite()
 
@@ -380,9 +381,10 @@ class LoopProgram:
         except UsageError as error:  # the code after the loop has changed the tracked state
             self._job.is_concluded = False
             self._warn(
-                "The final checkpoint after a `break` out of run.epochs() was not written, so a "
-                "resume repeats the last steps. Call run.request_stop() instead of `break`. The "
-                f"cause: {error}"
+                "The final checkpoint was not written, so a resume repeats the last steps. Your "
+                "code left run.epochs() with `break`, and then changed the tracked state "
+                f"({error}). Call run.request_stop() instead of `break`, which saves before that "
+                "code runs."
             )
 
     def _arrive(
@@ -405,10 +407,10 @@ class LoopProgram:
         put_back()
         if may_skip_batches and self.tracked.implicit.streams.members and forgotten.zips(caller):
             self._warn(
-                "This loop uses zip() or islice(). If it skips the finished batches itself, and "
-                "they are shuffled by a global random generator, the resume may repeat or miss "
-                "samples, or draw other random numbers. In that case, replace your skipping "
-                "code with `for batch in run.batches(loader)`."
+                "This loop uses zip() or islice(). If you do that to skip finished batches, a "
+                "resume may repeat or miss shuffled samples: write `for batch in "
+                "run.batches(loader)` instead, which skips them for you. If you skip no batches, "
+                "no action is needed."
             )
         if is_later:  # drop what the code between finished loops has logged and requested
             self.steps.exchange = StepExchange(job.votes)

@@ -201,7 +201,7 @@ requeue() { # REASON: ask for another allocation and exit; return if there will 
 }
 
 refuse() { # EXIT-CODE MESSAGE: exit with an error; after a signal, which may have caused it, requeue
-    if [[ -n $signals ]]; then requeue "asked to leave before $work had begun"; fi
+    if [[ -n $signals ]]; then requeue "the signal to stop came before $work had begun"; fi
     say "error: $2"
     exit "$1"
 }
@@ -308,7 +308,7 @@ await_child() { # pass signals on to child, and set code to its exit code
 
 run_ranks() { # COMMAND: run it on all ranks, and set code
     if [[ -n $signals ]]; then
-        requeue "asked to leave before $work had begun"
+        requeue "the signal to stop came before $work had begun"
         exit 85
     fi
     local logged first shield=()
@@ -361,7 +361,7 @@ run_training() { # OPTIONS of hpcai.train
     if [[ $code == 85 ]]; then
         requeue "a checkpoint is written"
     elif [[ -n $signals ]] && ((code > 128)); then
-        requeue "asked to leave before training had begun"
+        requeue "the signal to stop came before training had begun"
     elif may_hide_a_loss; then
         timeout -k 1 600 "${python[@]}" -m hpcai.submit.finished "${options[@]}"
         case $? in

@@ -195,7 +195,10 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     elif local_rank_flag:
         program.pass_local_rank_to_parsers(local_rank_flag)
     if local_rank_flag:
-        say(f"each rank's program gets {local_rank_flag}, as from torch.distributed.launch")
+        say(
+            f"each rank's program gets {local_rank_flag}=N, its number on the node, as from "
+            "torch.distributed.launch. No action is needed"
+        )
     if options.compress or options.symmetric:
         every_model.install(options.compress or "none", options.symmetric, say)
     if not options.private_buckets:

@@ -184,8 +184,9 @@ def _from_numbers(x: Any, names: list[str], encoding: Mapping[str, Any]) -> Any:
     if not has_names and len(names) == len(spec.scales or spec.inputs):
         message = f"x has no column names, so it is assumed to hold {name_list(spec.inputs)}"
         warnings.warn(
-            f"{message}. If so, no action is needed. If it holds {name_list(names)}, the "
-            "predictions are wrong: pass a DataFrame with column names.",
+            f"{message}. If so, no action is needed. If it holds other columns, such as "
+            f"{name_list(names)} from the training data, the predictions are wrong: pass a "
+            "DataFrame with column names.",
             stacklevel=5,
         )
         return x

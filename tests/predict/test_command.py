@@ -108,6 +108,6 @@ def test_memory_that_runs_out_ends_all_ranks_with_one_line(tmp_path, ready):
             2, first, path, "--data", data, "--output", tmp_path / "o.csv", program=("-c", program)
         )
         assert code != 0
-        assert "memory ran out (Unable to allocate 1.00 EiB" in err
+        assert "out of memory (Unable to allocate 1.00 EiB" in err
         assert "Traceback" not in err
         assert not (tmp_path / "o.csv").exists()

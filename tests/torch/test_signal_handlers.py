@@ -215,4 +215,4 @@ def test_the_log_says_that_nobody_answers_and_nothing_of_timers(tmp_path):
     code, _, err = command.run(1, tmp_path / "train.py", program=("-m", "hpcai.torch"))
     (line,) = (line for line in err.splitlines() if "arrived" in line)
     assert code == 0
-    assert line.startswith("hpcai: SIGUSR1 arrived on rank 0: nothing answers it")
+    assert line.startswith("hpcai: SIGUSR1 arrived on rank 0: the program has no handler")

@@ -459,7 +459,7 @@ def test_the_targets_scale_is_printed_and_has_an_option(capsys):
         )  # fmt: skip
 
     weather().to_netcdf("a.nc")
-    for scale, text in ((None, "y: standardized"), ("none", "y: not scaled")):
+    for scale, text in ((None, "y are standardized"), ("none", "y are not scaled")):
         trained = fit(
             "a.nc", model, label_column="soil", input_columns=["wind"], target_scale=scale
         )

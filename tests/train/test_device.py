@@ -266,7 +266,7 @@ MACHINES = {
     ),
     "has little memory": (
         {"STANDIN_MEMORY": "20000000"},
-        "memory ran out after 0 steps (Out of memory allocating ",
+        "out of memory after 0 steps (Out of memory allocating ",
     ),
 }
 

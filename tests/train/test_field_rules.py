@@ -264,7 +264,7 @@ def test_no_seed_costs_an_ordinary_model_its_standardized_targets(capsys, mean, 
     x = np.random.default_rng(0).normal(size=(100, 4))
     for seed in range(6):
         fit((x, mean + deviation * x[:, :2]), dense, epochs=1, seed=seed)
-        assert "y: standardized" in capsys.readouterr().err
+        assert "y are standardized" in capsys.readouterr().err
 
 
 def test_an_ordinary_model_learns_targets_near_1():

@@ -27,7 +27,10 @@ CONVOLUTIONS = "convolutions"
 TYPES = {DTYPES["f16"]: "HALF", DTYPES["bf16"]: "BFLOAT16", DTYPES["f32"]: "FLOAT"}
 """The names in cudnn.data_type."""
 
-MISSING = "it is not installed: pip install nvidia-cudnn-frontend nvidia-cudnn-cu13, or -cu12"
+MISSING = (
+    "it is not installed. Run pip install nvidia-cudnn-frontend nvidia-cudnn-cu13 (for CUDA 12, "
+    "nvidia-cudnn-cu12)"
+)
 
 MAX_PLANS = 1024
 

@@ -355,10 +355,10 @@ class TrackedState:
                     self._warn(_CHANGED_TWICE.format(name))
                 elif at_first_loop != restored:
                     self._warn(
-                        f"{name} now has the checkpoint's value: the resume has undone your "
-                        "changes to it, both directly after run.track() and between finished "
-                        "loops. If the checkpoint includes those changes, no action is needed. To "
-                        "apply a new change, make it within a step."
+                        f"{name} now has the checkpoint's value: the resume has undone the changes "
+                        "that your code makes to it outside of the training loops. If that code "
+                        "also ran before the checkpoint, no action is needed. If you have added "
+                        "it since, move it into a step."
                     )
             elif not kinds.is_optimizer(value):
                 self._warn(
@@ -568,9 +568,9 @@ class TrackedState:
         path = votes.first(comm, self._local_nan_path(trees))
         if path and self._had_nan is False:
             self._warn(
-                f"{path} has a NaN after step {step:,}, so training has probably diverged. The "
-                "newest checkpoint without a NaN, if there is one, is kept too. Go back to it "
-                "with resume='PATH', and try a lower learning rate."
+                f"{path} has a NaN after step {step:,}, so training has probably diverged. Try a "
+                "lower learning rate. The last checkpoint before this step is kept: to go back to "
+                "it, pass its directory to hpcai.Run as resume=."
             )
         self._began_with_nan |= bool(path) and self._had_nan is None
         self._had_nan = bool(path)

@@ -97,7 +97,8 @@ def warn_of_changes(saved: Mapping[str, str], values: Named) -> None:
     present = digests(values)
     if changed := [name for name in saved if present.get(name, saved[name]) != saved[name]]:
         log.warn(
-            f"The run resumes with other values of {name_list(changed)}, which no checkpoint "
-            "holds, so its results will differ. If a value is created at random, use a fixed "
-            "seed. If training changes it, save it with register_buffer() or run.track()."
+            f"No checkpoint holds {name_list(changed)}, and the values now differ from those "
+            "before the restart, so the results will differ too. If a value is created at random, "
+            "use a fixed seed. If training changes it, save it with register_buffer() or "
+            "run.track()."
         )

@@ -76,7 +76,11 @@ class RequeueCallback(TrainerCallback):
             self._replaced = (args.resume_from_checkpoint,)
             args.resume_from_checkpoint = checkpoint
             if args.process_index == 0:
-                backends.say(f"requeued: args.resume_from_checkpoint is now {checkpoint}")
+                backends.say(
+                    "the job was requeued, so hpcai has set args.resume_from_checkpoint to "
+                    f"{checkpoint}. If your program passes that to trainer.train(), it resumes "
+                    "there, and no action is needed"
+                )
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Watch a subclass too whose `train` does not call Trainer's."""

@@ -19,8 +19,8 @@ USE_OUR_LOADER = (
     "sampler=DistributedSampler(data, self.trainer.world_size, self.global_rank))"
 )
 OR_FINISH_EPOCHS = (
-    "Alternatively, let the epoch finish before the checkpoint: hpcai submit --signal-seconds N, "
-    "with N over 3 times an epoch's seconds. hpcai waits only for epochs under 400 s"
+    "Alternatively, if an epoch is shorter than 400 s, hpcai can finish it before the checkpoint: "
+    "set hpcai submit --signal-seconds to more than three times an epoch's duration"
 )
 
 HARMLESS_AT_EPOCH_START = ("ProgressBar", "LearningRateMonitor", "GradientAccumulationScheduler")

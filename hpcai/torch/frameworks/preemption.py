@@ -39,9 +39,9 @@ TRAINER_MODULES = (
 )
 
 NOBODY_ANSWERS = (
-    "nothing answers it, so no checkpoint is saved now, and the program goes on. If it is about "
-    "to start a Trainer or an hpcai.Run, that will save, and no action is needed. Otherwise the "
-    "job will not be requeued: for future jobs, put the training loop into `with "
+    "the program has no handler for this signal, so it goes on without saving a checkpoint. If a "
+    "Trainer or an hpcai.Run is about to start, that will save one, and no action is needed. "
+    "Otherwise the job will not be requeued: for future jobs, put the training loop into `with "
     "hpcai.Run(DIRECTORY) as run:`"
 )
 TRAINER_ANSWERS = "the Trainer saves a checkpoint after the step, and the job can be requeued"
@@ -205,8 +205,8 @@ class WatchedTraining(contextlib.ExitStack):
             )
             sys.exit(UsageError.exit_code)
         self.say(
-            f"preempted: saved {checkpoint} after step {step:,}; a new start can resume from it "
-            f"(exit code {signals.REQUEUE})"
+            f"preempted: saved {checkpoint} after step {step:,}; a job from hpcai submit is now "
+            f"requeued. Otherwise start the program again to resume (exit code {signals.REQUEUE})"
         )
         sys.exit(signals.REQUEUE)
 
@@ -218,10 +218,10 @@ class WatchedTraining(contextlib.ExitStack):
             self._repeats = self._first_step <= int(step)
             if self._repeats:
                 self.say(
-                    f"warning: the last allocation wrote a checkpoint for {folder}, but this "
-                    f"training begins at step {self._first_step:,}, so it repeats finished steps. "
-                    "If it is preempted too, the job is not requeued. To resume, "
-                    f"{self._how_to_resume}"
+                    f"warning: this job saved a checkpoint in the directory {folder} before it was "
+                    f"requeued, but this training begins at step {self._first_step:,}, so it "
+                    "repeats finished steps. If it is preempted too, the job is not requeued. To "
+                    f"resume, {self._how_to_resume}"
                 )
             elif folder == self._folder:
                 path.unlink()

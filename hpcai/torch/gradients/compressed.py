@@ -247,9 +247,9 @@ class ParameterReducers:
         compresses = getattr(self._make, "compress", "") != "none"
         if saved is self._empty_state and not saved and compresses and self._enter().rank == 0:
             log.warn(
-                "no residuals were loaded, since the hook got its own empty state_dict back. "
-                "Compression restarts its error feedback from zero, so the resumed run may differ "
-                "slightly. With torch.distributed.checkpoint, wrap the state in a tuple: save and "
+                "the state of gradient compression was not restored (no residuals were loaded), "
+                "so the resumed run may differ slightly. torch.distributed.checkpoint loads "
+                "nothing into a new hook's empty state_dict. Wrap it in a tuple: save and "
                 'load state = {"hook": (hook.state_dict(),)}, and then call '
                 'hook.load_state_dict(*state["hook"])'
             )

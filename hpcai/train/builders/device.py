@@ -51,7 +51,7 @@ def library(settings: TrainingSettings, comm: Communicator, gpu: int | None = No
     if settings.device == "cpu":
         return np
     if cpu_only := cpu_only_options(settings):
-        return _fall_back_to_cpu(comm, f"{cpu_only} does not run on GPUs")
+        return _fall_back_to_cpu(comm, f"{cpu_only} does not run on GPUs", f"omit {cpu_only}")
     xp = np
     problem = ""
     if gpu is None:
@@ -71,7 +71,8 @@ def library(settings: TrainingSettings, comm: Communicator, gpu: int | None = No
     rank, reason = failure
     where = "" if votes.all_true(comm, problem) else f" on rank {rank}"
     if settings.device != "cuda":
-        return _fall_back_to_cpu(comm, f"no GPU{where}: {reason}")
+        cure = "check the installation with `hpcai doctor` on a GPU node"
+        return _fall_back_to_cpu(comm, f"no GPU{where}: {reason}", cure)
     raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, use --device cpu")
 
 
@@ -105,12 +106,11 @@ def choose_cudnn(settings: TrainingSettings, model: Model, comm: Communicator, x
     cudnn.use.kinds = trusted
 
 
-def _fall_back_to_cpu(comm: Communicator, reason: str) -> Any:
+def _fall_back_to_cpu(comm: Communicator, reason: str, cure: str) -> Any:
     if comm.rank == 0:
         log.notice(
-            f"--device auto takes the CPU: {reason}. Training may be slower than on a GPU. If the "
-            "CPU is fast enough, no action is needed. To train on GPUs, remove that cause and "
-            "pass --device cuda."
+            f"--device auto takes the CPU: {reason}. If the CPU is fast enough, no action is "
+            f"needed. To train on GPUs, {cure}."
         )
     return np
 

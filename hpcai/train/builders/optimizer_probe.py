@@ -121,7 +121,8 @@ def check(
     elif votes.any_true(mesh.world, not is_global):
         doubt = (
             "seems to take a norm that it does not all-reduce, so the norm covers only one rank's "
-            "shard. All-reduce the norm in your optimizer's update."
+            "shard. Sum the squared norm over the ranks with an all-reduce, before you take its "
+            "root."
         )
     else:
         return

@@ -482,7 +482,7 @@ def _report(guard: StepGuard, error: SilentCorruption, when: str, action: str) -
     events = guard.training.job.events
     events.emit("corruption", guard.training.progress.step, record)
     events.warn(
-        f"{error} {when}; {_ACTIONS[action]}. The hardware may be faulty, and errors since the "
-        "last check may remain in the model. If a host is named repeatedly, exclude it, as with "
-        "sbatch --exclude=HOST."
+        f"{error} {when}; {_ACTIONS[action]}. Faulty hardware may have computed wrong values, and "
+        "earlier ones may remain in the model. If the same host is named again, exclude it with "
+        "sbatch --exclude=HOST, and resume from a checkpoint before the first warning."
     )

@@ -25,7 +25,7 @@ Train a model on all ranks that the launcher started; by default synchronously a
 SOURCES_OF_VALUES = """\
 Every option can also be set in a YAML file (--config FILE) or in a variable HPCAI_OPTION
 (HPCAI_LR=0.1, HPCAI_DATA_DIR). Flags win over variables, and variables over files. $HPCAI_DATA is a
-data set, like --data, or a folder, like HPCAI_DATA_DIR."""
+data set, like --data, or a directory, like HPCAI_DATA_DIR."""
 
 COMMON = {
     "what to train": {
@@ -33,7 +33,7 @@ COMMON = {
         "label_column": "the column of a table to predict",
         "validation": "hold out this fraction of the samples for validation",
         "model": f"{', '.join(MODELS)}, or module:function (default: by the data)",
-        "weights": "fine-tune this checkpoint, folder of transformers or model on the hub",
+        "weights": "fine-tune this checkpoint, directory of transformers or model on the hub",
     },
     "how to train": {
         "epochs": "passes over the data (default: 20, unless --steps is given)",
@@ -51,7 +51,7 @@ COMMON = {
         "compress": "compress gradients: fp8, int8, auto and others",
     },
     "the run": {
-        "run_dir": "folder for logs and checkpoints (default: runs/DATA-MODEL)",
+        "run_dir": "directory for logs and checkpoints (default: runs/DATA-MODEL)",
         "resume": "auto, or a checkpoint: continue a run up to its --epochs or --steps",
         "dry_run": "print the model, its memory and the time of a step; write nothing",
         "config": "read options from a YAML file",

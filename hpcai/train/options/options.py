@@ -166,7 +166,7 @@ class Options:
     )
     data_dir: str | None = _data(
         None,
-        "folder that holds data files (default: $HPCAI_DATA if it is a folder, else "
+        "directory that holds data files (default: $HPCAI_DATA if it is a directory, else "
         "/usr/share/datasets)",
         path,
         metavar="FOLDER",
@@ -280,7 +280,7 @@ class Options:
     )
     tokenizer: str | None = _data(
         None,
-        "text: train on tokens instead of bytes; a tokenizer.json, or a folder that has one and "
+        "text: train on tokens instead of bytes; a tokenizer.json, or a directory that has one and "
         "perhaps a chat_template.jinja (default: the tokenizer of --weights, if any)",
         path,
         metavar="PATH",
@@ -328,7 +328,7 @@ class Options:
     )
     weights: str | None = _model(
         None,
-        "start a new run from the parameters of this checkpoint (a path or URL), folder of "
+        "start a new run from the parameters of this checkpoint (a path or URL), directory of "
         "transformers or model on the hub, as for fine-tuning; a language model gives the run its "
         "shape",
         path,
@@ -775,7 +775,10 @@ class Options:
 
     # output
     run_dir: str | None = _output(
-        None, "folder for all files of the run (default: runs/DATA-MODEL)", path, metavar="FOLDER"
+        None,
+        "directory for all files of the run (default: runs/DATA-MODEL)",
+        path,
+        metavar="FOLDER",
     )
     dry_run: bool = _output(
         False,
@@ -803,7 +806,7 @@ class Options:
     )
     metrics_file: str | None = _output(
         None,
-        "file that gets a JSON line for each step (default: metrics.jsonl in the run's folder)",
+        "file that gets a JSON line for each step (default: metrics.jsonl in the run's directory)",
         path,
         metavar="FILE",
     )
@@ -821,7 +824,7 @@ class Options:
         metavar="PORT|HOST:PORT",
     )
     tensorboard: bool = _output(
-        False, "write TensorBoard event files into the run's folder (needs tensorboardX)"
+        False, "write TensorBoard event files into the run's directory (needs tensorboardX)"
     )
     carbon_intensity: float | None = _output(
         None,
@@ -854,8 +857,8 @@ class Options:
     )
     checkpoint_dir: str | None = _checkpoints(
         None,
-        "folder or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's "
-        "folder)",
+        "directory or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's "
+        "directory)",
         path,
         metavar="FOLDER|URL",
     )

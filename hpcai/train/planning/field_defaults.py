@@ -183,7 +183,7 @@ def poor_fit(settings: TrainingSettings, summary: Mapping[str, Any]) -> str:
         return (
             f"your model reached a test R2 of {r2:.2f} on standardized targets, which is worse "
             "than predicting their mean. If it predicts in the targets' original units, give "
-            "--target-scale none"
+            "--target-scale none. If not, train longer or with a lower learning rate"
         )
     if not is_default:
         return ""

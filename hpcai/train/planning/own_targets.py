@@ -132,8 +132,11 @@ def note(settings: TrainingSettings, dataset: Dataset) -> str:
         reason = _why_ignored(settings, dataset)
         return f"--target-scale {settings.target_scale} is ignored and y is {state}: {reason}"
     is_array = spec.label.get("kind") == "array" and dataset.outputs > 1
-    advice = "to choose how the targets are scaled, pass --target-scale standard or none"
-    return f"y: {state} ({advice})" if is_array else ""
+    advice = (
+        "Predictions are in the original units, so no action is needed. To choose the scaling, "
+        "pass --target-scale standard or none"
+    )
+    return f"the targets y are {state} for training. {advice}" if is_array else ""
 
 
 def _why_ignored(settings: TrainingSettings, dataset: Dataset) -> str:
@@ -152,7 +155,10 @@ def _why_ignored(settings: TrainingSettings, dataset: Dataset) -> str:
             "in this data format, a single target column is always standardized. Predictions are "
             "still in the original units. To train on unscaled targets, store the data as HDF5."
         )
-    return "these targets are used as they are. If they are far from 1 in size, scale them first."
+    return (
+        "hpcai cannot scale this kind of target. If the values are far from 1 in size, scale them "
+        "yourself before training."
+    )
 
 
 @advisory(list)

@@ -82,7 +82,9 @@ def note(settings: TrainingSettings, dataset: Dataset) -> str:
     if not chosen:
         return ""
     if settings.model == "fcn":
-        return f"for fields the defaults are {chosen} (pass an option to override its default)"
+        return (
+            f"for gridded data the defaults are {chosen} (pass an option to override its default)"
+        )
     rows = counted(dataset.train_samples, "training row")
     return (
         f"for a table of only {rows} the defaults are {chosen} (pass an option to override its "

@@ -96,8 +96,7 @@ def choose(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> 
         name = best.name
     if comm.rank == 0:
         print(
-            f"--compress auto takes {name} ({reason}). No action is needed; --compress CODEC "
-            "overrides this choice of gradient compression.",
+            f"--compress auto has chosen --compress {name} ({reason}). No action is needed.",
             file=sys.stderr,
         )
     return str(name)

@@ -334,9 +334,9 @@ def _open(
     if axes and axes["variables"] and is_one_snapshot and not (axes["sample_dim"] or axes["lead"]):
         dims = max((variable["dims"] for variable in axes["variables"].values()), key=len)
         warnings.append(
-            f"the data are one field of {name_list(dims)}; its rows become the samples, so the "
-            "model never sees the whole field. To train on whole fields, give --data several of "
-            "them."
+            f"the data are a single grid of {name_list(dims)}; its rows become the samples, so the "
+            "model never sees the whole grid. To train on whole grids, give --data several, such "
+            "as one for each time step."
         )
         return _open(settings, comm, vocabulary, rule, fills, warnings, axes=None)
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}

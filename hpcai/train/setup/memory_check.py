@@ -168,7 +168,7 @@ def out_of_memory(settings: TrainingSettings, steps: int, error: MemoryError) ->
     """Return the error for a run whose memory ran out after this many steps."""
     advice = ", ".join([*_fewer_activations(settings), "more ranks"])
     return UsageError(
-        f"memory ran out after {counted(steps, 'step')} ({error}). What helps: {advice}"
+        f"out of memory after {counted(steps, 'step')} ({error}). What helps: {advice}"
     )
 
 

@@ -236,7 +236,7 @@ def test_a_memory_error_gets_the_advice_of_training(tmp_path, monkeypatch, flags
     monkeypatch.setattr(dry_run, "train_step", lambda *arguments: np.empty(1 << 60, np.uint8))
     with pytest.raises(
         UsageError,
-        match=r"memory ran out after 0 steps \(Unable to allocate .*What helps: a smaller --batch",
+        match=r"out of memory after 0 steps \(Unable to allocate .*What helps: a smaller --batch",
     ):
         rehearse(1, options(tmp_path, *flags))
 

@@ -128,8 +128,8 @@ def _end(membership: Membership) -> None:
     """End the process: no training rank is left from which a spare rank could copy the state."""
     if membership.world.rank == 0:
         print(
-            "hpcai.train: all training ranks have ended, so the spare ranks end too. Steps since "
-            "the last checkpoint are lost. Restart the job with --resume auto.",
+            "hpcai.train: all training ranks have ended unexpectedly, so the spare ranks end too. "
+            "Steps since the last checkpoint are lost. Restart the job with --resume auto.",
             file=sys.stderr,
             flush=True,
         )

@@ -205,9 +205,10 @@ def announce(training: Training) -> None:
     if training.settings.weights is not None:
         unprotected += ", and the data from which --weights learned"
     training.reporter.say(
-        f"hpcai: private: noise multiplier {current_start['noise_multiplier']:g} gives each of "
-        f"{dataset.train_samples:,} {unit} epsilon {epsilon:g} at delta {run_ledger['delta']:g}. "
-        f"Not protected: {unprotected}"
+        f"hpcai: private: differential privacy protects each of {dataset.train_samples:,} {unit}, "
+        f"with epsilon {epsilon:g} at delta {run_ledger['delta']:g} (noise multiplier "
+        f"{current_start['noise_multiplier']:g}). It does not protect {unprotected}. Keep "
+        "sensitive data out of those."
     )
     if last_step < training.total_steps:
         training.reporter.advise(
