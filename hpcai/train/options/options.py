@@ -857,8 +857,8 @@ class Options:
     )
     checkpoint_dir: str | None = _checkpoints(
         None,
-        "directory or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's "
-        "directory)",
+        "directory or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the "
+        "run's directory)",
         path,
         metavar="FOLDER|URL",
     )
