@@ -95,6 +95,7 @@ def test_a_wrong_sum_is_found(monkeypatch):
     assert findings_for(3)["ring"] == ("SUMS ARE WRONG", False)
 
 
+@pytest.mark.long
 @needs_mpirun
 def test_the_command_prints_once_and_the_tuned_constants_are_used(tmp_path):
     code, out, err = doctors(2, HPCAI_CACHE=str(tmp_path))

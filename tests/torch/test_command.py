@@ -138,6 +138,7 @@ assert (dist.get_backend(), type(dist.new_group()).__name__) == ("nccl", "Proces
 """
 
 
+@pytest.mark.long
 def test_pretended_gpus_copy_count_and_train_as_real_ones(tmp_path):
     source = FOR_TORCHRUN.with_name("pretended_gpus.py").read_text() + FOR_GPUS
     code, _, err = run_source(2, source, tmp_path, "--cuda-as-cpu", CUDA_VISIBLE_DEVICES="")

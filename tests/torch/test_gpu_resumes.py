@@ -57,6 +57,7 @@ def check(folder, resumed_on=(0, 1)):
             assert_touched(case, "resumed", rank, [resumed_on[rank]])
 
 
+@pytest.mark.long_except("trainer")
 @pytest.mark.parametrize("framework", LIBRARIES)
 def test_resume_is_exact_and_a_missing_wait_shows(tmp_path, framework):
     more = "moved_late" if framework == "run" else ""

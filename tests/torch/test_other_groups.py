@@ -53,6 +53,7 @@ def beside(tmp_path, scene, *options, **variables):
     return err
 
 
+@pytest.mark.long
 def test_compress_says_before_the_first_step_what_it_does(tmp_path):
     lines = beside(tmp_path, "compress", "--compress", "fp8").splitlines()
     expected = [

@@ -74,6 +74,7 @@ train(hvd.elastic.TorchState(model, optimizer))
 """
 
 
+@pytest.mark.long
 def test_horovod_runs_a_handler_after_its_call_and_logs_the_signal():
     code, out, err = command.run(2, program=("-c", HOROVOD))
     assert (code, out) == (0, "[2.0, 2.0]\n" * 2), err

@@ -136,6 +136,7 @@ def test_across_nodes_arguments_are_copies_and_shared_objects_are_refused(tmp_pa
     assert "has changed tensors among its arguments" in err
 
 
+@pytest.mark.long
 def test_another_number_of_processes_is_one_line_unless_they_are_helpers(tmp_path):
     source = """mp.start_processes(lambda _: os.write(1, b'helper'), start_method='fork')
 try:

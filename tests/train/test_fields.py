@@ -274,7 +274,7 @@ def like_cmip(data):
     return [orography, data.assign(time_bnds=(("time", "two"), np.zeros((30, 2))))]
 
 
-@pytest.mark.long_except("like_cmip")
+@pytest.mark.long
 @pytest.mark.parametrize("layout", [like_wrf, like_cmip])
 def test_published_layouts_give_forecasts_with_their_times(tmp_path, layout):
     folder = write(tmp_path / "data", layout(weather()))

@@ -115,8 +115,8 @@ def signal_each_phase():
         assert (result or phases.run(job)) == expected, (number, phase)
 
 
+@pytest.mark.long
 @needs_mpirun
-@pytest.mark.long_except("files")
 @pytest.mark.parametrize("job", JOBS)
 def test_a_signal_in_any_phase_loses_no_step(tmp_path, job):
     pytest.importorskip("tokenizers")

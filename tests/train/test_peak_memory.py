@@ -97,8 +97,8 @@ def test_a_rank_holds_its_share_and_a_few_layers_from_start_to_end(tmp_path, mon
         assert peak - beside <= 1.3 * arrays * LLAMA_BYTES + 3 * LAYER_BYTES, stage
 
 
+@pytest.mark.long
 @command.needs_mpirun
-@pytest.mark.long_except("--zero 3")
 @pytest.mark.parametrize("flags", ["--zero 3", "--mesh tp=4", "--mesh pp=2 --zero 1", ""])
 def test_a_dry_run_tells_the_peak(tmp_path, monkeypatch, flags):
     monkeypatch.chdir(tmp_path)

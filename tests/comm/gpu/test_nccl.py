@@ -165,6 +165,7 @@ def test_gpus_run_the_calls_of_two_communicators_in_the_programs_order(monkeypat
     assert run_on_gpus(2, program) == [False, False]
 
 
+@pytest.mark.long
 def test_a_sweep_reuses_the_communicators_of_its_first_run(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCAI_ALGORITHM", "nccl")
     monkeypatch.setattr(nccl, "_idle", {})

@@ -269,6 +269,7 @@ def test_blas_gets_the_threads_of_a_variable_although_it_saw_one_core(variable):
     assert launched(BINDS_FIRST, OMP_PROC_BIND="spread", **{variable: "2"}).stdout == "2\n"
 
 
+@pytest.mark.long
 def test_a_worker_that_imports_pytorch_does_not_take_the_cores_of_its_rank():
     pytest.importorskip("torch")
     assert launched(IMPORTS_IN_A_WORKER).stdout == "1 2\n"
