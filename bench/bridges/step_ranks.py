@@ -24,7 +24,7 @@ from bench.harness.jobs import answer_lines
 
 
 def network_of(workload: Any) -> nn.Module:
-    """Return GPT-2 124M, a llama on bytes, or blocks of Linear and GELU."""
+    """Return GPT-2, a llama on bytes, or blocks of Linear and GELU."""
     if workload.context:
         from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -40,7 +40,7 @@ def network_of(workload: Any) -> nn.Module:
     if workload.blocks == 0:
         from transformers import GPT2Config, GPT2LMHeadModel
 
-        return GPT2LMHeadModel(GPT2Config())
+        return GPT2LMHeadModel(GPT2Config(n_embd=workload.width))
     layers = (nn.Linear(workload.width, workload.width) for _ in range(workload.blocks))
     return nn.Sequential(*(nn.Sequential(layer, nn.GELU()) for layer in layers))
 

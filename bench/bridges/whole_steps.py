@@ -57,7 +57,7 @@ WORKLOADS = {
     "ddp-bf16-4x2": Workload("DDP", 4, 2, "300mbit", 1024, 4, dtype="bfloat16"),
     "fsdp-bf16-4x1": Workload("FSDP2", 4, 1, "300mbit", 1024, 4, dtype="bfloat16"),
     "fsdp-bf16-4x2": Workload("FSDP2", 4, 2, "300mbit", 1024, 4, dtype="bfloat16"),
-    "gpt2": Workload("DDP", 1, 2, "", 0, 256, blocks=0, views=False),
+    "gpt2": Workload("DDP", 1, 2, "", 768, 256, blocks=0, views=False),
     "mlp": Workload("DDP", 1, 2, "", 2048, 64, blocks=6, views=False),
 }
 
@@ -74,9 +74,12 @@ TCMALLOC = ctypes.util.find_library("tcmalloc_minimal") or ""
 GLOO = Side(None)
 SIDES = {
     "hpcai": Side([]),
+    "gloo": GLOO,
     "best-gloo": Side(None, {"views": True}, {"LD_PRELOAD": TCMALLOC}),
     "best-hpcai": Side(["--symmetric"], variables={"LD_PRELOAD": TCMALLOC}),
-    "alone": Side([], {"wrapper": ""}),
+    "alone": Side([], {"wrapper": ""}, {"LD_PRELOAD": TCMALLOC}),
+    # Any tunable, here at its default, makes hpcai leave the allocator alone.
+    "plain-malloc": Side([], variables={"GLIBC_TUNABLES": "glibc.malloc.perturb=0"}),
     "symmetric": Side(["--symmetric"]),
     "private": Side(["--private-buckets"]),
     "blocking": Side([], variables={"HPCAI_FSDP_OVERLAP": "0"}),
@@ -136,16 +139,17 @@ def step_of(job: Job) -> Step:
     return step | {"memory": sum(report["memory"] for report in reports)}
 
 
+def median_step(steps: list[Step]) -> Step:
+    return {name: statistics.median(step[name] for step in steps) for name in steps[0]}
+
+
 def cells(workload: Workload, gloo_steps: list[Step], steps: list[Step]) -> list[str]:
     """Describe a side's steps beside the last ones of Gloo."""
     loss_error = abs(steps[-1]["loss"] / gloo_steps[len(steps) - 1]["loss"] - 1)
     steps = steps[WARM_UP_STEPS:]
     gloo_steps = gloo_steps[-len(steps) :]
     ratios = paired_ratios(*([step["seconds"] for step in side] for side in (gloo_steps, steps)))
-    gloo, own = (
-        {name: statistics.median(step[name] for step in side) for name in side[0]}
-        for side in (gloo_steps, steps)
-    )
+    gloo, own = median_step(gloo_steps), median_step(steps)
     of_link = ["", ""]
     if workload.rate:
         models = f"{own['sent'] / own['model']:.2f}; {gloo['sent'] / own['model']:.2f}"

@@ -25,7 +25,7 @@ from bench.harness.jobs import Job, answer_lines
 from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import ROOT, launcher_of, mpi_of
-from bench.harness.stats import median_ratio
+from bench.harness.stats import Interval, ratio_with_interval
 
 NBYTES = 6 << 20
 LAPS = {"allreduce": 2, "reduce_scatter": 1, "allgather": 1}
@@ -34,33 +34,32 @@ LAPS = {"allreduce": 2, "reduce_scatter": 1, "allgather": 1}
 class Comparison(NamedTuple):
     """An MPI's setting beside hpcai. arrays: the bytes on the busiest link."""
 
-    ratio: float
+    ratio: Interval
     setting: str
     arrays: float
     hpcai_s: float
     hpcai_arrays: float
 
     def __str__(self) -> str:
-        return f"{self.ratio:.2f} ({self.arrays:.2f})"
+        return f"{self.ratio[0]:.2f} ({self.arrays:.2f})"
 
 
 def main() -> None:
     parser = new_parser("core.layouts", __doc__)
     parser.add_argument("mpis", nargs="+", type=Path, help="a virtual environment for each MPI")
-    parser.add_argument("--layouts", nargs="+", default=["3x2", "4x2", "2x4"], help="HOSTSxRANKS")
+    parser.add_argument("--layouts", nargs="+", default=["3x2", "2x4"], help="HOSTSxRANKS")
     parser.add_argument("--rate", default="300mbit")
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     print(f"{processor()}\n")
     print_header("layout", "MPI", "call", "limit, ms", "hpcai, ms", "default", "best", "setting")
-    array_ms = 1e3 * NBYTES / link.bytes_per_s(options.rate)
     for layout in options.layouts:
         hosts, per_host = map(int, layout.split("x"))
         for prefix in options.mpis:
             found = compare(prefix.resolve(), hosts, per_host, options.rate, options.rounds)
             for call, (default, *others) in found.items():
                 best = min(default, *others)
-                limit = f"{LAPS[call] * (hosts - 1) / hosts * array_ms:.0f}"
+                limit = f"{1e3 * link.ring_seconds(LAPS[call] * NBYTES, hosts, options.rate):.0f}"
                 own = f"{1e3 * best.hpcai_s:.0f} ({best.hpcai_arrays:.2f})"
                 print_row(layout, mpi_of(prefix), call, limit, own, default, best, best.setting)
 
@@ -88,7 +87,8 @@ def compare(
                     ]
                     own_s, own_arrays, seconds, arrays = zip(*turns[1:], strict=True)
                     medians = map(statistics.median, (arrays, own_s, own_arrays))
-                    found[call].append(Comparison(median_ratio(seconds, own_s), setting, *medians))
+                    ratio = ratio_with_interval(seconds, own_s)
+                    found[call].append(Comparison(ratio, setting, *medians))
     return found
 
 

@@ -36,7 +36,7 @@ from bench.harness.jobs import START_S, Job
 from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import ROOT, launcher_of
-from bench.harness.stats import median_ratio
+from bench.harness.stats import median_ratio, ratio_with_interval
 from hpcai.core import strict_json
 
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
@@ -308,6 +308,9 @@ def record_of(size: int, times: dict[str, list[float]], chosen: dict[str, str]) 
         "settings": chosen,
         "rival": rival,
         "ratio": ratios,
+        "interval": {
+            kind: ratio_with_interval(times[rival], times[kind]) for kind in KINDS if kind in times
+        },
     }
 
 

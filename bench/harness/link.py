@@ -18,3 +18,12 @@ def bytes_per_s(rate: str) -> float:
     (125000000.0, 37500000.0)
     """
     return float(rate[:-4]) * {"mbit": 1e6, "gbit": 1e9}[rate[-4:]] / 8
+
+
+def ring_seconds(nbytes: float, hosts: int, rate: str) -> float:
+    """Return the least time in which hosts all-gather or reduce-scatter an array of this size.
+
+    >>> ring_seconds(125e6, 4, "1gbit")
+    0.75
+    """
+    return nbytes * (hosts - 1) / hosts / bytes_per_s(rate)

@@ -1,4 +1,4 @@
-"""Starts the jobs of a run, one after the other, and gathers their results."""
+"""The parts of a run. Each starts its jobs, and enters their results into the record."""
 
 from __future__ import annotations
 
@@ -6,18 +6,32 @@ import importlib.metadata
 import importlib.util
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
-import time
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import hpcai
-from bench.core import fabric, rivals
-from bench.harness.processes import ROOT, launcher_of, python_module
-from bench.headline.record import BUCKET_MIB, FABRIC, FAST_TCP, NODE, SLOW_TCP, Curve, Record
+from bench.bridges.whole_steps import TCMALLOC
+from bench.core import fabric, layouts, rivals
+from bench.harness.processes import ROOT, launcher_of
+from bench.harness.stats import median_with_interval, paired_ratios
+from bench.headline import steps
+from bench.headline.record import (
+    BUCKET_MIB,
+    FABRIC,
+    FAST_TCP,
+    NODE,
+    SLOW_TCP,
+    SYMMETRIC,
+    TUNED,
+    Curve,
+    Record,
+)
 from hpcai.bench.machine import processor_name
 from hpcai.core.text import format_size
 
@@ -25,7 +39,7 @@ MPIS = {"Open MPI": "openmpi", "Intel MPI": "intel", "MPICH": "mpich"}
 """The folders that `make bench-mpis` makes in build/mpis."""
 PACKAGES = ("torch", "transformers", "deepspeed")
 RUNS = 3
-TUNED = "the best setting"
+LAYOUT: dict[str, Any] = {"hosts": 4, "per_host": 2, "rate": "300mbit"}
 
 
 def prefix_of(mpi: str) -> Path:
@@ -34,82 +48,112 @@ def prefix_of(mpi: str) -> Path:
 
 def missing_rivals() -> list[str]:
     mpis = [mpi for mpi in MPIS if not (prefix_of(mpi) / "bin/python").exists()]
-    return mpis + [name for name in PACKAGES if not importlib.util.find_spec(name)]
+    packages = [name for name in PACKAGES if not importlib.util.find_spec(name)]
+    return mpis + packages + ([] if TCMALLOC else ["tcmalloc (Debian's libtcmalloc-minimal4)"])
 
 
-def everything() -> Record:
-    """Measure all figures."""
-    began = time.monotonic()
-    libraries: list[str] = []
-    allreduce = {link: against_defaults(link, libraries) for link in (NODE, FABRIC, FAST_TCP)}
-    allreduce[NODE][TUNED], symmetric = against_best_settings()
-    gradients = {link: gradients_on(link) for link in (SLOW_TCP, FAST_TCP, FABRIC)}
-    deepspeed = against_deepspeed()
-    steps = on_two_ranks("gloo", Path(sys.prefix), NODE)
-    steps |= result_of(python_module("bench.headline.on_ranks", "pytorch"), dict(os.environ))
-    libraries += [f"{name} {importlib.metadata.version(name)}" for name in PACKAGES]
-    return Record(
-        version=hpcai.__version__,
-        processor=f"2 cores of {plain_name(processor_name())}",
-        libraries=list(dict.fromkeys(map(plain_name, libraries))),
-        minutes=round((time.monotonic() - began) / 60),
-        allreduce=allreduce,
-        symmetric=symmetric,
-        gradients=gradients,
-        deepspeed=deepspeed,
-        steps=steps,
-    )
+def empty_record() -> Record:
+    libraries = {name: f"{name} {importlib.metadata.version(name)}" for name in PACKAGES}
+    return Record(hpcai.__version__, f"2 cores of {plain_name(processor_name())}", libraries)
 
 
 def plain_name(name: str) -> str:
     return name.replace("(R)", "").replace("(TM)", "").replace(" Processor", "")
 
 
-def against_defaults(link: str, libraries: list[str]) -> dict[str, Curve]:
-    """Run `hpcai bench` under each MPI, and add the MPIs' versions to the libraries."""
-    program = [*fabric.COLLECTIVES, "--collectives=allreduce"]
-    curves = {}
-    for mpi in MPIS:
-        runs = [fabric.run_once(prefix_of(mpi), 2, link, program) for _ in range(RUNS)]
-        libraries.append(runs[0]["mpi"]["library"])
-        medians = fabric.medians(runs, "allreduce")
-        curves[mpi] = {format_size(size): ratio for size, (_, ratio) in medians.items()}
-    return curves
+def largest_size(is_trial: bool) -> str:
+    return "--end=64" if is_trial else "--end=64M"
 
 
-def against_best_settings() -> list[Curve]:
+def allreduce(record: Record, is_trial: bool) -> None:
+    """Run `hpcai bench` on each link, under each MPI at its defaults."""
+    program = [*fabric.COLLECTIVES, "--collectives=allreduce", largest_size(is_trial)]
+    jobs = range(1 if is_trial else RUNS)
+    for link in (NODE, FABRIC, FAST_TCP):
+        for mpi in MPIS:
+            runs = [fabric.run_once(prefix_of(mpi), 2, link, program) for _ in jobs]
+            record.libraries[mpi] = plain_name(runs[0]["mpi"]["library"])
+            record.allreduce.setdefault(link, {})[mpi] = curve_of(runs)
+
+
+def curve_of(runs: list[fabric.Run]) -> Curve:
+    """Return the speed-up at each size, over the rounds of all runs."""
+    ratios = defaultdict[int, list[float]](list)
+    for run in runs:
+        for row in run["collectives"]:
+            ratios[row["size"]] += paired_ratios(row["mpi"]["samples_s"], row["hpcai"]["samples_s"])
+    return {format_size(size): median_with_interval(values) for size, values in ratios.items()}
+
+
+def tuned(record: Record, is_trial: bool) -> None:
     """Compare ordinary and symmetric arrays on one node with the fastest setting of any MPI."""
+    effort = ["--rounds=1", "--settings", "default"] if is_trial else ["--rounds=9"]
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "rivals.json")
-        rivals.main(["allreduce", "--end=64M", "--factor=4", "--rounds=9", f"--json={path}"])
-        records = json.loads(path.read_text())["records"]
-    ratios = {format_size(record["size"]): record["ratio"] for record in records}
-    return [{size: ratio[kind] for size, ratio in ratios.items()} for kind in rivals.KINDS]
+        rivals.main(["allreduce", largest_size(is_trial), "--factor=4", f"--json={path}", *effort])
+        rows = json.loads(path.read_text())["records"]
+    for name, kind in zip((TUNED, SYMMETRIC), rivals.KINDS, strict=True):
+        record.tuned[name] = {format_size(row["size"]): row["interval"][kind] for row in rows}
 
 
-def against_deepspeed() -> dict[str, Curve]:
-    """Return each call's curve, as the median of several jobs."""
-    runs = [on_two_ranks("deepspeed", Path(sys.prefix), NODE) for _ in range(RUNS)]
-    return {
-        call: {size: statistics.median(run[call][size] for run in runs) for size in curve}
+def gradients(record: Record, is_trial: bool) -> None:
+    """Time the reducer on each link, and keep the MPI whose own all-reduce is fastest there."""
+    mpis = ["Open MPI"] if is_trial else list(MPIS)
+    for link in (SLOW_TCP, FAST_TCP, FABRIC):
+        found = {mpi: on_two_ranks("gradients", prefix_of(mpi), link, is_trial) for mpi in mpis}
+        _, fastest = max((found[mpi][BUCKET_MIB]["mpi_gbit"], mpi) for mpi in mpis)
+        record.gradients[link] = {
+            mib: {"mpi": fastest} | result for mib, result in found[fastest].items()
+        }
+
+
+def layout(record: Record, is_trial: bool) -> None:
+    """Compare collectives on hosts of several ranks with each setting of each MPI."""
+    calls = defaultdict[str, dict](dict)
+    for mpi in MPIS:
+        found = layouts.compare(prefix_of(mpi), **LAYOUT, rounds=1 if is_trial else 5)
+        for call, settings in found.items():
+            calls[call][mpi] = [setting._asdict() for setting in settings]
+    record.layout = LAYOUT | {"nbytes": layouts.NBYTES, "calls": dict(calls)}
+
+
+def deepspeed(record: Record, is_trial: bool) -> None:
+    """Compare with DeepSpeed's kernel, in several jobs."""
+    jobs = range(1 if is_trial else RUNS)
+    runs = [on_two_ranks("deepspeed", Path(sys.prefix), NODE, is_trial) for _ in jobs]
+    record.deepspeed = {
+        call: {size: median_with_interval([run[call][size] for run in runs]) for size in curve}
         for call, curve in runs[0].items()
     }
 
 
-def gradients_on(link: str) -> dict[str, dict]:
-    """Return the results under the MPI whose own all-reduce is fastest on this link."""
-    results = [{"mpi": mpi} | on_two_ranks("gradients", prefix_of(mpi), link) for mpi in MPIS]
-    fastest = max(results, key=lambda result: result[BUCKET_MIB]["mpi_gbit"])
-    mpi = fastest.pop("mpi")
-    return {mib: {"mpi": mpi} | result for mib, result in fastest.items()}
+def torch_step(name: str, record: Record, is_trial: bool) -> None:
+    record.steps[name] = steps.compare(name, is_trial)
 
 
-def on_two_ranks(part: str, prefix: Path, link: str) -> Any:
+def own_step(record: Record, is_trial: bool) -> None:
+    command = [sys.executable, *on_ranks("pytorch", is_trial)]
+    record.own_step = result_of(command, dict(os.environ))
+
+
+PARTS: dict[str, Callable[[Record, bool], None]] = {
+    **{name: partial(torch_step, name) for name in steps.COMPARED},
+    **{part.__name__: part for part in (layout, allreduce, tuned, gradients, deepspeed, own_step)},
+}
+
+
+def on_ranks(part: str, is_trial: bool) -> list[str]:
+    return ["-m", "bench.headline.on_ranks", *(["--trial"] if is_trial else []), part]
+
+
+def on_two_ranks(part: str, prefix: Path, link: str, is_trial: bool) -> Any:
     """Return the result of a part of on_ranks.py under the MPI of an environment."""
     rate = "" if link in fabric.ON_ONE_HOST else link
     launcher, environment = launcher_of(prefix, 2, rate, fabric.ON_ONE_HOST.get(link, {}))
-    program = [f"{prefix}/bin/python", "-m", "bench.headline.on_ranks", part]
-    return result_of([*launcher, *program], environment)
+    if prefix == Path(sys.prefix):  # rivals may be installed outside this environment
+        for name in {"PATH", "PYTHONPATH"} & os.environ.keys():
+            environment[name] += os.pathsep + os.environ[name]
+    return result_of([*launcher, f"{prefix}/bin/python", *on_ranks(part, is_trial)], environment)
 
 
 def result_of(command: list[str], environment: dict[str, str]) -> Any:

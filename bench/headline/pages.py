@@ -7,16 +7,16 @@
 from __future__ import annotations
 
 import re
-import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from bench.harness.output import table_header, table_row
 from bench.harness.processes import ROOT
+from bench.harness.stats import Interval
+from bench.headline import rows
 from bench.headline.record import (
     BUCKET_MIB,
     FABRIC,
-    FAST_TCP,
     NODE,
     SLOW_TCP,
     Curve,
@@ -26,12 +26,29 @@ from bench.headline.record import (
 
 PAGES = {
     ROOT / "README.md": ["readme"],
-    ROOT / "docs/speed.md": ["overview", "break_even", "gradient_losses"],
-    ROOT / "bench/results/headline.md": ["run", "allreduce", "gradients", "deepspeed", "steps"],
+    ROOT / "docs/speed.md": ["overview", "causes", "break_even", "gradient_losses"],
+    ROOT / "bench/results/headline.md": [
+        "run",
+        "allreduce",
+        "layout",
+        "gradients",
+        "deepspeed",
+        "steps",
+    ],
 }
 """The tables of each page, in their order."""
 
-WRAPPERS = ("DDP", "FSDP2")
+COLUMNS = ("against", "at its defaults", "at its best", "share of the limit")
+SIDE_NAMES = {
+    "hpcai": "`mpirun hpcai torch`",
+    "gloo": "torchrun",
+    "best-gloo": "torchrun, tuned",
+    "alone": "no communication",
+    "plain-malloc": "hpcai without its allocator settings",
+    "blocking": "hpcai without overlap",
+    "torch": "PyTorch",
+    "torch, compiled": "`torch.compile`",
+}
 END = "<!-- end of figures -->"
 REQUEST = re.compile(rf"(<!-- figures: (\w+) -->\n)(?:(?!<!--).)*{END}", re.DOTALL)
 
@@ -48,86 +65,55 @@ def with_figures(path: Path, record: Record) -> str:
     return REQUEST.sub(lambda match: f"{match[1]}{TABLES[match[2]](record)}\n{END}", page)
 
 
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    return "\n".join([table_header(*header), *(table_row(*row) for row in rows)])
+def table(header: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    return "\n".join([table_header(*header), *(table_row(*row) for row in lines)])
 
 
-def times(speedup: float) -> str:
-    """Describe a speed-up, in bold if it is a loss.
-
-    >>> times(1.5), times(0.904)
-    ('1.50x', '**0.90x**')
-    """
-    return f"{speedup:.2f}x" if round(speedup, 2) >= 1 else f"**{speedup:.2f}x**"
-
-
-def labeled(speedups: Mapping[str, float]) -> str:
-    return ", ".join(f"{label} {times(speedup)}" for label, speedup in speedups.items())
-
-
-def mean_and_worst(curve: Curve) -> str:
-    mean = statistics.geometric_mean(curve.values())
-    return f"{times(mean)}; worst size {times(min(curve.values()))}"
-
-
-def allreduce_row(record: Record, link: str) -> tuple[str, str, str]:
-    rival = f"the fastest of three {'tuned ' if link == NODE else ''}MPIs"
-    work = f"all-reduce on {record.link_name(link)}"
-    return work, rival, mean_and_worst(record.against_fastest(link))
-
-
-def fp8_row(record: Record, link: str) -> tuple[str, str, str]:
-    speedup = record.gradients[link][BUCKET_MIB]["speedup"]["fp8"]
-    work = f"{BUCKET_MIB} MiB in fp8 on {record.link_name(link)}"
-    return work, "the fastest MPI", times(speedup)
-
-
-def deepspeed_row(record: Record) -> tuple[str, str, str]:
-    curve = record.deepspeed["`dist.all_reduce`, f32"]
-    return "`dist.all_reduce` on one node", "DeepSpeed's kernel", mean_and_worst(curve)
-
-
-def gloo_row(record: Record, model: str, name: str) -> tuple[str, str, str]:
-    speedups = {kind: record.steps[f"{kind}, {model}"]["speedup"]["Gloo"] for kind in WRAPPERS}
-    return f"PyTorch's step of {name} on one node", "Gloo", labeled(speedups)
-
-
-def own_step_row(record: Record) -> tuple[str, str, str]:
-    eager, compiled = record.steps["own GPT-2"]["speedup"].values()
-    speedups = labeled({"eager": eager, "compiled": compiled})
-    return "`hpcai train`'s step of GPT-2 124M", "PyTorch", speedups
+def with_spread(speedup: Interval) -> str:
+    return "{:.2f} ({:.2f} to {:.2f})".format(*speedup)
 
 
 def readme(record: Record) -> str:
-    rows = [
-        allreduce_row(record, NODE),
-        allreduce_row(record, FABRIC),
-        fp8_row(record, SLOW_TCP),
-        deepspeed_row(record),
-        gloo_row(record, "GPT-2", "GPT-2 124M"),
-        own_step_row(record),
+    lines = [
+        *(rows.torch_step(record.steps[name]) for name in ("gpt2", "fsdp-2x2", "ddp-bf16-4x1")),
+        rows.own_step(record),
+        rows.allreduce(record, NODE),
+        rows.allreduce(record, FABRIC),
+        rows.collective(record, "allreduce"),
+        rows.fp8(record, SLOW_TCP),
     ]
-    return table((record.origin(), "against", "speed-up"), rows)
+    return table((record.origin(), *COLUMNS), lines)
 
 
 def overview(record: Record) -> str:
-    """Return speed.md's table, by kind of user."""
-    rows_by_user = {
-        "call `MPI_Allreduce`": [allreduce_row(record, link) for link in record.allreduce],
-        "compress gradients": [fp8_row(record, link) for link in (SLOW_TCP, FAST_TCP, FABRIC)],
-        "run PyTorch on CPUs": [
-            gloo_row(record, "MLP", "a small MLP"),
-            gloo_row(record, "GPT-2", "GPT-2 124M"),
-            deepspeed_row(record),
-        ],
-        "use `hpcai train`": [own_step_row(record)],
-    }
-    rows = [
-        (user if index == 0 else "", *row)
-        for user, its_rows in rows_by_user.items()
-        for index, row in enumerate(its_rows)
+    lines = [
+        *map(rows.torch_step, record.steps.values()),
+        rows.own_step(record),
+        *(rows.allreduce(record, link) for link in record.allreduce),
+        *(rows.collective(record, call) for call in record.layout["calls"]),
+        *(rows.deepspeed(record, dtype) for dtype in ("f32", "bf16")),
+        *(rows.fp8(record, link) for link in record.gradients),
     ]
-    return table(("if you", record.origin(), "against", "speed-up"), rows)
+    return table((record.origin(), *COLUMNS), lines)
+
+
+def causes(record: Record) -> str:
+    """Return each step's counts, and what hpcai gains over itself with one feature turned off."""
+    features = {"blocking": "overlap", "plain-malloc": "allocator"}
+    lines = []
+    for step in record.steps.values():
+        sides = step["sides"]
+        counted = [sides[name] for name in ("hpcai", "gloo", "best-gloo")]
+        sent = " / ".join(f"{side['sent'] / 1e6:.1f}" for side in counted)
+        faults = " / ".join(f"{side['faults']:,.0f}" for side in counted)
+        gains = ", ".join(
+            f"{feature}: {rows.times(sides[name]['speedup'])}"
+            for name, feature in features.items()
+            if name in sides
+        )
+        on_link = sent if step["workload"]["rate"] else "no link"
+        lines.append((rows.step_name(step), on_link, faults, gains or rows.NOT_MEASURED))
+    return table(("step", "MB that a host sends", "page faults", "gain of one feature"), lines)
 
 
 def break_even(record: Record) -> str:
@@ -139,54 +125,86 @@ def break_even(record: Record) -> str:
 
 def gradient_losses(record: Record) -> str:
     """Return the range of the reducer's speed on the fabric, over the sizes of gradients."""
-    rows = []
+    lines = []
     for name, codec in (("without compression", "none"), ("in bf16", "bf16")):
-        speedups = [result["speedup"][codec] for result in record.gradients[FABRIC].values()]
-        rows.append((f"`GradientReducer` {name}", f"{min(speedups):.2f}x to {max(speedups):.2f}x"))
-    return table((f"on {record.link_name(FABRIC)}", "against one flat `MPI_Allreduce`"), rows)
+        speedups = [result["speedup"][codec][0] for result in record.gradients[FABRIC].values()]
+        lines.append((f"`GradientReducer` {name}", f"{min(speedups):.2f}x to {max(speedups):.2f}x"))
+    return table((f"on {record.link_name(FABRIC)}", "against one flat `MPI_Allreduce`"), lines)
 
 
 def run(record: Record) -> str:
-    return f"{record.origin()}, in {record.minutes} minutes.\n{', '.join(record.libraries)}."
+    minutes = round(sum(record.seconds.values()) / 60)
+    return f"{record.origin()}, in {minutes} minutes.\n{', '.join(record.libraries.values())}."
 
 
 def by_size(title: str, curves: Mapping[str, Curve]) -> str:
     """Return a table with a column for each curve."""
     sizes = next(iter(curves.values()))
-    rows = [(size, *(f"{curve[size]:.2f}" for curve in curves.values())) for size in sizes]
-    return table((title, *curves), rows)
+    lines = [(size, *(with_spread(curve[size]) for curve in curves.values())) for size in sizes]
+    return table((title, *curves), lines)
 
 
 def allreduce(record: Record) -> str:
     by_link = dict(record.allreduce)
-    by_link[NODE] = by_link[NODE] | {"the same, in symmetric memory": record.symmetric}
+    by_link[NODE] = by_link[NODE] | record.tuned
     tables = [by_size(record.link_name(link), curves) for link, curves in by_link.items()]
     return "\n\n".join(tables)
 
 
 def gradients(record: Record) -> str:
-    rows = []
+    lines = []
     for link, by_mib in record.gradients.items():
         for mib, result in by_mib.items():
-            speedups = [f"{speedup:.2f}" for speedup in result["speedup"].values()]
+            speedups = [rows.times(speedup) for speedup in result["speedup"].values()]
             rival = f"{result['mpi']}, {gbit(result['mpi_gbit'])}"
-            rows.append((record.link_name(link), f"{mib} MiB", rival, *speedups))
+            lines.append((record.link_name(link), f"{mib} MiB", rival, *speedups))
     codecs = record.gradients[FABRIC][BUCKET_MIB]["speedup"]
-    return table(("link", "gradient", "the fastest MPI", *codecs), rows)
+    return table(("link", "gradient", "the fastest MPI", *codecs), lines)
 
 
 def deepspeed(record: Record) -> str:
     return by_size("size", record.deepspeed)
 
 
+def layout(record: Record) -> str:
+    lines = []
+    for call, by_mpi in record.layout["calls"].items():
+        limit = f"{1e3 * rows.collective_limit(record.layout, call):.0f}"
+        for mpi, settings in by_mpi.items():
+            best = rows.fastest(settings)
+            own = f"{1e3 * best['hpcai_s']:.0f}"
+            default = settings[0]
+            speedups = with_spread(default["ratio"]), with_spread(best["ratio"])
+            sent = f"{best['hpcai_arrays']:.2f} / {default['arrays']:.2f} / {best['arrays']:.2f}"
+            lines.append((call, mpi, limit, own, *speedups, best["setting"], sent))
+    header = ("MPI", "limit, ms", "hpcai, ms", "default", "best", "best setting", "arrays sent")
+    return table((rows.place(record.layout), *header), lines)
+
+
 def steps(record: Record) -> str:
-    rows = [(name, f"{1e3 * step['seconds']:,.0f} ms") for name, step in record.steps.items()]
-    return table(("step", "hpcai's time"), rows)
+    """Return a table for each step, with a row for each side."""
+    header = ("seconds", "hpcai's speed-up", "memory, GiB")
+    tables = []
+    for step in record.steps.values():
+        lines = []
+        for name, side in step["sides"].items():
+            speedup = with_spread(side["speedup"]) if "speedup" in side else ""
+            memory = f"{side['memory'] / 2**30:.2f}"
+            lines.append((SIDE_NAMES[name], f"{side['seconds']:.2f}", speedup, memory))
+        if seconds := rows.link_seconds(step):
+            lines.append(("a ring's bytes on the link, counted", f"{seconds:.2f}", "", ""))
+        tables.append(table((rows.step_name(step), *header), lines))
+    own = record.own_step
+    title = f"{rows.own_step(record).work}: {own['seconds']:.2f} s"
+    rivals = [(SIDE_NAMES[name], with_spread(ratio)) for name, ratio in own["speedup"].items()]
+    return "\n\n".join([*tables, table((title, "hpcai's speed-up"), rivals)])
 
 
 WRITERS = (
     readme,
     overview,
+    causes,
+    layout,
     break_even,
     gradient_losses,
     run,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from pathlib import Path
 
 from bench.harness.processes import ROOT
+from bench.harness.stats import Interval
 from hpcai.core import strict_json
 
 PATH = ROOT / "bench/results/headline.json"
@@ -21,7 +23,10 @@ SLOW_TCP = "1gbit"
 BUCKET_MIB = "27"
 """The gradient of the headline: about one bucket of DDP."""
 
-Curve = dict[str, float]
+TUNED = "the best setting"
+SYMMETRIC = "the same, in symmetric memory"
+
+Curve = dict[str, Interval]
 """The speed-up at each message size."""
 
 
@@ -30,34 +35,39 @@ class Record:
     """All figures, and what they were measured with.
 
     Attributes:
-        allreduce: by link, the curve against each MPI.
-        symmetric: the curve of symmetric arrays on one node, against the best setting of any MPI.
+        seconds: how long each finished part of the run took.
+        allreduce: by link, the curve against each MPI at its defaults.
+        tuned: on one node, the curves TUNED and SYMMETRIC against the best setting of any MPI.
         gradients: by link and MiB, MPI's rate, and each codec's rate and speed-up; see `on_ranks`.
+        layout: hosts of several ranks, and by call and MPI a `layouts.Comparison` for each setting.
         deepspeed: the curve of each of hpcai's calls and dtypes.
-        steps: by model, hpcai's seconds and the speed-up against each rival.
+        steps: by name, a PyTorch program's workload and each side's figures; see `steps`.
+        own_step: the seconds of hpcai's own GPT-2, and the speed-up against each rival.
     """
 
     version: str
     processor: str
-    libraries: list[str]
-    minutes: int
-    allreduce: dict[str, dict[str, Curve]]
-    symmetric: Curve
-    gradients: dict[str, dict[str, dict]]
-    deepspeed: dict[str, Curve]
-    steps: dict[str, dict]
+    libraries: dict[str, str] = field(default_factory=dict)
+    seconds: dict[str, int] = field(default_factory=dict)
+    allreduce: dict[str, dict[str, Curve]] = field(default_factory=dict)
+    tuned: dict[str, Curve] = field(default_factory=dict)
+    gradients: dict[str, dict[str, dict]] = field(default_factory=dict)
+    layout: dict = field(default_factory=dict)
+    deepspeed: dict[str, Curve] = field(default_factory=dict)
+    steps: dict[str, dict] = field(default_factory=dict)
+    own_step: dict = field(default_factory=dict)
 
     @classmethod
-    def load(cls) -> Record:
-        """Read the stored record. Raises: ValueError if it is missing or damaged."""
+    def load(cls, path: Path = PATH) -> Record:
+        """Read a stored record. Raises: ValueError if it is missing or damaged."""
         try:
-            return cls(**json.loads(PATH.read_text()))
+            return cls(**json.loads(path.read_text()))
         except (OSError, TypeError, ValueError) as error:
-            raise ValueError(f"{PATH}: expected a record ({error}); run make figures") from None
+            raise ValueError(f"{path}: expected a record ({error}); run make figures") from None
 
-    def save(self) -> None:
+    def save(self, path: Path) -> None:
         """Store the record."""
-        PATH.write_text(strict_json.dumps(dataclasses.asdict(self), indent=1) + "\n")
+        path.write_text(strict_json.dumps(dataclasses.asdict(self), indent=1) + "\n")
 
     def origin(self) -> str:
         """Name the version and the processor."""
@@ -70,9 +80,11 @@ class Record:
         medium = "a stand-in fabric" if link == FABRIC else "TCP"
         return f"{medium} at {gbit(self.gradients[link][BUCKET_MIB]['mpi_gbit'])}"
 
-    def against_fastest(self, link: str) -> Curve:
-        """Return the all-reduce's lowest speed-up at each size, against any MPI and setting."""
+    def against_fastest(self, link: str, tuned: bool = False) -> Curve:
+        """Return the all-reduce's lowest speed-up at each size. Only NODE has tuned MPIs."""
         curves = list(self.allreduce[link].values())
+        if tuned:
+            curves.append(self.tuned[TUNED])
         return {size: min(curve[size] for curve in curves) for size in curves[0]}
 
 
