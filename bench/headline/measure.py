@@ -61,13 +61,13 @@ def plain_name(name: str) -> str:
     return name.replace("(R)", "").replace("(TM)", "").replace(" Processor", "")
 
 
-def largest_size(is_trial: bool) -> str:
-    return "--end=64" if is_trial else "--end=64M"
+def sweep(is_trial: bool) -> list[str]:
+    return ["--begin=1M", "--end=1M", "--rounds=1"] if is_trial else ["--end=64M"]
 
 
 def allreduce(record: Record, is_trial: bool) -> None:
     """Run `hpcai bench` on each link, under each MPI at its defaults."""
-    program = [*fabric.COLLECTIVES, "--collectives=allreduce", largest_size(is_trial)]
+    program = [*fabric.COLLECTIVES, "--collectives=allreduce", *sweep(is_trial)]
     jobs = range(1 if is_trial else RUNS)
     for link in (NODE, FABRIC, FAST_TCP):
         for mpi in MPIS:
@@ -87,10 +87,10 @@ def curve_of(runs: list[fabric.Run]) -> Curve:
 
 def tuned(record: Record, is_trial: bool) -> None:
     """Compare ordinary and symmetric arrays on one node with the fastest setting of any MPI."""
-    effort = ["--rounds=1", "--settings", "default"] if is_trial else ["--rounds=9"]
+    effort = ["--settings", "default"] if is_trial else ["--rounds=9"]
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "rivals.json")
-        rivals.main(["allreduce", largest_size(is_trial), "--factor=4", f"--json={path}", *effort])
+        rivals.main(["allreduce", *sweep(is_trial), "--factor=4", f"--json={path}", *effort])
         rows = json.loads(path.read_text())["records"]
     for name, kind in zip((TUNED, SYMMETRIC), rivals.KINDS, strict=True):
         record.tuned[name] = {format_size(row["size"]): row["interval"][kind] for row in rows}
