@@ -38,7 +38,7 @@ PAGES = {
 }
 """The tables of each page, in their order."""
 
-COLUMNS = ("against", "at its defaults", "at its best", "share of the limit")
+COLUMNS = ("rival", "against its defaults", "against its best", "share of the limit")
 SIDE_NAMES = {
     "hpcai": "`mpirun hpcai torch`",
     "gloo": "torchrun",

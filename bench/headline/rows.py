@@ -27,15 +27,20 @@ class SummaryRow(NamedTuple):
 
 
 def times(speedup: Interval) -> str:
-    """Describe a speed-up. It is a tie if its rounded interval includes 1, and bold if it loses.
+    """Describe a speed-up, in bold if it loses.
+
+    If its rounded interval includes 1, it is a tie when near 1, and noisy otherwise.
 
     >>> times((1.5, 1.4, 1.6)), times((1.1, 0.98, 1.2)), times((0.904, 0.8, 0.95))
     ('1.50x', 'tie (1.10x)', '**0.90x**')
+    >>> times((0.64, 0.6, 1.3))
+    '**0.64x** (noisy)'
     """
     median, low, high = speedup
-    if round(low, 2) <= 1 <= round(high, 2):
-        return f"tie ({median:.2f}x)"
-    return f"{median:.2f}x" if median > 1 else f"**{median:.2f}x**"
+    text = f"{median:.2f}x" if median > 1 else f"**{median:.2f}x**"
+    if not round(low, 2) <= 1 <= round(high, 2):
+        return text
+    return f"tie ({median:.2f}x)" if 0.9 <= round(median, 2) <= 1.1 else f"{text} (noisy)"
 
 
 def mean_and_worst(curve: Curve) -> str:
