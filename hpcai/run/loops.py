@@ -35,8 +35,9 @@ ALIKE_ROUNDS = (
 
 _NEW_FILE = (
     "The data file {} is not in the checkpoint, so it counts as a new one. It is trained only if "
-    "it comes after all finished files: put new files last. If it is a finished file that you "
-    "renamed, restore its old name, or it is trained twice."
+    "it comes after all finished files: put new files last. If it is a finished file under "
+    "another name, it is trained twice: restore its name, or match files by position with `for "
+    "number, path in enumerate(all_paths)`."
 )
 
 COMPARED_BYTES = 1 << 14

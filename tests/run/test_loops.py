@@ -293,7 +293,7 @@ def test_a_shuffle_that_the_program_replays_gets_a_warning(tmp_path, capsys):
 
     start(tmp_path, body, leave_at=3)
     start(tmp_path, body)
-    assert capsys.readouterr().err.count("skips the finished batches itself") == 1
+    assert capsys.readouterr().err.count("to skip finished batches") == 1
 
 
 def test_a_restored_value_may_be_read_in_a_later_step(tmp_path):
@@ -749,7 +749,13 @@ def store(path):
 
 @pytest.mark.parametrize(
     "create",
-    [lambda path: path.write_text(path.name), lambda path: None, Path.touch, Path.mkdir, store],
+    [
+        lambda path: path.write_text(path.name),
+        lambda path: None,
+        Path.touch,
+        functools.partial(Path.mkdir, exist_ok=True),
+        store,
+    ],
     ids=["file", "absent", "empty file", "empty folder", "store"],
 )
 def test_a_new_file_is_trained_if_the_finished_ones_are_left_out(tmp_path, capsys, create):
@@ -762,6 +768,10 @@ def test_a_new_file_is_trained_if_the_finished_ones_are_left_out(tmp_path, capsy
     start(tmp_path / "run", functools.partial(body, names="ab"))
     assert start(tmp_path / "run", functools.partial(body, names="c")) == list("aabbcc")
     assert "it counts as a new one" in capsys.readouterr().err
+
+    start(tmp_path / "inserted", functools.partial(body, names="ac"))
+    assert start(tmp_path / "inserted", functools.partial(body, names="abc")) == list("aacc")
+    assert "put new files last" in capsys.readouterr().err
 
 
 def test_a_counter_matches_paths_by_order_as_the_warning_advises(tmp_path):

@@ -72,7 +72,7 @@ def test_auto_chooses_anew_if_the_shards_cannot_take_the_resumed_codec(tmp_path,
     train("aa", options(tmp_path, *FLAGS, "--compress", "powersgd:4", "--steps", "1"))
     flags = ["--zero", "2", "--compress", "auto", "--steps", "2", "--resume", "auto"]
     train("aa", options(tmp_path, *FLAGS, *flags))
-    assert "auto takes none (there is only one node)" in capsys.readouterr().err
+    assert "chosen --compress none (there is only one node)" in capsys.readouterr().err
 
 
 @pytest.mark.filterwarnings("ignore:overflow")

@@ -86,5 +86,5 @@ def test_only_changed_values_are_named(train, build, names, tmp_path, capfd):
 
     first = build(0)
     hpcai.run_threads(1, lambda comm: train(first, str(tmp_path), 1, comm))
-    assert "other values" not in start(seed=0, steps=2)
-    assert start(seed=1, steps=3).count(f"other values of {names}, which") == 1
+    assert "values now differ" not in start(seed=0, steps=2)
+    assert start(seed=1, steps=3).count(f"holds {names}, and the values now differ") == 1
