@@ -80,7 +80,7 @@ def readme(record: Record) -> str:
         rows.allreduce(record, NODE),
         rows.allreduce(record, FABRIC),
         rows.collective(record, "allreduce"),
-        rows.fp8(record, SLOW_TCP),
+        *(rows.fp8(record, link) for link in (SLOW_TCP, FABRIC)),
     ]
     return table((record.origin(), *COLUMNS), lines)
 

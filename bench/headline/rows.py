@@ -123,8 +123,10 @@ def torch_step(step: dict) -> SummaryRow:
     sides = step["sides"]
     default = sides["gloo"]["speedup"]
     best = min(default, sides["best-gloo"]["speedup"])
-    share = max(sides["alone"]["speedup"][0], link_seconds(step) / sides["hpcai"]["seconds"])
-    return SummaryRow(step_name(step), "torchrun", times(default), times(best), f"{share:.0%}")
+    of_link = link_seconds(step) / sides["hpcai"]["seconds"]
+    share, low, high = (max(of_link, alone) for alone in sides["alone"]["speedup"])
+    of_limit = f"{share:.0%} (noisy)" if high - low > 0.2 else f"{share:.0%}"
+    return SummaryRow(step_name(step), "torchrun", times(default), times(best), of_limit)
 
 
 def own_step(record: Record) -> SummaryRow:
