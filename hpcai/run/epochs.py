@@ -182,9 +182,7 @@ class Epochs:
             return
         size, rest = divmod(batch, feed.size if feed.is_per_rank else 1)
         if batch != feed.batch and not rest:
-            advice = f"give the loader batch_size={size}"
-            if size != batch:
-                advice += f" on each of the {feed.size:,} ranks"
+            advice = f"give each rank's loader batch_size={size}"
         elif ranks != feed.size:
             advice = f"resume on {counted(ranks, 'rank')}"
         else:
