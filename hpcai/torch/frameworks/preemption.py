@@ -205,8 +205,8 @@ class WatchedTraining(contextlib.ExitStack):
             )
             sys.exit(UsageError.exit_code)
         self.say(
-            f"preempted: saved {checkpoint} after step {step:,}; a job from hpcai submit is now "
-            f"requeued. Otherwise start the program again to resume (exit code {signals.REQUEUE})"
+            f"preempted: saved {checkpoint} after step {step:,}; to resume, start the program "
+            f"again, which hpcai submit does by itself (exit code {signals.REQUEUE})"
         )
         sys.exit(signals.REQUEUE)
 
