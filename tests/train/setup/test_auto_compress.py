@@ -52,7 +52,7 @@ def test_auto_compresses_only_on_a_slow_link(tmp_path, set_link, capsys):
     set_link(1e-5)
     slow = train(2, options(tmp_path, *flags, run="slow"))
     stderr = capsys.readouterr().err
-    assert slow["options"]["compress"] in stderr.split("takes ")[1]
+    assert slow["options"]["compress"] in stderr.split("has chosen ")[1]
     assert slow["options"]["compress"] == "fp8"  # the optimizer is Adam
     with_sgd = train(2, options(tmp_path, *flags, "--optimizer", "sgd", run="sgd"))
     assert with_sgd["options"]["compress"] in ("int4", "powersgd:4")
