@@ -190,6 +190,7 @@ class BlockScatter(DefaultReduceScatter):
         """Return whether no computation follows, or the program's own code gets the result."""
         return (
             torch._C._current_autograd_node() is None
+            or not torch._C._is_torch_function_enabled()  # as in a tensor subclass's `backward`
             or self._block._all_reduce_hook is not None
             or any(type(x) is not DTensor or x._post_accumulate_grad_hooks for x in parameters)
         )
