@@ -5,7 +5,6 @@ from unittest import mock
 
 import pytest
 
-import hpcai
 from bench.bridges.whole_steps import WORKLOADS
 from bench.headline import __main__ as command
 from bench.headline import measure, rows
@@ -29,7 +28,7 @@ def test_the_figures_are_those_of_the_stored_run(path):
     page = path.read_text()
     record = Record.load()
     assert figures.with_figures(path, record) == page, "run python -m bench.headline --redraw"
-    assert record.origin() in page
+    assert record.processor in page
 
 
 @pytest.mark.parametrize("lost", ["<!-- figures: overview -->", figures.END])
@@ -46,8 +45,9 @@ def test_it_has_no_other_speed_ups():
     assert not re.findall(r"\dx\b", figures.REQUEST.sub("", README.read_text()))
 
 
-def test_the_figures_are_of_this_version():
-    assert Record.load().version == hpcai.__version__, "run make figures"
+def test_the_figures_are_of_this_version_or_the_last_release():
+    versions = re.findall(r"^## (\d\S+)", (pages.ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert {*Record.load().versions.values()} <= {*versions[:2]}, "run make figures"
 
 
 def test_a_link_is_named_by_its_rate_and_each_size_has_its_fastest_rival():
@@ -56,7 +56,7 @@ def test_a_link_is_named_by_its_rate_and_each_size_has_its_fastest_rival():
         "two": {"4 B": (0.5, 0.4, 0.6), "1 MiB": (9.0, 8.0, 10.0)},
     }
     gradients = {FAST_TCP: {BUCKET_MIB: {"mpi_gbit": 6.04}}}
-    record = Record("1", "a processor", allreduce={FAST_TCP: curves}, gradients=gradients)
+    record = Record("a processor", allreduce={FAST_TCP: curves}, gradients=gradients)
     row = rows.allreduce(record, FAST_TCP)
     assert row.work == "all-reduce on TCP at 6 Gbit/s"
     assert row.default == "2.00x; worst size **0.50x**"

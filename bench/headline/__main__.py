@@ -14,6 +14,7 @@ import time
 import traceback
 from pathlib import Path
 
+import hpcai
 from bench.harness.cli import new_parser
 from bench.headline import measure, pages, picture
 from bench.headline.record import PATH, Record
@@ -53,9 +54,9 @@ def measure_parts(only: list[str] | None, trial: Path | None) -> None:
     path = placed(PATH, trial)
     empty = measure.empty_record()
     record = Record.load(path) if only and path.exists() else empty
-    if record.origin() != empty.origin():
+    if record.processor != empty.processor:
         raise ValueError(
-            f"expected a record of {empty.origin()}, got {record.origin()}; run without --only"
+            f"expected a record of {empty.processor}, got {record.processor}; run without --only"
         )
     for name in only or measure.PARTS:
         began = time.monotonic()
@@ -66,6 +67,7 @@ def measure_parts(only: list[str] | None, trial: Path | None) -> None:
             record.seconds.pop(name, None)
             print(f"part {name} failed", file=sys.stderr)
         else:
+            record.versions[name] = hpcai.__version__
             record.seconds[name] = round(time.monotonic() - began)
             print(f"part {name} took {record.seconds[name]} s", file=sys.stderr)
         record.save(path)

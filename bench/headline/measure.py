@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import hpcai
 from bench.bridges.whole_steps import TCMALLOC
 from bench.core import fabric, layouts, rivals
 from bench.harness.processes import ROOT, launcher_of
@@ -54,7 +53,7 @@ def missing_rivals() -> list[str]:
 
 def empty_record() -> Record:
     libraries = {name: f"{name} {importlib.metadata.version(name)}" for name in PACKAGES}
-    return Record(hpcai.__version__, f"2 cores of {plain_name(processor_name())}", libraries)
+    return Record(f"2 cores of {plain_name(processor_name())}", libraries)
 
 
 def plain_name(name: str) -> str:

@@ -120,7 +120,8 @@ def break_even(record: Record) -> str:
     """Return the rate at which one core averages a bucket on the fabric, for each codec."""
     rates = dict(record.gradients[FABRIC][BUCKET_MIB]["gbit"])
     del rates["none"]
-    return table((record.origin(), *rates), [("break-even per core", *map(gbit, rates.values()))])
+    header = (record.origin("gradients"), *rates)
+    return table(header, [("break-even per core", *map(gbit, rates.values()))])
 
 
 def gradient_losses(record: Record) -> str:
@@ -134,7 +135,14 @@ def gradient_losses(record: Record) -> str:
 
 def run(record: Record) -> str:
     minutes = round(sum(record.seconds.values()) / 60)
-    return f"{record.origin()}, in {minutes} minutes.\n{', '.join(record.libraries.values())}."
+    lines = [
+        f"{record.processor}, in {minutes} minutes.",
+        f"{', '.join(record.libraries.values())}.",
+    ]
+    for version in sorted(set(record.versions.values())):
+        parts = [f"`{part}`" for part, measured in record.versions.items() if measured == version]
+        lines.append(f"With hpcai {version}: {', '.join(parts)}.")
+    return "\n".join(lines)
 
 
 def by_size(title: str, curves: Mapping[str, Curve]) -> str:

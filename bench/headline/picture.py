@@ -52,7 +52,8 @@ def draw(record: Record, path: Path) -> None:
         axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
         axes.legend(frameon=False)
         axes.spines[["top", "right"]].set_visible(False)
-    caption = f"{record.origin()}. Nodes are emulated; a link's rate is the one that MPI reached."
+    origin = record.origin("allreduce", "tuned", "gradients")
+    caption = f"{origin}. Nodes are emulated; a link's rate is the one that MPI reached."
     caption += " Bands are 95% intervals."
     figure.supxlabel(caption, size="small")
     figure.savefig(path, dpi=110)

@@ -35,6 +35,7 @@ class Record:
     """All figures, and what they were measured with.
 
     Attributes:
+        versions: of hpcai, for each finished part of the run.
         seconds: how long each finished part of the run took.
         allreduce: by link, the curve against each MPI at its defaults.
         tuned: on one node, the curves TUNED and SYMMETRIC against the best setting of any MPI.
@@ -45,9 +46,9 @@ class Record:
         own_step: the seconds of hpcai's own GPT-2, and the speed-up against each rival.
     """
 
-    version: str
     processor: str
     libraries: dict[str, str] = field(default_factory=dict)
+    versions: dict[str, str] = field(default_factory=dict)
     seconds: dict[str, int] = field(default_factory=dict)
     allreduce: dict[str, dict[str, Curve]] = field(default_factory=dict)
     tuned: dict[str, Curve] = field(default_factory=dict)
@@ -69,9 +70,10 @@ class Record:
         """Store the record."""
         path.write_text(strict_json.dumps(dataclasses.asdict(self), indent=1) + "\n")
 
-    def origin(self) -> str:
-        """Name the version and the processor."""
-        return f"hpcai {self.version} on {self.processor}"
+    def origin(self, *parts: str) -> str:
+        """Name the processor, and the versions of these parts or of all."""
+        versions = {self.versions[part] for part in parts or self.versions}
+        return f"hpcai {' and '.join(sorted(versions))} on {self.processor}"
 
     def link_name(self, link: str) -> str:
         """Name a link by the rate that the fastest MPI's all-reduce reached on it."""
