@@ -82,6 +82,7 @@ SIDES = {
     "plain-malloc": Side([], variables={"GLIBC_TUNABLES": "glibc.malloc.perturb=0"}),
     "symmetric": Side(["--symmetric"]),
     "private": Side(["--private-buckets"]),
+    "prefetch": Side(["--fsdp-prefetch"]),
     "blocking": Side([], variables={"HPCAI_FSDP_OVERLAP": "0"}),
 }
 

@@ -94,10 +94,11 @@ class _AfterImport:
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
         # A search makes such a loader for this module alone.
         if spec is not None and isinstance(loader := spec.loader, machinery.SourceFileLoader):
+            execute = loader.exec_module  # that of another such finder, if one waits too
 
             def exec_module(module: ModuleType) -> None:
-                del loader.exec_module
-                loader.exec_module(module)
+                vars(loader).pop("exec_module", None)
+                execute(module)
                 if self in sys.meta_path:
                     sys.meta_path.remove(self)
                     self._callback()

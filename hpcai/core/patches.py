@@ -52,6 +52,7 @@ class Patch(NamedTuple):
 PYTHON = Tested("Python 3.11 to 3.14", "use one of these")
 MPI4PY = Tested("mpi4py 4.0 to 4.1", "pip install 'mpi4py==4.1.*'")
 TORCH = Tested("PyTorch 2.6 to 2.15", "pip install 'torch>=2.6,<2.16'")
+FSDP2_TORCH = Tested("PyTorch 2.13 to 2.15", "pip install 'torch>=2.13,<2.16'")
 LIGHTNING = Tested(
     "Lightning 2.4 and 2.6", "pip install 'lightning==2.6.*' 'pytorch-lightning==2.6.*'"
 )
@@ -242,17 +243,39 @@ PATCHES = {
         ),
     ),
     "overlap of FSDP2": Patch(
-        targets=(f"{FSDP2}._fsdp_state:FSDPState._init_shared_state",),
+        targets=(
+            f"{FSDP2}._fsdp_param_group:foreach_all_gather",
+            f"{FSDP2}._fsdp_param_group:foreach_reduce",
+        ),
         when=f"the import of `torch.distributed.fsdp`, with {BRIDGE}; not with "
         "`HPCAI_FSDP_OVERLAP=0`",
-        reason="In its first forward pass, a model on several nodes gets asynchronous collectives "
-        "and a prefetch, through FSDP2's own hooks",
-        tested=TORCH,
+        reason="Between nodes, gathers are asynchronous, and a block's reduction ends while the "
+        "next block computes. FSDP2 ignores the handle of a custom reduce-scatter",
+        tested=FSDP2_TORCH,
         without="FSDP2 waits for each collective",
         needs=(
             f"{FSDP2}._fsdp_collectives:DefaultAllGather",
             f"{FSDP2}._fsdp_collectives:DefaultReduceScatter",
         ),
+    ),
+    "gradients of FSDP2": Patch(
+        targets=("torch.distributed.tensor:DTensor.grad", "torch.distributed.tensor:DTensor._grad"),
+        when="the first reduction of FSDP2 that overlaps",
+        reason="Reading, setting or deleting a parameter's gradient first ends its reduction",
+        tested=FSDP2_TORCH,
+        without="FSDP2 waits for each reduction of gradients",
+    ),
+    "prefetch of FSDP2": Patch(
+        targets=(
+            f"{FSDP2}._fsdp_state:FSDPState._pre_forward",
+            f"{FSDP2}._fsdp_state:FSDPState._post_forward",
+        ),
+        when="the import of `torch.distributed.fsdp`, with `hpcai torch --fsdp-prefetch`",
+        reason="Each block starts the gather of the next. The end of the pass drops an unused one, "
+        "which `set_modules_to_forward_prefetch` would keep until it is stale",
+        tested=FSDP2_TORCH,
+        without="--fsdp-prefetch has no effect",
+        needs=(f"{FSDP2}._fsdp_param_group:FSDPParamGroup._prefetch_unshard",),
     ),
     "encryption of RPC": Patch(
         targets=("torch.distributed.rpc:backend_registry.init_backend",),

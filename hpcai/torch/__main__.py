@@ -22,6 +22,7 @@ from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.reduce import has_made_reducer
+from hpcai.torch import sharded
 from hpcai.torch.backend import backends, encryption, start, versions
 from hpcai.torch.frameworks import preemption
 from hpcai.torch.gradients import by_default, every_model
@@ -51,6 +52,11 @@ class TorchOptions:
     )
     private_buckets: bool = option(
         False, "keep DDP's buckets out of the memory that a node's ranks share"
+    )
+    fsdp_prefetch: bool = option(
+        False,
+        "gather FSDP2's next block while one computes a forward pass. The program promises that it "
+        "changes no weights during that pass, and that all ranks call the same blocks",
     )
     threads: int | None = option(
         None,
@@ -136,6 +142,8 @@ def _parse(arguments: Sequence[str]) -> TorchOptions:
         parser.error("expected either a program or --compare gloo")
     if (options.compress or options.symmetric) and (options.compare or options.backend != "hpcai"):
         parser.error("--compress and --symmetric need a program that runs over hpcai")
+    if options.fsdp_prefetch and (options.compare or options.backend != "hpcai"):
+        parser.error("--fsdp-prefetch needs a program that runs over hpcai")
     if options.private_buckets and (options.compress or options.symmetric):
         parser.error("--compress and --symmetric share DDP's buckets: omit --private-buckets")
     return options
@@ -203,6 +211,8 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         every_model.install(options.compress or "none", options.symmetric, say)
     if not options.private_buckets:
         by_default.install()
+    if options.fsdp_prefetch:
+        sharded.install_prefetch()
     preemption.install()
     preemption.hold_signal(world)
     with ending.supervised():

@@ -71,9 +71,10 @@ def test_a_function_follows_the_import_of_a_module_but_not_a_search(tmp_path, mo
     monkeypatch.syspath_prepend(tmp_path)
     seen = []
     importing.after_import("late_library", lambda: seen.append(sys.modules["late_library"].VALUE))
+    importing.after_import("late_library", lambda: seen.append("a second function"))
     finders = len(sys.meta_path)
     assert importlib.util.find_spec("late_library")
     assert not seen
     __import__("late_library")
     del sys.modules["late_library"]
-    assert (seen, len(sys.meta_path)) == ([7], finders - 1)
+    assert (seen, len(sys.meta_path)) == ([7, "a second function"], finders - 2)

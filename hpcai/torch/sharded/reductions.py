@@ -1,203 +1,212 @@
-"""FSDP2's reductions of gradients as asynchronous calls.
+"""FSDP2's reduction of a block's gradients, in two halves with the next block between them.
 
-Right after its reduce-scatter, FSDP2 uses the result: it all-reduces it between replicas, divides
-and casts it, and adds it to the gradients. On a GPU a stream keeps these steps in order. Here the
-result is a `PendingTensor` until it has arrived, which notes those steps for later. Any other use
-of it, or of a parameter's `grad`, waits.
+    start   copy the gradients into one buffer, and start the collective between nodes
+    finish  wait for it; then divide, cast, and set each parameter's `grad`
 
-One block's reduction is in flight at a time, and none after the backward pass.
+PyTorch's own `foreach_reduce` does both: first as a reduce-scatter whose all-reduce is put off, and
+then in a world of one rank. The buffers between the halves are ours alone.
+
+A reduction finishes where FSDP2 waits for its stream: at the next block's, and at the end of the
+backward pass. The program can reach its result only through `grad`, which finishes it too. Where
+the program has another way, the reduction blocks (`_can_defer`).
 """
 
 from __future__ import annotations
 
-import sys
-import weakref
+import functools
+import inspect
+import threading
 from collections.abc import Callable
-from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
-from torch.distributed.tensor import DTensor
+from torch.utils._python_dispatch import _disable_current_modes
 
-_METADATA = {getattr(torch.Tensor, name).__get__ for name in ("dtype", "shape", "requires_grad")}
-_UPDATES = {torch.Tensor.add_, torch.Tensor.div_}
-_LIBRARIES = ("torch.", "hpcai.torch.backend.")
-_GRAD: Any = torch.Tensor.grad
+from hpcai.core import log, patches
+from hpcai.torch.backend.group import exclude_from_tracing
+from hpcai.torch.gradients.fsdp import ShardedHook
+from hpcai.torch.sharded.gathers import overlaps
+
+VERSIONS = ("2.13.", "2.14.", "2.15.")
+"""Those of PyTorch whose `foreach_reduce` is known to give the same bits in two halves."""
+
+ONE_REPLICA = SimpleNamespace(size=lambda: 1)
+"""Stands for the group of an all-reduce that is put off, where the mesh has no replicas."""
+
+Call = SimpleNamespace
+"""The arguments of `foreach_reduce`, by name."""
+
+_unfinished: dict[int, Reduction] = {}
+"""The reduction that will set a parameter's `grad`, by the parameter's ID."""
 
 
-class BlockReduction:
-    """A collective in flight, and the steps that follow it."""
+class _Latest(threading.local):
+    reduction: Reduction | None = None
 
-    def __init__(self, work: Any):
-        self._work = work
-        self._steps: list[Callable[[], Any]] = []
-        self._marked: list[tuple[torch.Tensor, type]] = []
 
-    def mark(self, x: Any, pending_class: type) -> Any:
-        """Give a tensor this class until the reduction has ended, and return it."""
-        if type(x) is not pending_class:
-            self._marked.append((x, type(x)))
-            x.__class__ = pending_class
-            _reductions[id(x)] = self
-        return x
+_latest = _Latest()
 
-    def apply(self, function: Any, args: Any, kwargs: Any) -> Any:
-        """Return the result of a function that FSDP2 calls, without waiting if that is possible."""
-        if function in _METADATA:
-            return function(*args)
-        if function is torch.as_strided:
-            return self.mark(function(*args, **kwargs), PendingTensor)
-        if function in _UPDATES and type(args[0]) in (torch.Tensor, PendingTensor):
-            self._steps.append(partial(function, *args, **kwargs))
-            return self.mark(args[0], PendingTensor)
-        if function is torch.Tensor.to and isinstance(args[-1], torch.dtype):
-            cast = torch.empty_like(args[0], dtype=args[-1])
-            self._steps.append(partial(cast.copy_, args[0]))
-            return self.mark(cast, PendingTensor)
-        if function is dist.all_reduce and not kwargs.get("async_op"):
-            self._catch_up()
-            self._work = function(args[0].detach(), *args[1:], **kwargs | {"async_op": True})
-            return None
-        self.finish()
-        return function(*args, **kwargs)
+
+class Reduction:
+    """The reduction of one block. group: that of its collective in flight."""
+
+    def __init__(self, reduce: Callable[..., Any], call: Call):
+        self.group = _last_group(call)
+        self._reduce = reduce
+        self._call = call
+        self._work: Any = None
+        self._shard: Any = None
+        self._lock = threading.RLock()
+
+    def start(self) -> tuple[Any, ...]:
+        """Take the gradients and start the collective. Return what `foreach_reduce` would."""
+        call = self._call
+        changes: dict[str, Any] = {"all_reduce_grads": False}
+        if call.all_reduce_group is None:
+            changes["all_reduce_group"] = ONE_REPLICA
+            changes["reduce_scatter_comm"] = self
+        *results, self._shard = self._reduce(**vars(call) | changes)
+        _, self._divisor, _, op = _divide_factors(call, self._shard.dtype)
+        if call.all_reduce_group is not None:
+            self._work = dist.all_reduce(self._shard, op, self.group, async_op=True)
+        return (*results, None)
+
+    def allocate(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a buffer of the reduce-scatter, for FSDP2."""
+        return self._call.reduce_scatter_comm.allocate(*args, **kwargs)
+
+    def __call__(self, **arguments: Any) -> None:
+        """Start the reduce-scatter, for FSDP2."""
+        self._work = self._call.reduce_scatter_comm(**arguments, async_op=True)
 
     def finish(self) -> None:
-        """Wait for the collective, and take the steps. Later calls do nothing."""
-        while self._marked:
-            x, own_class = self._marked.pop()
-            x.__class__ = own_class
-            del _reductions[id(x)]
-        self._catch_up()
+        """Wait for the collective, and set the gradients. Later calls do nothing."""
+        with self._lock:
+            work, self._work = self._work, None
+            if work is None:
+                return
+            try:
+                work.wait()
+                self._set_gradients()
+            finally:
+                for parameter in self._call.fsdp_params:
+                    _unfinished.pop(id(parameter.sharded_param), None)
+                del self._call, self._shard
 
-    def _catch_up(self) -> None:
-        work, self._work = self._work, None
-        steps, self._steps = self._steps, []
-        if work is not None:
-            work.wait()
-        with torch.no_grad():
-            for step in steps:
-                step()
-
-
-_reductions: dict[int, BlockReduction] = {}
-"""The reduction of each pending tensor and parameter, by its ID."""
-
-
-def _reductions_of(*arguments: Any) -> set[BlockReduction]:
-    operands = torch.utils._pytree.tree_leaves(arguments)
-    return {_reductions[id(x)] for x in operands if id(x) in _reductions}
-
-
-def _is_called_by_fsdp() -> bool:
-    """Return whether FSDP2 has called this function's caller, directly or within PyTorch."""
-    frame: Any = sys._getframe(2)
-    while frame and (module := frame.f_globals.get("__name__", "")).startswith(_LIBRARIES):
-        if module.startswith("torch.distributed.fsdp."):
-            return True
-        frame = frame.f_back
-    return False
+    def _set_gradients(self) -> None:
+        call = self._call
+        sizes = [parameter.padded_sharded_param_size.numel() for parameter in call.fsdp_params]
+        with (  # a hook that reads `grad` may have entered any mode
+            torch.inference_mode(False),
+            _disable_current_modes(),
+            torch._C.DisableTorchFunction(),
+            torch._C._DisableFuncTorch(),
+        ):
+            if self._divisor not in (None, 1):
+                self._shard.div_(self._divisor)
+            alone = {
+                "unsharded_grads": list(self._shard.split(sizes)),
+                "reduce_scatter_group": None,
+                "all_reduce_group": None,
+                "gradient_divide_factor": None,
+            }
+            self._reduce(**vars(call) | alone)
 
 
-class PendingTensor(torch.Tensor):
-    """A tensor whose values have not arrived."""
+def deferring(reduce: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap FSDP2's `foreach_reduce`."""
+    signature = inspect.signature(reduce)
 
-    @classmethod
-    def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Note one of FSDP2's steps for later. Before anything else, wait."""
-        kwargs = kwargs or {}
-        reductions = _reductions_of(args, kwargs)
-        with torch._C.DisableTorchFunctionSubclass():
-            if len(reductions) == 1 and _is_called_by_fsdp():
-                return reductions.pop().apply(function, args, kwargs)
-        for reduction in reductions:
-            reduction.finish()
-        return function(*args, **kwargs)
+    @functools.wraps(reduce)
+    def start_or_block(*args: Any, **kwargs: Any) -> Any:
+        call = Call(**signature.bind(*args, **kwargs).arguments)
+        previous, _latest.reduction = _latest.reduction, None
+        can_defer = _can_defer(call)
+        # The link stays busy if we start first. But two groups' queues must not share a codec.
+        if previous and not (can_defer and previous.group is _last_group(call)):
+            previous.finish()
+        if not can_defer:
+            return reduce(*args, **kwargs)
+        reduction = Reduction(reduce, call)
+        results = reduction.start()
+        if previous:
+            previous.finish()
+        _latest.reduction = reduction
+        _unfinished.update({id(x.sharded_param): reduction for x in call.fsdp_params})
+        torch.autograd.Variable._execution_engine.queue_callback(reduction.finish)
+        return results
 
-
-class PendingGradient(DTensor):
-    """An accumulated gradient that lacks its last term. The program may have kept it."""
-
-    __slots__ = ()
-
-    @classmethod
-    def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Wait, and call the function."""
-        for reduction in _reductions_of(args, kwargs):
-            reduction.finish()
-        return function(*args, **kwargs or {})
+    exclude_from_tracing(Reduction.finish)
+    return start_or_block
 
 
-class PendingParameter(DTensor):
-    """A sharded parameter whose gradient has not arrived. A program's hook may ask for it."""
-
-    __slots__ = ()
-
-    @property
-    def grad(self) -> Any:
-        """The gradient."""
-        if not _is_called_by_fsdp():
-            _reductions[id(self)].finish()
-        return _GRAD.__get__(self)
-
-    @grad.setter
-    def grad(self, gradient: Any) -> None:
-        _GRAD.__set__(self, gradient)
+def _last_group(call: Call) -> Any:
+    """Return the group of the collective that completes a block's gradients."""
+    return call.reduce_scatter_group if call.all_reduce_group is None else call.all_reduce_group
 
 
-class LatestReduction:
-    """The reduction that a model has in flight, if any. group: that of its reduce-scatter."""
+def _can_defer(call: Call) -> bool:
+    """Return whether deferring pays, and the program cannot notice it. Ranks may differ."""
+    from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
+    from torch.distributed.tensor import DTensor
 
-    def __init__(self) -> None:
-        self.reduction = BlockReduction(None)
-        self.group: Any = None
+    if not any(map(overlaps, vars(call).values())) or not _is_known_version():
+        return False
+    computation_follows = torch._C._current_autograd_node() is not None
+    if not (computation_follows and call.all_reduce_grads and overlaps(_last_group(call))):
+        return False
+    parameters = [parameter.sharded_param for parameter in call.fsdp_params]
+    runs_program_code = (
+        type(call.reduce_scatter_comm) not in (DefaultReduceScatter, ShardedHook)
+        or call.all_reduce_hook is not None
+        or any(type(x) is not DTensor or x._post_accumulate_grad_hooks for x in parameters)
+        or torch._C._len_torch_dispatch_stack()
+        or torch._C._len_torch_function_stack()
+        or torch._C._are_functorch_transforms_active()
+    )
+    if runs_program_code:
+        return False
+    if any(x.grad is not None for x in parameters):  # the program may have kept that tensor
+        return False
+    if any(x._use_count() > 1 for x in parameters):  # C++ has it, as for a penalty on the shards
+        return False
+    return patches.apply("gradients of FSDP2", grad=_finishing_first, _grad=_finishing_first)
 
 
-class BlockScatter(DefaultReduceScatter):
-    """The reduce-scatter of one block: the one that it had, made asynchronous."""
-
-    def __init__(self, block: Any, latest: LatestReduction):
-        self._block = block
-        self._reduce_scatter = block._reduce_scatter_comm
-        self._latest = latest
-
-    def __call__(
-        self, output_tensor: Any, input_tensor: Any, group: Any, op: Any, async_op: bool = False
-    ) -> Any:
-        """Start this block's reduction, and end the one before it."""
-        latest = self._latest
-        if group is not latest.group:  # the queues of two groups must not share a codec's state
-            latest.reduction.finish()
-        work = self._reduce_scatter(
-            output_tensor.detach(), input_tensor, group, op, async_op=group.queue.overlaps
+@functools.cache
+def _is_known_version() -> bool:
+    is_known = torch.__version__.startswith(VERSIONS)
+    if is_known:
+        log.info("FSDP2's reductions overlap with the backward pass", program="hpcai.torch")
+    else:
+        log.notice_once(
+            f"under PyTorch {torch.__version__}, FSDP2 waits for each reduction of gradients, so "
+            "steps on several nodes may be slower. For the overlap, run pip install 'torch==2.13.*'"
         )
-        latest.reduction.finish()
-        latest.group = group
-        reduction = latest.reduction = BlockReduction(work)
-        parameters = [parameter.sharded_param for parameter in self._block.fsdp_params]
-        if self._must_block(parameters):
-            reduction.finish()
-            return
-        reduction.mark(output_tensor, PendingTensor)
-        for parameter in parameters:
-            if type(parameter.grad) is DTensor:
-                reduction.mark(parameter.grad, PendingGradient)
-            reduction.mark(parameter, PendingParameter)
-        _finish_with_backward(reduction)
-
-    def _must_block(self, parameters: list[Any]) -> bool:
-        """Return whether no computation follows, or the program's own code gets the result."""
-        return (
-            torch._C._current_autograd_node() is None
-            or not torch._C._is_torch_function_enabled()  # as in a tensor subclass's `backward`
-            or self._block._all_reduce_hook is not None
-            or any(type(x) is not DTensor or x._post_accumulate_grad_hooks for x in parameters)
-        )
+    return is_known
 
 
-def _finish_with_backward(reduction: BlockReduction) -> None:
-    """End the reduction with the backward pass, which drops its callbacks if it fails."""
-    callback = partial(reduction.finish)
-    weakref.finalize(callback, reduction.finish).atexit = False
-    torch.autograd.Variable._execution_engine.queue_callback(callback)
+def _divide_factors(call: Call, dtype: torch.dtype) -> tuple[Any, ...]:
+    """Return FSDP2's divisors before and after the collectives, and the operation of each."""
+    from torch.distributed.fsdp._fully_shard._fsdp_collectives import _get_gradient_divide_factors
+
+    groups = (call.reduce_scatter_group, call.all_reduce_group)
+    settings = (call.gradient_divide_factor, call.force_sum_reduction_for_comms)
+    return _get_gradient_divide_factors(*groups, dtype, call.device.type, *settings)
+
+
+def _finishing_first(attribute: Any) -> property:
+    """Wrap a tensor's attribute, so that each use finishes the reduction that will set it."""
+
+    def after_reduction(access: Callable[..., Any]) -> Callable[..., Any]:
+        def finish_and_access(tensor: Any, *value: Any) -> Any:
+            if reduction := _unfinished.get(id(tensor)):
+                reduction.finish()
+            return access(tensor, *value)
+
+        return finish_and_access
+
+    accesses = (attribute.__get__, attribute.__set__, attribute.__delete__)
+    return property(*map(after_reduction, accesses))

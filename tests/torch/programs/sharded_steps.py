@@ -1,12 +1,14 @@
 """Seeded random FSDP2 programs on 4 ranks, each with and without overlap. Arguments: the seeds.
 
-Rank 0 prints JSON: the programs that differ, and whether each planted fault and other scene shows.
+Start it with `--fsdp-prefetch`. Rank 0 prints JSON: the programs that differ from PyTorch's own
+FSDP2, whether each planted fault shows, and what is in flight while the blocks compute.
 """
 
 import contextlib
 import json
 import random
 import sys
+import threading
 import time
 from types import SimpleNamespace
 from unittest import mock
@@ -16,39 +18,68 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
+from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 import hpcai.torch
-from hpcai.errors import UsageError
+from hpcai.core import patches
+from hpcai.torch import sharded
 from hpcai.torch.backend.background import CallQueue
-from hpcai.torch.sharded import gathers, overlap, reductions
+from hpcai.torch.backend.queued_calls import BackgroundWork
+from hpcai.torch.sharded import gathers, reductions
 
 BLOCKS = 4
-WIDTH = 24
-STEPS = 5
+WIDTH = 22  # no multiple of the ranks, so that shards are padded
+BF16 = (torch.bfloat16, None)
+
+HOOKS = [
+    *("reads", "reads on one rank", "reads on a thread", "scales", "clears", "replaces"),
+    *("reads in inference mode", "reads within torch.func", "reads a kept gradient", "all-reduces"),
+    *("parameter hook", "all-reduce hook"),
+]
+"""What the program does to a block's gradient, as soon as the backward pass has left the block."""
 
 CHOICES = {
     "mesh": ["flat", "flat", "replicas", "replicas on a node", "tensor parallel"],
-    "dtypes": [
-        (None, None),
-        (torch.bfloat16, None),
-        (torch.bfloat16, torch.float32),
-        (None, torch.float16),
-    ],
-    "accumulation": ["", "reduced", "no sync", "no all-reduce"],
+    "dtypes": [(None, None), BF16, (torch.bfloat16, torch.float32), (None, torch.float16)],
+    "division": ["", "", "by 3", "after a sum"],
+    "shards_columns": [False, True],
+    "accumulation": ["", "", "reduced", "no sync", "no all-reduce"],
     "recomputation": ["", "plain", "reentrant"],
     "order": ["forward", "backward", "unused", "random", "twice"],
     "reshard": [True, True, False, 2],
     "compress": ["", "", "int8"],
-    "reader": ["", "", "tensor hook", "parameter hook", "kept gradient"],
+    "prefetch": ["", "", "flag", "PyTorch's"],
+    "hook": ["", "", "", *HOOKS],
+    "subclass": [False, True],
+    "mode": ["", "", "", "dispatch", "function"],
+    "transform": ["", "", "jacrev", "jvp"],
+    "penalty": [False, False, True],
     "clips": [False, True],
-    "keeps_gradients": [False, True],
+    "keeps_gradients": [False, False, True],
     "evaluates": [False, True],
-    "changes_weights_from": [None, None, 0],
-    "freezes": [False, False, True],
+    "changes_weights_from": [None, None, 0, 3],
+    "freezes": ["", "", "always", "in a reference pass", "in one step"],
 }
-PLAIN = {name: values[0] for name, values in CHOICES.items()}
+PLAIN = {name: values[0] for name, values in CHOICES.items()} | {"steps": 2}
+
+SCENES = [
+    *({"hook": hook, "keeps_gradients": "kept" in hook} for hook in HOOKS),
+    {"hook": "reads on one rank", "mesh": "replicas"},
+    {"hook": "all-reduces", "mesh": "replicas", "accumulation": "no all-reduce"},
+    {"subclass": True, "accumulation": "reduced"},
+    {"subclass": True, "dtypes": BF16},
+    {"freezes": "in a reference pass", "dtypes": (torch.bfloat16, torch.float32), "steps": 4},
+    {"freezes": "in a reference pass", "dtypes": BF16, "prefetch": "flag"},
+    {"changes_weights_from": 3, "steps": 5},
+    {"mode": "dispatch"},
+    {"transform": "jvp", "division": "after a sum", "shards_columns": True},
+    {"penalty": True},
+    {"prefetch": "flag", "evaluates": True},
+]
+"""Programs that run whatever the seeds are."""
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -61,65 +92,133 @@ MESHES = {
 }
 
 
+class Scan(torch.Tensor):
+    """Its `backward` turns __torch_function__ off, as that of MONAI's MetaTensor does."""
+
+
+class WatchingViews(TorchDispatchMode):
+    """Records the values of views, which FSDP2 takes of its reduced gradients."""
+
+    def __init__(self, seen):
+        super().__init__()
+        self.seen = seen
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        if DTensor in types:
+            return NotImplemented
+        result = function(*args, **kwargs or {})
+        if function is torch.ops.aten.as_strided.default:
+            self.seen.append(result.clone())
+        return result
+
+
 class Block(nn.Module):
-    def __init__(self):
+    def __init__(self, transform):
         super().__init__()
         self.up = nn.Linear(WIDTH, 2 * WIDTH)
         self.down = nn.Linear(2 * WIDTH, WIDTH)
+        self.transform = transform
 
     def forward(self, x):
-        return x + self.down(self.up(x).tanh())
+        if self.transform == "jacrev":
+            x = x + torch.func.jacrev(lambda x: self.up(x).tanh().mean())(x)
+        if self.transform == "jvp":
+            x = x + torch.func.jvp(self.branch, (x,), (torch.ones_like(x),))[1]
+        return x + self.branch(x)
+
+    def branch(self, x):
+        return self.down(self.up(x).tanh())
 
 
 class Network(nn.Module):
     def __init__(self, options, seen):
         super().__init__()
-        self.blocks = nn.ModuleList(Block() for _ in range(BLOCKS))
+        self.blocks = nn.ModuleList(Block(options.transform) for _ in range(BLOCKS))
         self.stem = nn.Linear(5, WIDTH)
         self.options = options
         self.seen = seen
+        self.shards = []  # of each block's last weight
 
     def forward(self, x, order, changes_weights=False):
         x = self.stem(x)
         for number in order:
-            block = self.blocks[number]
-            if changes_weights and number == 2 and hasattr(block.up.weight, "to_local"):
-                block.up.weight.data.mul_(0.9)
-                if self.options.changes_weights_from:
-                    block.unshard()
-            if self.options.reader == "tensor hook" and x.requires_grad:
-                x.register_hook(lambda _, block=block: self.read(block.down.weight))
-            kept = block.down.weight.grad
-            if self.options.reader == "kept gradient" and x.requires_grad and kept is not None:
-                x.register_hook(lambda _, kept=kept: self.read(SimpleNamespace(grad=kept)))
+            block, shard = self.blocks[number], self.shards[number]
+            if changes_weights and number == 2:
+                shard.data.mul_(0.9)
+            if self.options.hook and x.requires_grad:
+                kept = shard.grad
+                x.register_hook(lambda _, shard=shard, kept=kept: self.use_gradient(shard, kept))
             if self.options.recomputation and x.requires_grad:
                 x = checkpoint(block, x, use_reentrant=self.options.recomputation == "reentrant")
             else:
                 x = block(x)
         return x.float().square().mean()
 
-    def read(self, parameter):
-        if hasattr(parameter.grad, "to_local"):
-            self.seen.append((2 * parameter.grad).to_local())
+    def use_gradient(self, shard, kept):
+        def read(x=None):
+            self.record(shard.grad)
+            return x
+
+        match self.options.hook:
+            case "reads":
+                read()
+            case "reads on one rank" if rank == 0:
+                read()
+            case "reads on a thread":
+                thread = threading.Thread(target=read)
+                thread.start()
+                thread.join()
+            case "reads in inference mode":
+                with torch.inference_mode():
+                    gradient = shard.grad
+                self.record(gradient if gradient is None else gradient.mul_(2))
+            case "reads within torch.func":
+                torch.func.grad(lambda x: x * (shard.grad is None))(torch.ones(()))
+                read()
+            case "reads a kept gradient":
+                self.record(kept)
+            case "scales" if shard.grad is not None:
+                shard.grad.mul_(0.5)
+            case "clears":
+                del shard.grad
+            case "replaces":
+                shard.grad = torch.ones_like(shard)
+            case "all-reduces":
+                self.seen.append(torch.tensor([1.0 + rank]))
+                dist.all_reduce(self.seen[-1], group=GRID.get_group("outer"))
+
+    def record(self, gradient):
+        self.seen.append(torch.zeros(1) if gradient is None else gradient._local_tensor.clone())
 
 
 def build(options, seen):
     torch.manual_seed(0)
     model = Network(options, seen)
-    model.blocks[1].up.requires_grad_(not options.freezes)
+    model.blocks[1].up.requires_grad_(options.freezes != "always")
     mesh = MESHES[options.mesh]
+    sharding = {"mesh": mesh, "mp_policy": MixedPrecisionPolicy(*options.dtypes)}
+    if options.shards_columns and options.mesh != "tensor parallel":
+        sharding["shard_placement_fn"] = lambda x: Shard(1) if x.shape[1:] == (2 * WIDTH,) else None
     reshard = options.reshard if options.mesh == "flat" else bool(options.reshard)
-    policy = MixedPrecisionPolicy(*options.dtypes)
     for block in model.blocks:
         if options.mesh == "tensor parallel":
             plan = {"up": ColwiseParallel(), "down": RowwiseParallel()}
             parallelize_module(block, GRID["inner"], plan)
-        fully_shard(block, mesh=mesh, mp_policy=policy, reshard_after_forward=reshard)
-    fully_shard(model, mesh=mesh, mp_policy=policy)
+        fully_shard(block, reshard_after_forward=reshard, **sharding)
+        if options.division == "by 3":
+            block.set_gradient_divide_factor(3)
+        block.set_force_sum_reduction_for_comms(options.division == "after a sum")
+    fully_shard(model, **sharding)
+    model.shards = [block.down.weight for block in model.blocks]
+    if options.prefetch == "PyTorch's":
+        for block, following in zip(model.blocks, model.blocks[1:], strict=False):
+            block.set_modules_to_forward_prefetch([following])
     if options.compress:
         hpcai.torch.hook(model, options.compress, smallest=0)
-    if options.reader == "parameter hook":
-        model.blocks[2].down.weight.register_post_accumulate_grad_hook(model.read)
+    if options.hook == "parameter hook":
+        model.shards[2].register_post_accumulate_grad_hook(lambda x: model.record(x.grad))
+    if options.hook == "all-reduce hook":
+        model.blocks[2].set_all_reduce_hook(lambda x: seen.append(x.clone()))
     return model
 
 
@@ -133,22 +232,42 @@ def order_of(options, step):
     }[options.order]
 
 
+def loss_of(model, options, step):
+    # The backward pass reaches the penalty last. Its gradient is not sharded.
+    penalty = model.shards[0].sum().full_tensor() / 100 if options.penalty else 0
+    x = torch.randn(3, 5).as_subclass(Scan if options.subclass else torch.Tensor)
+    changes = options.changes_weights_from is not None and step >= options.changes_weights_from
+    if options.freezes == "in one step":
+        model.blocks[2].requires_grad_(step != 2)
+    loss = model(x, order_of(options, step), changes)
+    if options.freezes == "in a reference pass":  # as PEFT's `disable_adapter` does
+        model.blocks.requires_grad_(False)
+        with torch.no_grad():
+            reference = model(x, order_of(options, step))
+        model.blocks.requires_grad_(True)
+        loss = (loss - reference / 2).square()
+    return loss + penalty
+
+
 def train(options):
-    """Return the bytes of all losses, gradients and weights."""
+    """Return the bytes of all losses, gradients and weights, and of what hooks and modes saw."""
     seen = []
     model = build(options, seen)
     parameters = list(model.parameters())
     of_blocks = list(model.blocks.parameters())
-    optimizer = torch.optim.SGD(parameters, 0.05)
+    optimizer = torch.optim.SGD(parameters, 0.01)
+    modes = {"dispatch": WatchingViews(seen), "function": torch.overrides.BaseTorchFunctionMode()}
     torch.manual_seed(rank // 2 if options.mesh == "tensor parallel" else rank)
-    for step in range(STEPS):
-        changes = options.changes_weights_from is not None and step >= options.changes_weights_from
+    for step in range(options.steps):
         for is_last in [False, True] if options.accumulation else [True]:
             model.set_requires_gradient_sync(is_last or options.accumulation != "no sync")
             model.set_requires_all_reduce(is_last or options.accumulation != "no all-reduce")
-            loss = model(torch.randn(3, 5), order_of(options, step), changes)
-            loss.backward()
+            loss = loss_of(model, options, step)
+            with modes.get(options.mode, contextlib.nullcontext()):
+                loss.backward()
             seen.append(loss.detach())
+        assert not reductions._unfinished
+        assert all(type(x) is DTensor for x in parameters)
         seen += [x.grad.to_local().clone() for x in parameters if x.grad is not None]
         if options.clips:
             nn.utils.clip_grad_norm_(of_blocks, 0.1)
@@ -160,7 +279,8 @@ def train(options):
         optimizer.step()
         optimizer.zero_grad(set_to_none=not options.keeps_gradients)
     seen += [x.detach().to_local() for x in parameters]
-    return [x.numpy().tobytes() for x in seen]
+    assert all(x.isfinite().all() for x in seen)
+    return [x.double().numpy().tobytes() for x in seen]
 
 
 def late_queues():
@@ -169,30 +289,41 @@ def late_queues():
     delays = random.Random(rank)
 
     def run_late(queue, call):
-        time.sleep(delays.choice([0.001, 0.002, 0.01]))
+        time.sleep(delays.choice([0.0005, 0.001, 0.004]))
         return run(queue, call)
 
     return mock.patch.object(CallQueue, "_error_of", run_late)
 
 
+def patch_fsdp2(overlaps, prefetches):
+    for name in ("overlap", "gradients", "prefetch"):
+        patches.undo(f"{name} of FSDP2")
+    if overlaps:
+        sharded.install()
+    if prefetches:
+        sharded.install_prefetch()
+
+
 def differs(fault=None, **chosen):
     options = SimpleNamespace(**PLAIN | chosen)
-    with mock.patch.object(overlap, "add_hooks"):
-        blocking = train(options)
+    patch_fsdp2(overlaps=False, prefetches=False)
+    blocking = train(options)
+    patch_fsdp2(overlaps=True, prefetches=options.prefetch == "flag")
     with late_queues(), fault or contextlib.nullcontext():
         overlapped = train(options)
     return bool(hpcai.init().allreduce(int(blocking != overlapped)))
 
 
 def calls_in_flight(**chosen):
-    """Return how many calls nobody has waited for, in each block's forward and backward pass."""
+    """Return the gathers and reductions in flight, in each block's forward and backward pass."""
     model = build(SimpleNamespace(**PLAIN | chosen), [])
     states = [block._get_fsdp_state()._fsdp_param_group for block in model.blocks]
     counts = []
 
     def count(*_):
-        gathering = sum(state._all_gather_result is not None for state in states)
-        counts.append([gathering, len(set(reductions._reductions.values()))])
+        works = [getattr(state._all_gather_result, "all_gather_work", None) for state in states]
+        gathering = sum(isinstance(work, BackgroundWork) for work in works)
+        counts.append([gathering, len(set(reductions._unfinished.values()))])
 
     def watch(module, inputs, output):
         count()
@@ -200,26 +331,22 @@ def calls_in_flight(**chosen):
 
     for block in model.blocks:
         block.up.register_forward_hook(watch)
-    for _ in range(3):
+    optimizer = torch.optim.AdamW(model.parameters())
+    for _ in range(2):
         counts.clear()
-        model(torch.ones(3, 5), range(BLOCKS)).backward()
+        optimizer.zero_grad()
+        model(torch.ones(3, 5).as_subclass(Scan), range(BLOCKS)).backward()
+        optimizer.step()
     return counts
 
 
-def pending_after_failure():
+def has_gradient_after_failure():
+    """Return which blocks have a gradient when the backward pass has failed in block 1."""
     model = build(SimpleNamespace(**PLAIN), [])
     model.blocks[1].up.register_full_backward_hook(lambda *_: 1 / 0)
     with contextlib.suppress(ZeroDivisionError):
         model(torch.ones(3, 5), range(BLOCKS)).backward()
-    return len(reductions._reductions)
-
-
-def error_of(fault=None, **chosen):
-    try:
-        with fault or contextlib.nullcontext():
-            train(SimpleNamespace(**PLAIN | chosen))
-    except UsageError as error:
-        return str(error)
+    return [shard.grad is not None for shard in model.shards]
 
 
 @torch.no_grad()
@@ -227,41 +354,48 @@ def sees_new_weights_in_a_registered_method():
     model = build(SimpleNamespace(**PLAIN), [])
     model.encode = model.forward
     register_fsdp_forward_method(model, "encode")
-    losses = [model.encode(torch.ones(3, 5), range(BLOCKS)) for _ in range(4)]
-    model.blocks[0].up.weight.zero_()
-    return bool(model.encode(torch.ones(3, 5), range(BLOCKS)) != losses[-1])
+    model.encode(torch.ones(3, 5), [0])  # block 1 is prefetched in vain
+    model.shards[1].zero_()
+    first, second = (model.encode(torch.ones(3, 5), range(BLOCKS)) for _ in range(2))
+    return bool(first == second)
 
 
 def drawn(seed):
     rng = random.Random(seed)
-    return {name: rng.choice(values) for name, values in CHOICES.items()}
+    chosen = {name: rng.choice(values) for name, values in CHOICES.items()}
+    chosen["steps"] = 5
+    if chosen["prefetch"] == "flag":  # its promise
+        chosen["changes_weights_from"] = None
+    if chosen["mesh"] == "tensor parallel":  # PyTorch cannot combine it with these
+        chosen |= {"transform": "", "subclass": False}
+    if chosen["recomputation"] == "plain":
+        chosen["transform"] = ""
+    return chosen
 
 
-def without_wait(reduction, work, construct=reductions.BlockReduction.__init__):
-    construct(reduction, None)
+def main():
+    found = {
+        "in flight, flag": calls_in_flight(),
+        "registered method": sees_new_weights_in_a_registered_method(),
+    }
+    patch_fsdp2(overlaps=True, prefetches=False)
+    found |= {
+        "in flight": calls_in_flight(dtypes=BF16),
+        "in flight, PyTorch's prefetch": calls_in_flight(prefetch="PyTorch's"),
+        "in flight, compressed": calls_in_flight(compress="int8"),
+        "in flight, replicas": calls_in_flight(mesh="replicas"),
+        "after a failure": has_gradient_after_failure(),
+        "differing": [str(x) for x in [*SCENES, *map(drawn, sys.argv[1:])] if differs(**x)],
+    }
+    found["caught"] = [
+        differs(mock.patch.object(reductions, "_finishing_first", lambda grad: grad), hook="reads"),
+        differs(mock.patch.object(gathers, "_drop_gather"), prefetch="flag", evaluates=True),
+        differs(prefetch="flag", changes_weights_from=0),  # a broken promise
+    ]
+    if rank == 0:
+        print(json.dumps(found))
+    dist.destroy_process_group()
 
 
-def without_dropping(prefetcher):
-    prefetcher._expected.clear()
-
-
-BF16 = (torch.bfloat16, None)
-found = {
-    "differing": [str(drawn(seed)) for seed in sys.argv[1:] if differs(**drawn(seed))],
-    "missing wait": differs(
-        mock.patch.object(reductions.BlockReduction, "__init__", without_wait), dtypes=BF16
-    ),
-    "kept prefetch": error_of(
-        mock.patch.object(gathers.Prefetcher, "_end_pass", without_dropping), evaluates=True
-    ),
-    "kept gradient": differs(reader="kept gradient", keeps_gradients=True),
-    "registered method": sees_new_weights_in_a_registered_method(),
-    "in flight": calls_in_flight(dtypes=BF16),
-    "in flight, compressed": calls_in_flight(compress="int8"),
-    "in flight, replicas": calls_in_flight(mesh="replicas"),
-    "pending after a failure": pending_after_failure(),
-    "late change": error_of(changes_weights_from=3),
-}
-if rank == 0:
-    print(json.dumps(found))
-dist.destroy_process_group()
+if __name__ == "__main__":
+    main()
