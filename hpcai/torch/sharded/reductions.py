@@ -208,5 +208,8 @@ def _finishing_first(attribute: Any) -> property:
 
         return finish_and_access
 
-    accesses = (attribute.__get__, attribute.__set__, attribute.__delete__)
-    return property(*map(after_reduction, accesses))
+    return property(
+        after_reduction(attribute.__get__),
+        after_reduction(attribute.__set__),
+        after_reduction(attribute.__delete__),
+    )
