@@ -229,6 +229,23 @@ def test_each_call_with_each_kind_of_tensor(world, gloo, name):
                 assert got[1] == changed, (kind, length)
 
 
+@pytest.mark.parametrize("name", CALLS)
+@pytest.mark.long_except("all_reduce", "all_reduce, async", "all_gather", "send and recv")
+def test_each_call_within_torch_func(world, name):
+    call = CALLS[name]
+    outputs = tensors(call.outputs, 5, 0)
+    inputs = tensors(call.inputs, 5, 1)
+
+    def loss(weight):
+        tracked = [x.clone() for x in outputs]
+        call.run(world, tracked, [x.clone() for x in inputs])
+        return weight @ torch.cat(tracked)
+
+    gradient = torch.func.grad(loss)(torch.cat(outputs))
+    call.run(world, outputs, inputs)
+    assert torch.equal(gradient, torch.cat(outputs))
+
+
 @pytest.mark.parametrize("name", [name for name, call in CALLS.items() if call.inputs])
 @pytest.mark.long_except("reduce_scatter_tensor", "all_to_all_single")
 def test_inputs_may_be_expanded_or_conjugate_views(world, gloo, name):

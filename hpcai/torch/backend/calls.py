@@ -13,6 +13,7 @@ from threading import get_ident
 from typing import Any, NoReturn, TypeVar, cast
 
 import torch
+from torch._functorch import pyfunctorch
 from torch.autograd import profiler
 from torch.distributed import Work, distributed_c10d
 
@@ -119,6 +120,18 @@ def _completed(outputs: Any) -> CompletedWork:
     return CompletedWork([outputs] if isinstance(outputs, torch.Tensor) else outputs)
 
 
+def _without_tracking(operand: Any) -> Any:
+    """Return a tensor or a list of them without the wrappers of `torch.func`, which have no memory.
+
+    As over Gloo, no derivative passes through the call.
+    """
+    if isinstance(operand, list):
+        return list(map(_without_tracking, operand))
+    while isinstance(operand, torch.Tensor) and torch._C._functorch.is_gradtrackingtensor(operand):
+        operand = torch._C._functorch.get_unwrapped(operand)
+    return operand
+
+
 def backend_call(
     operator: str, collective: str, input_at: int | None = 0, kind: str = ""
 ) -> Callable[[Method], Method]:
@@ -139,6 +152,9 @@ def backend_call(
 
         def beyond_kernels(group: Any, args: Any, kwargs: Any, even: Any) -> Any:
             """Make a call that the kernels have not taken as a blocking one."""
+            if torch._C._are_functorch_transforms_active():
+                with pyfunctorch.temporarily_clear_interpreter_stack():
+                    return beyond_kernels(group, _without_tracking(list(args)), kwargs, ())
             if profiler._is_profiler_enabled:
                 inputs = () if input_at is None else args[input_at : input_at + 1]
                 with profiled(group, operator, collective, inputs):
