@@ -132,7 +132,8 @@ def prometheus_metrics(source: str) -> Table:
 
 def patched_names() -> Table:
     """Return the names of other libraries that hpcai replaces."""
-    head = ("patch", "replaces", "when", "why", "tested with", "if a name is missing")
+    noticed = "what a program can notice"
+    head = ("patch", "replaces", "when", "why", noticed, "tested with", "if a name is missing")
     return head, [_patch_row(name, patch) for name, patch in patches.PATCHES.items()]
 
 
@@ -143,6 +144,7 @@ def _patch_row(name: str, patch: patches.Patch) -> tuple[str, ...]:
         ", ".join(f"`{patches.dotted(path)}`" for path in (*patch.targets, *patch.optional)),
         patch.when,
         patch.reason,
+        patch.noticed,
         patch.tested.versions,
         f"{outcome}: {as_markdown(patch.without)}" if patch.targets else "it is skipped",
     )

@@ -3,6 +3,10 @@
 A patch is the last resort, after the library's public hook and after a warning that names the line
 to add. To add one, write its row here, call `apply` where the feature starts, and run
 `python docs/tables.py`, which writes docs/reference/process.md from the rows.
+
+What is on by default must be right for every program that is right under torchrun. So it changes
+the class of none of the program's objects, lets no computed value depend on a look at the stack,
+and takes nothing that it has observed as a promise for the next step.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ class Patch(NamedTuple):
         targets: what is replaced, each as "module:attribute" or "module:Class.attribute".
         when: what applies the patch.
         reason: what the replacements are for.
+        noticed: what a program that is right under torchrun can notice, or why it cannot.
         tested: the versions of the targets' library that are tested.
         without: what happens without the patch.
         refuses: whether a missing name is an error. Otherwise it is a warning.
@@ -41,6 +46,7 @@ class Patch(NamedTuple):
     targets: tuple[str, ...]
     when: str
     reason: str
+    noticed: str
     tested: Tested
     without: str
     refuses: bool = False
@@ -83,16 +89,32 @@ def _lightning(package: str) -> Patch:
     fabric = "lightning.fabric" if package == "lightning.pytorch" else "lightning_fabric"
     return Patch(
         targets=(f"{trainer}._run_stage", *loops, f"{trainer}._fit_impl"),
-        optional=(f"{fabric}.plugins.io.torch_io:_atomic_save", f"{trainer}.__init__"),
+        optional=(f"{fabric}.plugins.io.torch_io:_atomic_save",),
         when=f"the import of `{package}`, with {BRIDGE} under a launcher",
         reason="After SIGUSR1 `fit` saves a checkpoint and exits. From a `Callback`, a resume "
         "would skip a validation or a scheduler's step. `fit` gets a callback that adds random "
-        "states and loaders to that checkpoint. LightningCLI takes all ranks, and may replace its "
-        "config.yaml after a restart. A checkpoint's file gets its name when it is whole",
+        "states and loaders to that checkpoint. LightningCLI may replace its config.yaml after a "
+        "restart. A checkpoint's file gets its name when it is whole",
+        noticed="One more callback during `fit`, and an exit after SIGUSR1. A checkpoint has a "
+        "temporary name while it is written",
         tested=LIGHTNING,
         without="Lightning saves no checkpoint when the job is preempted",
         needs=(f"{package}.callbacks:ModelCheckpoint._save_last_checkpoint",),
         formerly=loops,
+    )
+
+
+def _lightning_cli(package: str) -> Patch:
+    """Return the row for LightningCLI in one of the two packages."""
+    return Patch(
+        targets=(f"{package}.cli:LightningCLI._instantiate_trainer",),
+        when=f"the import of `{package}.cli`, with {BRIDGE} under a launcher",
+        reason="LightningCLI passes the defaults of `devices` and `num_nodes`, which would "
+        "override the numbers of ranks and nodes that `hpcai torch` sets",
+        noticed='With `devices="auto"` all ranks train one model, where on CPUs torchrun lets '
+        "each train alone",
+        tested=LIGHTNING,
+        without="LightningCLI needs --trainer.devices and --trainer.num_nodes",
     )
 
 
@@ -105,6 +127,8 @@ PATCHES = {
         when=IMPORT,
         reason="When `multiprocessing` starts an interpreter, the worker gets a filter for a "
         "scheduler's signals. Outside a run every signal acts as without hpcai",
+        noticed="Each worker imports hpcai. During a run it survives the signals that its rank "
+        "answers",
         tested=PYTHON,
         without="a scheduler's signal may end spawned workers before the checkpoint",
     ),
@@ -112,6 +136,7 @@ PATCHES = {
         targets=("torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",),
         when="the first worker of a process that has imported hpcai and PyTorch",
         reason="A worker sets its own handler for SIGTERM, and then gets the filter back",
+        noticed="During a run a worker survives the scheduler's SIGTERM. Nothing at other times",
         tested=TORCH,
         without="a scheduler's SIGTERM may end a DataLoader's workers before the checkpoint",
     ),
@@ -120,6 +145,8 @@ PATCHES = {
         when=f"{COMMAND}, the first process group over hpcai, `hvd.init`, or a Trainer's training",
         reason="As with Gloo, the program's signal handlers run after a collective and not within "
         "it, so they may make collectives. `signal.signal` and `signal.getsignal` call these two",
+        noticed="A handler runs after the backward pass or the collective, and not within their "
+        "hooks; Ctrl-C is not delayed. `signal.set_wakeup_fd` finds hpcai's descriptor",
         tested=PYTHON,
         without="a signal handler that makes a collective may fail or deadlock",
     ),
@@ -127,6 +154,8 @@ PATCHES = {
         targets=("mpi4py.MPI:Init", "mpi4py.MPI:Init_thread", "mpi4py.MPI:Finalize"),
         when=COMMAND,
         reason="They do nothing while the program runs, since MPI runs before and after it",
+        noticed="mpi4py is imported, and `COMM_WORLD` has all ranks, where torchrun gives each "
+        "process a world of one. `Is_finalized()` stays false",
         tested=MPI4PY,
         without="a program that starts or finalizes MPI itself fails",
     ),
@@ -135,6 +164,8 @@ PATCHES = {
         when=COMMAND,
         reason="Notes which exit functions are the program's. After `torch.multiprocessing.spawn` "
         "they run only on the rank that plays the parent",
+        noticed="Nothing without a spawn. After one, an exit function that an installed package "
+        "has registered runs on every rank",
         tested=PYTHON,
         without="the exit functions of a program that spawns would run on every rank",
         refuses=True,
@@ -144,6 +175,8 @@ PATCHES = {
         when=COMMAND,
         reason="Waits for the other ranks and finalizes MPI. In a spawned function it ends only "
         "the function",
+        noticed="The process and its other threads live until all ranks have ended. In a spawned "
+        "function `finally` blocks run. A call on another thread ends the job",
         tested=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
     ),
@@ -152,6 +185,8 @@ PATCHES = {
         when=f"{BRIDGE} under a launcher",
         reason='accelerate and Trainer then ask for the backend "mpi". Without a GPU, Lightning '
         'reads "hpcai" as the default for CPUs',
+        noticed="`is_mpi_available()` is true, and accelerate reports `MULTI_CPU` with the "
+        'backend "mpi"',
         tested=TORCH,
         without="accelerate, Trainer and Lightning do not choose hpcai by themselves",
     ),
@@ -160,6 +195,7 @@ PATCHES = {
         when=COMMAND,
         reason='The default for CPUs is "gloo" again, which the command replaces. With '
         '`--backend gloo`, "mpi" is not offered',
+        noticed="`is_mpi_available()` is true, unless you give `--backend gloo`",
         tested=TORCH,
         without="accelerate, Trainer and Lightning may choose another backend",
     ),
@@ -168,6 +204,9 @@ PATCHES = {
         when=BRIDGE,
         reason="PyTorch makes every process group here. hpcai takes the place of other backends, "
         "and `get_backend()` still returns the program's name",
+        noticed="Groups are of hpcai's class, and sums may round differently. A meta or fake "
+        "tensor, and a call under `torch.func.functionalize`, raise an error. See "
+        "[the other differences](../bridges/torch.md#differences-from-gloo-and-torchrun)",
         tested=TORCH,
         without='only groups that ask for the backend "hpcai" use it',
         needs=(f"{C10D}:_world.pg_map",),
@@ -177,6 +216,8 @@ PATCHES = {
         when=BRIDGE,
         reason="With `env://` the ranks meet through MPI. `register_rendezvous_handler` refuses a "
         "scheme that exists",
+        noticed="No store listens at `MASTER_PORT`, so a program's own `TCPStore` there needs "
+        "`is_master=True` on rank 0",
         tested=TORCH,
         without="init_process_group needs MASTER_ADDR and MASTER_PORT",
     ),
@@ -184,6 +225,8 @@ PATCHES = {
         targets=("torch.distributed:monitored_barrier", f"{C10D}:monitored_barrier"),
         when=BRIDGE,
         reason="PyTorch's function accepts only Gloo",
+        noticed="Nothing: it takes the same arguments, and its error is a `RuntimeError` that "
+        "names the late ranks",
         tested=TORCH,
         without='monitored_barrier refuses the backend "hpcai"',
     ),
@@ -192,6 +235,7 @@ PATCHES = {
         optional=(f"{C10D}:_FR_SELF_RECORDING_BACKENDS",),
         when=f"{BRIDGE}, with PyTorch 2.15 or later",
         reason="Adds hpcai, since attaching the flight recorder fails for a group in Python",
+        noticed="The recorder's dumps hold none of hpcai's collectives",
         tested=TORCH,
         without="nothing is lost",
     ),
@@ -200,6 +244,8 @@ PATCHES = {
         when=BRIDGE,
         reason="An all-reduce over hpcai skips PyTorch's options object. The function "
         "inside the decorator is replaced, since `torch.compile` knows the outer one",
+        noticed="Nothing: it is the same collective. Each call checks anew for a tensor subclass, "
+        "a `TorchFunctionMode`, the profiler and coalescing, and then takes PyTorch's way",
         tested=TORCH,
         without="short all-reduces are slower",
         needs=(
@@ -212,21 +258,34 @@ PATCHES = {
         targets=("torch.distributed:Reducer._set_forward_pass_work_handle",),
         when=BRIDGE,
         reason="Keeps the Python part of the handle by which `join` counts the ranks with data",
+        noticed="Nothing: the call goes on to PyTorch unchanged",
         tested=TORCH,
         without="DistributedDataParallel.join must not be used over hpcai",
+    ),
+    "DDP's rebuilds": Patch(
+        targets=("torch.distributed:Reducer._rebuild_buckets",),
+        when=BRIDGE,
+        reason="Tells hpcai's hook on all ranks that the buckets are new, and must move into "
+        "shared memory",
+        noticed="Nothing: the call goes on to PyTorch unchanged",
+        tested=TORCH,
+        without="DDP's buckets stay in private memory",
     ),
     "order of DDP hooks": Patch(
         targets=("torch.distributed:_register_comm_hook",),
         when=BRIDGE,
         reason="The collectives in the callbacks of a communication hook, such as PowerSGD, run "
         "before those of the next bucket on all ranks",
+        noticed="A callback that waits for the collective of a later bucket never ends. Other "
+        "hooks get an order that Gloo could give too",
         tested=TORCH,
         without="a DDP hook whose callbacks make collectives may sum the wrong tensors",
     ),
     "DDP's built-in hook": Patch(
         targets=(f"{DDP}._register_builtin_comm_hook",),
         when=BRIDGE,
-        reason="Over hpcai, PyTorch's FP16 hook in Python takes the place of the one in C++",
+        reason="Over hpcai, PyTorch's hooks in Python take the place of those in C++",
+        noticed="Nothing: both hooks compute the same",
         tested=TORCH,
         without="DDP's built-in FP16 hook fails over hpcai",
     ),
@@ -234,6 +293,7 @@ PATCHES = {
         targets=("torch.nn:SyncBatchNorm.forward", f"{DDP}._passing_sync_batchnorm_handle"),
         when=BRIDGE,
         reason="The layer trains on CPU tensors, and DDP accepts it there",
+        noticed="Nothing: it acts only where PyTorch raises an error",
         tested=TORCH,
         without="SyncBatchNorm does not train on CPUs",
         needs=(
@@ -247,6 +307,8 @@ PATCHES = {
         "`HPCAI_FSDP_OVERLAP=0`",
         reason="In its first forward pass, a model on several nodes gets asynchronous collectives "
         "and a prefetch, through FSDP2's own hooks",
+        noticed="Nothing: results have the same bits, and every `grad` is set before the "
+        "program's code can read it",
         tested=TORCH,
         without="FSDP2 waits for each collective",
         needs=(
@@ -258,6 +320,7 @@ PATCHES = {
         targets=("torch.distributed.rpc:backend_registry.init_backend",),
         when=UNLESS_PLAIN,
         reason="A job that encrypts refuses RPC",
+        noticed="Nothing, unless you ask for encryption",
         tested=TORCH,
         without="a job that encrypts could send data unencrypted",
         refuses=True,
@@ -270,6 +333,7 @@ PATCHES = {
         targets=("torch.distributed:ProcessGroupGloo.__init__",),
         when=UNLESS_PLAIN,
         reason="A job that encrypts refuses Gloo groups, also those that are constructed directly",
+        noticed="Nothing, unless you ask for encryption",
         tested=TORCH,
         without="a job that encrypts could send data unencrypted",
         refuses=True,
@@ -277,10 +341,15 @@ PATCHES = {
     ),
     "preemption of lightning.pytorch": _lightning("lightning.pytorch"),
     "preemption of pytorch_lightning": _lightning("pytorch_lightning"),
+    "CLI of lightning.pytorch": _lightning_cli("lightning.pytorch"),
+    "CLI of pytorch_lightning": _lightning_cli("pytorch_lightning"),
     "preemption of transformers": Patch(
         targets=("transformers.trainer:DEFAULT_CALLBACKS", "transformers.trainer:Trainer.train"),
         when=f"the import of transformers' Trainer, with {BRIDGE} under a launcher",
         reason="Saves a checkpoint and exits after SIGUSR1, and resumes only from a whole one",
+        noticed="Two more callbacks, and marker files in `output_dir`. A requeued job finds "
+        "`args.resume_from_checkpoint` set. A resume skips a half-written checkpoint, and "
+        "sets the loader's epoch",
         tested=TRANSFORMERS,
         without="Trainer saves no checkpoint when the job is preempted",
         needs=(
@@ -296,6 +365,9 @@ PATCHES = {
         when=COMMAND,
         reason="`torch.multiprocessing.spawn` calls its function on the ranks, since a rank's "
         "children could not use MPI",
+        noticed="Every rank runs the code before the first spawn, and only the parent goes on. "
+        "Libraries keep their state. To spawn helpers on each rank, call "
+        "`init_process_group` first",
         tested=TORCH,
         without="torch.multiprocessing.spawn starts its processes on every rank, over Gloo",
         needs=(DEFAULT_DEVICE, "multiprocessing.util:_finalizer_registry"),
@@ -305,13 +377,16 @@ PATCHES = {
         when=f"{COMMAND}, at the first spawn",
         reason="With `tcp://` and `file://` the ranks meet through MPI too, since localhost or a "
         "local file would not reach other nodes",
+        noticed="Nothing listens at the address, and the file is not made",
         tested=TORCH,
         without="spawned functions meet at the address that the program names",
     ),
     "exit functions of spawned functions": Patch(
-        targets=("atexit:register",),
+        targets=("atexit:register", "atexit:unregister"),
         when=f"{COMMAND}, while a spawned function runs",
         reason="The function's exit functions run when it returns",
+        noticed="Those that a library registers run when the rank ends, and not when the function "
+        "returns",
         tested=PYTHON,
         without="the exit functions of a spawned function would not run",
         refuses=True,
@@ -319,8 +394,9 @@ PATCHES = {
     "local rank": Patch(
         targets=("argparse:ArgumentParser.parse_known_args",),
         when=f"{COMMAND}, if the script has the option `--local_rank` and does not read "
-        "`LOCAL_RANK`; not with `--pass-local-rank`",
+        "`LOCAL_RANK`; not with `--pass-local-rank` or `--no-local-rank`",
         reason="Each parser or subparser that has the option gets the rank on the node",
+        noticed="The option has the local rank, where torchrun leaves its default. Rank 0 says so",
         tested=PYTHON,
         without="the program gets no --local_rank, unless you give --pass-local-rank",
     ),
@@ -328,6 +404,8 @@ PATCHES = {
         targets=("sys:modules",),
         when=f"{COMMAND}, if the script names Intel's torch-ccl, which is not installed",
         reason="Adds an empty module `oneccl_bindings_for_pytorch` or `torch_ccl`",
+        noticed="The import succeeds, so an `except ImportError` does not run. The module has no "
+        "attributes",
         tested=PYTHON,
         without="the import fails",
     ),
@@ -336,6 +414,7 @@ PATCHES = {
         when="`hpcai torch.horovod`",
         reason="Adds hpcai's modules as `horovod`, `horovod.torch`, `horovod.common` and "
         "`horovod.runner`",
+        noticed="`import horovod` gives hpcai's modules, which is what the command is for",
         tested=PYTHON,
         without="the import fails",
     ),
@@ -344,6 +423,8 @@ PATCHES = {
         when=f"{COMMAND}; not with `--private-buckets`",
         reason="A model of 4 MiB or more gets a communication hook that moves its buckets into "
         "shared memory. The program's own hook takes its place",
+        noticed="Only rounding: the sum is divided, and not each term. Gradients stay in private "
+        "memory, and a model with `gradient_as_bucket_view=True` is left alone",
         tested=TORCH,
         without="DDP's buckets stay in private memory",
         needs=("torch.distributed:_register_comm_hook", f"{DDP}._register_builtin_comm_hook"),
@@ -352,6 +433,8 @@ PATCHES = {
         targets=(f"{DDP}.__init__", f"{DDP}.register_comm_hook"),
         when="`hpcai torch --compress` or `--symmetric`",
         reason="Each model gets hpcai's communication hook, and a second hook is refused",
+        noticed="What you ask for: compressed gradients, or with `--symmetric` ones that the next "
+        "step overwrites. A forked child shares gradients that are views of buckets",
         tested=TORCH,
         without="--compress and --symmetric have no effect on DDP models",
     ),
@@ -359,6 +442,7 @@ PATCHES = {
         targets=("torch.distributed.fsdp:fully_shard",),
         when="`hpcai torch --compress`",
         reason="Each model gets hpcai's communication hook",
+        noticed="What you ask for: compressed gradients",
         tested=TORCH,
         without="--compress has no effect on FSDP2 models",
     ),
@@ -376,6 +460,7 @@ PATCHES = {
         when=CUDA_AS_CPU,
         reason="The program sees a GPU for each rank of its node. No `TorchFunctionMode` sees "
         "these calls",
+        noticed="What you ask for: GPUs, although `torch.cuda.is_available()` is false",
         tested=TORCH,
         without=NEEDS_GPU,
         refuses=True,
@@ -397,6 +482,7 @@ PATCHES = {
         ),
         when=CUDA_AS_CPU,
         reason="The same GPUs for the program; PyTorch and the frameworks get the real answers",
+        noticed="What you ask for: the program and its frameworks count different devices",
         tested=TORCH,
         without="nothing is lost",
     ),
@@ -409,6 +495,7 @@ PATCHES = {
         when=CUDA_AS_CPU,
         reason="`device_ids`, `output_device` and `device_id` are ignored, and `torch.load` "
         "accepts a GPU as `map_location`",
+        noticed="What you ask for: DDP's `device_ids` is `None`, and loaded tensors are on the CPU",
         tested=TORCH,
         without=NEEDS_GPU,
         refuses=True,
@@ -418,6 +505,7 @@ PATCHES = {
         targets=("threading:Thread._bootstrap_inner",),
         when=CUDA_AS_CPU,
         reason="The program's threads enter the `TorchFunctionMode` that keeps tensors on the CPU",
+        noticed="What you ask for: a `TorchFunctionMode` on each thread",
         tested=PYTHON,
         without="only the main thread can use the pretended GPUs",
     ),

@@ -47,7 +47,9 @@ class TorchOptions:
         metavar="NAME",
     )
     symmetric: bool = option(
-        False, "make DDP's gradients views of its buckets in shared memory, which saves a copy"
+        False,
+        "make DDP's gradients views of its buckets in shared memory, which saves a copy; the "
+        "program must not use a gradient after the next backward pass, or in a forked child",
     )
     private_buckets: bool = option(
         False, "keep DDP's buckets out of the memory that a node's ranks share"
@@ -60,6 +62,9 @@ class TorchOptions:
     )
     pass_local_rank: bool = option(
         False, "pass --local_rank=N to the program, as torch.distributed.launch did"
+    )
+    no_local_rank: bool = option(
+        False, "leave the program's option --local_rank at its default, as torchrun does"
     )
     cuda_as_cpu: bool = option(False, 'run a program that names "cuda" and "nccl" on CPUs')
     backend: str = option(
@@ -138,6 +143,8 @@ def _parse(arguments: Sequence[str]) -> TorchOptions:
         parser.error("--compress and --symmetric need a program that runs over hpcai")
     if options.private_buckets and (options.compress or options.symmetric):
         parser.error("--compress and --symmetric share DDP's buckets: omit --private-buckets")
+    if options.pass_local_rank and options.no_local_rank:
+        parser.error("expected either --pass-local-rank or --no-local-rank")
     return options
 
 
@@ -187,7 +194,7 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         )
     program.print_lines_at_once()
     program.warn_if_ranks_train_alone(world)
-    local_rank_flag = user_program.local_rank_option()
+    local_rank_flag = "" if options.no_local_rank else user_program.local_rank_option()
     if options.pass_local_rank:
         local_rank_flag = local_rank_flag or "--local_rank"
         arguments = [f"{local_rank_flag}={os.environ['LOCAL_RANK']}", *user_program.arguments]
@@ -197,7 +204,8 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     if local_rank_flag:
         say(
             f"each rank's program gets {local_rank_flag}=N, its number on the node, as from "
-            "torch.distributed.launch. No action is needed"
+            "torch.distributed.launch. If it needs the option's default, as under torchrun, put "
+            "--no-local-rank before the program"
         )
     if options.compress or options.symmetric:
         every_model.install(options.compress or "none", options.symmetric, say)

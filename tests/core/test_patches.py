@@ -13,6 +13,7 @@ ROW = patches.Patch(
     targets=("library:first", "library:second"),
     when="now",
     reason="a test",
+    noticed="doubled results",
     tested=patches.Tested("library 1", "pip install library==1"),
     without="nothing is doubled",
 )

@@ -106,6 +106,20 @@ def test_an_old_program_gets_its_local_rank_and_the_ranks_replace_its_processes(
     assert code == 0
 
 
+KEEPS_ITS_DEFAULT = """
+import argparse, atexit
+parser = argparse.ArgumentParser()
+parser.add_argument("--local_rank", default="default")
+print(parser.parse_args().local_rank)
+atexit.register(os._exit, 7)
+"""
+
+
+def test_a_program_keeps_its_local_rank_and_ends_in_an_exit_function(tmp_path):
+    code, out, err = run_source(1, KEEPS_ITS_DEFAULT, tmp_path, "--no-local-rank")
+    assert (code, out) == (7, "default\n"), err
+
+
 @pytest.mark.long
 def test_ranks_that_train_alone_are_warned_and_nccl_without_a_gpu_is_one_line(tmp_path):
     source = (
@@ -295,6 +309,7 @@ WRONG = {
     "--nproc_per_node=4 train.py": "is an option of torchrun",
     "--compres int8 train.py": "--compress meant",
     "--threads 0 train.py": "--threads",
+    "--pass-local-rank --no-local-rank train.py": "expected either",
     "--backend gloo --symmetric train.py": "need a program that runs over hpcai",
 }
 

@@ -27,6 +27,8 @@ _join_counts: weakref.WeakKeyDictionary[Any, _JoinCount] = weakref.WeakKeyDictio
 The reducer keeps only the C++ part of the handle, whose `wait` would never return.
 """
 
+_rebuilds: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+
 
 @dataclass
 class _HookSlot:
@@ -59,10 +61,16 @@ def divisor(reducer: Any, ranks: int) -> int:
     return int(count.work.get_future().wait()[0].item())
 
 
+def rebuilds(reducer: Any) -> int:
+    """Return how often a model's buckets were rebuilt; equal on all ranks, also under `join`."""
+    return _rebuilds.get(reducer, 0)
+
+
 def adapt(group_class: type) -> None:
     """Make `join` and communication hooks work with process groups of this class."""
     patches.apply("order of DDP hooks", _register_comm_hook=_registering_in_order)
     patches.apply("DDP's join", _set_forward_pass_work_handle=_keeping_handle)
+    patches.apply("DDP's rebuilds", _rebuild_buckets=_counting_rebuilds)
     patches.apply(
         "DDP's built-in hook",
         _register_builtin_comm_hook=functools.partial(_with_python_hook, group_class),
@@ -77,21 +85,33 @@ def _keeping_handle(set_handle: Callable[..., None]) -> Callable[..., None]:
     return keep_handle
 
 
+def _counting_rebuilds(rebuild: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    def rebuild_and_count(reducer: Any) -> bool:
+        has_rebuilt = rebuild(reducer)
+        if has_rebuilt:
+            _rebuilds[reducer] = rebuilds(reducer) + 1
+        return has_rebuilt
+
+    return rebuild_and_count
+
+
 def _with_python_hook(
     group_class: type, register_builtin: Callable[..., None]
 ) -> Callable[..., None]:
     @functools.wraps(register_builtin)
     def register(model: Any, comm_hook_type: Any) -> None:
-        """Register a built-in hook; over hpcai, PyTorch's Python FP16 hook replaces the C++ one."""
-        is_hpcai = isinstance(model.process_group, group_class)
-        if is_hpcai and comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS:
-            # The C++ hook needs a future of a type that Python cannot make. PyTorch's Python hook
-            # computes the same.
-            from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+        """Register a built-in hook, or PyTorch's Python hook that computes the same.
 
-            model.register_comm_hook(model.process_group, fp16_compress_hook)
-            model.logger._set_comm_hook_name(str(comm_hook_type))
-        elif _provisional.pop(model.reducer, None):  # it is the other built-in hook, an all-reduce
+        The FP16 hook in C++ needs a future of a type that Python cannot make. And no hook in C++
+        can replace a provisional one.
+        """
+        is_hpcai = isinstance(model.process_group, group_class)
+        is_fp16 = comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS
+        if (is_hpcai and is_fp16) or model.reducer in _provisional:
+            from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+            hook = default_hooks.fp16_compress_hook if is_fp16 else default_hooks.allreduce_hook
+            model.register_comm_hook(model.process_group, hook)
             model.logger._set_comm_hook_name(str(comm_hook_type))
         else:
             register_builtin(model, comm_hook_type)

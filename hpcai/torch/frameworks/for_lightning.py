@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 from hpcai.core import environment, patches
+from hpcai.core.importing import after_import
 from hpcai.run import signals
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import lightning_files, lightning_state, lightning_warnings
@@ -54,22 +55,27 @@ def install(module: Any) -> None:
         on_run_start=_calling_back,
         on_advance_end=_calling_back,
         _atomic_save=lightning_files.renaming,
-        __init__=_without_defaults_of_cli,
     )
+    adapt_cli = functools.partial(
+        patches.apply, f"CLI of {package}", _instantiate_trainer=_without_defaults_of_cli
+    )
+    if hasattr(sys.modules.get(f"{package}.cli"), "LightningCLI"):
+        adapt_cli()
+    else:
+        after_import(f"{package}.cli", adapt_cli)
 
 
-def _without_defaults_of_cli(init: Callable[..., None]) -> Callable[..., None]:
+def _without_defaults_of_cli(instantiate: Callable[..., Any]) -> Callable[..., Any]:
     """LightningCLI passes every default, which would override the ranks in PL_TRAINER_*."""
 
-    @functools.wraps(init)
-    def init_on_all_ranks(trainer: Any, *args: Any, **kwargs: Any) -> None:
-        if sys._getframe(1).f_code.co_name == "_instantiate_trainer":
-            for name, default in (("devices", "auto"), ("num_nodes", 1)):
-                if kwargs.get(name) == default:
-                    del kwargs[name]
-        init(trainer, *args, **kwargs)
+    @functools.wraps(instantiate)
+    def instantiate_on_all_ranks(cli: Any, config: dict[str, Any], callbacks: Any) -> Any:
+        for name, default in (("devices", "auto"), ("num_nodes", 1)):
+            if config.get(name) == default and f"PL_TRAINER_{name.upper()}" in os.environ:
+                del config[name]
+        return instantiate(cli, config, callbacks)
 
-    return init_on_all_ranks
+    return instantiate_on_all_ranks
 
 
 def _preparing(package: str, fit: Callable[..., Any]) -> Callable[..., Any]:

@@ -2,7 +2,8 @@
 
 Only a communication hook sees the buckets. This one is provisional: the program may still register
 its own, and may copy or pickle the model. Gradients do not become views of the buckets, as with
-`--symmetric`, since the next step would overwrite those that a program has kept.
+`--symmetric`, since the next step would overwrite those that a program has kept. If the
+program itself asks for such views, its buckets stay private: a forked child would share them.
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ def _hooking(construct: Callable[..., None]) -> Callable[..., None]:
 def _gains(model: Any) -> bool:
     """Return whether a model gets the hook; equal on all ranks."""
     if not symmetric.CAN_MOVE or not hasattr(model, "reducer") or model._comm_hooks:
+        return False
+    if model.gradient_as_bucket_view:
         return False
     group = model.process_group
     if not isinstance(group, ProcessGroupHpcai) or group.comm.layout.largest == 1:

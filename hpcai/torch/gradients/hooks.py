@@ -2,7 +2,7 @@
 
 Gradients can be compressed with error feedback, and lie in memory that the ranks share.
 
-DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step.
+DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after a step or two.
 Compression has buckets of its own, which never change, so that a resumed run continues bit for bit.
 Each starts as soon as the backward pass has made its gradients.
 Without compression on three or more nodes, an element's position decides the order of its sum, so
@@ -134,7 +134,7 @@ class Hook:
         self._group = group
         self._compressed = compressed
         self._is_uncompressed = plain
-        self._buckets = BucketMover()
+        self._buckets = BucketMover(model)
         self._regroups = regroups and not self._skips_buckets
         self._own_buckets: list[list[torch.Tensor]] = []
         self._bucket_of: dict[torch.Tensor, int] = {}

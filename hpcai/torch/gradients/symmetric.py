@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import math
+import os
+import weakref
 from functools import partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -12,23 +15,32 @@ from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.errors import UsageError
 from hpcai.torch import allocator
-from hpcai.torch.backend import backends
+from hpcai.torch.backend import backends, ddp
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.backend.tensors import array
 
 CAN_MOVE = hasattr(torch.UntypedStorage, "_swap_data_ptr_")
 """Whether PyTorch can swap a storage's memory. Otherwise buckets stay in ordinary memory."""
 
+_forks: list[None] = []
+"""An item for each time that this process has forked."""
+
+os.register_at_fork(before=partial(_forks.append, None))
+
 
 class BucketMover:
-    """Moves buckets into symmetric memory.
+    """Moves a model's buckets into symmetric memory, which is freed with them.
 
-    That happens in the second step, since DistributedDataParallel rebuilds them after the first.
-    Views of a bucket move with it: they share its storage, whose memory is swapped.
+    They move after each rebuild, which all ranks make together. Views of a bucket move with it:
+    they share its storage, whose memory is swapped.
     """
 
-    def __init__(self) -> None:
-        self._steps = 0
+    def __init__(self, model: Any) -> None:
+        self._ddp_reducer = weakref.ref(model.reducer)
+        self._has_views = model.gradient_as_bucket_view
+        # Buckets that await their rebuild are not worth a move.
+        keeps_first_buckets = model.find_unused_parameters and not model.static_graph
+        self._rebuilds_at_last_move = -1 if keeps_first_buckets else 0
         self._out_of_memory = False
         self._former_memory: list[torch.UntypedStorage] = []
 
@@ -37,21 +49,22 @@ class BucketMover:
     ) -> None:
         """Move the memory of a bucket, by a call in the group's queue.
 
-        Collective in the second step, even on a rank without data, which contributes zeros.
+        Collective in a step with new buckets, even on a rank without data, which contributes zeros.
 
         Args:
             is_last: whether it is the last bucket of its step.
             waits: whether the caller needs the new address at once.
         """
-        step = self._steps
+        rebuilds = ddp.rebuilds(self._ddp_reducer())
+        is_new = rebuilds != self._rebuilds_at_last_move
         if is_last:
-            self._steps += 1
+            self._rebuilds_at_last_move = rebuilds
         if x.is_sparse or not x.is_cpu or not CAN_MOVE:
             return
         storage = x.untyped_storage()
         if storage.nbytes() != x.numel() * x.element_size():  # in another version of PyTorch
             return
-        if step == 1 and group.comm.layout.largest > 1:
+        if is_new and group.comm.layout.largest > 1:
             work = group.queue.submit(partial(self._swap, group.comm, x, is_last), [x])
             if waits:
                 work.wait()
@@ -65,6 +78,8 @@ class BucketMover:
         storage = x.untyped_storage()
         raw = comm.symmetric_empty(storage.nbytes(), "u1")
         is_shared = not raw.flags.owndata
+        if is_shared and (memory := comm.dispatch.node_memory):
+            memory.free_when_dropped(raw, partial(_may_free, self._has_views, len(_forks)))
         self._out_of_memory = not comm.allreduce(int(is_shared), "max")  # on every node
         if is_shared and storage.resizable():  # else an array from `grad.numpy()` has its address
             raw[:] = array(x).view("u1")
@@ -73,6 +88,11 @@ class BucketMover:
             self._former_memory.append(other)
             if is_last:
                 log.info("DDP's buckets have moved into shared memory", program="hpcai.torch")
+
+
+def _may_free(has_views: bool, earlier_forks: int) -> bool:
+    """Return whether no forked child can still read gradients in a bucket."""
+    return not has_views or len(_forks) == earlier_forks
 
 
 def symmetric_empty(

@@ -167,7 +167,7 @@ def _recording_register(register: Callable[..., Any]) -> Callable[..., Any]:
     """Return `atexit.register`, extended to record the program's own exit functions."""
 
     def record_and_register(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        caller = sys._getframe(1).f_globals
+        caller = _globals_of_caller()
         package = caller.get("__name__", "").partition(".")[0]
         is_library = package == "hpcai" or is_installed(caller.get("__file__") or "")
         if package == "__main__" or not is_library:
@@ -175,6 +175,12 @@ def _recording_register(register: Callable[..., Any]) -> Callable[..., Any]:
         return register(function, *args, **kwargs)
 
     return record_and_register
+
+
+def _globals_of_caller() -> dict[str, Any]:
+    """Return the globals of the calling function's caller. An exit function has no caller."""
+    caller = sys._getframe(1).f_back
+    return caller.f_globals if caller else {}
 
 
 def _has_other_ranks() -> bool:
@@ -286,7 +292,7 @@ def _exit_immediately(status: int) -> None:
 
     A launcher treats a rank that exits without MPI_Finalize as failed, and kills the others.
     """
-    is_from_hpcai = sys._getframe(1).f_globals.get("__name__", "").startswith("hpcai.")
+    is_from_hpcai = _globals_of_caller().get("__name__", "").startswith("hpcai.")
     is_main_thread = threading.current_thread() is threading.main_thread()
     if os.getpid() == _ending.pid and is_main_thread and not is_from_hpcai:
         if _ending.in_worker:

@@ -17,6 +17,7 @@ import logging
 import multiprocessing
 import multiprocessing.spawn
 import multiprocessing.util
+import operator
 import os
 import random
 import signal
@@ -252,23 +253,35 @@ def _process_cleanup(is_program_file: Callable[[str], bool]) -> Iterator[None]:
     finalizers = set(_queue_finalizers())
     parents_files = _open_files()
     register = atexit.register
-    exit_functions = []
+    unregister = atexit.unregister
+    exit_functions: list[functools.partial[Any]] = []
 
     def register_for_worker(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not is_program_file(sys._getframe(1).f_code.co_filename):
             return register(function, *args, **kwargs)
-        exit_functions.append(functools.partial(function, *args, **kwargs))
+        exit_functions.append(functools.partial(operator.call, function, *args, **kwargs))
         return function
 
-    patches.apply("exit functions of spawned functions", register=lambda _: register_for_worker)
+    def unregister_for_worker(function: Callable[..., Any], /) -> None:
+        own = [call for call in exit_functions if call.args[0] == function]
+        for call in own:
+            exit_functions.remove(call)
+        if not own:
+            unregister(function)
+
+    patches.apply(
+        "exit functions of spawned functions",
+        register=lambda _: register_for_worker,
+        unregister=lambda _: unregister_for_worker,
+    )
     try:
         yield
     finally:
         for thread in set(threading.enumerate()) - threads:
             _await_thread(thread)
-        for exit_function in reversed(exit_functions):
+        while exit_functions:
             try:
-                exit_function()
+                exit_functions.pop()()
             except Exception:
                 traceback.print_exc()
         new_finalizers = set(_queue_finalizers()) - finalizers

@@ -94,6 +94,7 @@ def linger(rank, folder):
     threading.Thread(target=write_later, args=(f"{folder}/late thread {rank}",)).start()
     concurrent.futures.ThreadPoolExecutor().submit(write_later, f"{folder}/late task {rank}")
     atexit.register(write_later, f"{folder}/late exit {rank}")
+    atexit.unregister(atexit.register(os.remove, f"{folder}/late thread {rank}"))
     threading.Thread(target=lambda: 1 / 0).start()
     OPEN_FILES.append(open(f"{folder}/log {rank}", "w"))  # noqa: SIM115
     OPEN_FILES.append(gzip.open(f"{folder}/compressed {rank}", "wt"))  # noqa: SIM115

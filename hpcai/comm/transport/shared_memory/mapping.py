@@ -162,6 +162,14 @@ def descriptor(memory: Array) -> int:
     return -1
 
 
+def free_pages(memory: Array, start: int, nbytes: int) -> None:
+    """Give pages of a result of `shared` back to the system. All processes then read zeros."""
+    mapped = getattr(memory.base, "obj", None)
+    if isinstance(mapped, _Mapping):
+        with contextlib.suppress(OSError, AttributeError):  # then they go with the mapping
+            mapped.madvise(mmap.MADV_REMOVE, start, nbytes)
+
+
 def _map(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
     """Map all ranks' parts of the file, and return them as bytes.
 

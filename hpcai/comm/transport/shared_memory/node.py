@@ -288,6 +288,28 @@ class Node:
         flat = np.asarray(_ArrayOwner(self, *allocation)).view(np.uint8)
         return flat[: count * dtype.itemsize].view(dtype).reshape(shape)
 
+    def free_when_dropped(self, x: Array, may_free: Callable[[], bool]) -> None:
+        """Free this rank's part of an array from `empty` as soon as this rank has dropped it.
+
+        That takes no collective, so ranks may drop it at any time. All ranks must call this method,
+        and reach each other's parts only by collectives.
+
+        may_free: asked at that time. If it says no, the memory goes as the pool's surplus does.
+        """
+        owner: Any = x
+        while not isinstance(owner, _ArrayOwner):
+            owner = owner.base
+        block = self.blocks[owner.number]
+        start = self.transport.rank * block.stride
+        pid = os.getpid()
+
+        def free() -> None:
+            if os.getpid() == pid and may_free():  # a forked child would erase the rank's array
+                mapping.free_pages(block.memory, start, block.stride)
+
+        self.pool.single_use.add(owner.number)  # its pages would no longer be reserved
+        weakref.finalize(owner, free).atexit = False  # exit functions may read the array
+
     def addresses(self, x: Array) -> list[int] | None:
         """As Communicator.addresses, for a symmetric array or a slice of one."""
         location = self._locate(x)
@@ -395,6 +417,7 @@ class _ArrayOwner:
         start = node.transport.rank * block.stride
         local_part = block.memory[start : start + block.stride]
         self.memory = block.memory
+        self.number = number
         self.__array_interface__ = local_part.__array_interface__
         node.pool.drop_with(self, number)
 

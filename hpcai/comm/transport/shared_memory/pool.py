@@ -48,6 +48,7 @@ class BlockPool(Generic[B]):
         self._give_back = give_back
         self.blocks: dict[int, B] = {}
         self.dropped: set[int] = set()
+        self.single_use: set[int] = set()  # blocks that are not pooled; equal on all ranks
         self.allocations = 0
 
     def take(self, nbytes: int) -> tuple[int, B] | None:
@@ -73,15 +74,16 @@ class BlockPool(Generic[B]):
     def _reuse(self, stride: int) -> int | None:
         """Return the number of a fitting block that all ranks have dropped, or None.
 
-        Free the unused blocks beyond POOL_BYTES.
+        Free the unused blocks beyond POOL_BYTES, and those for a single use.
         """
         if not self.blocks:
             return None
         free = self._transport.allreduce_object(frozenset(self.dropped), frozenset.intersection)
+        surplus = sorted(free & self.single_use)
+        free -= self.single_use
         fitting = [i for i in sorted(free) if stride <= self.blocks[i].stride <= 2 * stride]
         chosen = min(fitting, key=lambda i: self.blocks[i].stride, default=None)
         pooled_bytes = 0
-        surplus = []
         for i in sorted(free - {chosen}):
             pooled_bytes += self.blocks[i].stride * self._transport.size
             if pooled_bytes > POOL_BYTES:
@@ -90,6 +92,7 @@ class BlockPool(Generic[B]):
             self._give_back(surplus)
         for i in surplus:
             self.dropped.discard(i)
+            self.single_use.discard(i)
             del self.blocks[i]
         if chosen is not None:
             self.dropped.discard(chosen)
