@@ -25,7 +25,7 @@ HOOKS = {"sys.excepthook", "threading.excepthook"}
 """Python documents that programs assign these."""
 
 LAUNCHED = {"PMI_RANK": "0", "PMI_SIZE": "1"}
-ALL_OPTIONS = ["--cuda-as-cpu", "--compress", "int8", "--symmetric"]
+ALL_OPTIONS = ["--cuda-as-cpu", "--compress", "int8", "--symmetric", "--fsdp-prefetch"]
 
 IMPORTS = """
 import importlib, audit, hpcai.torch
@@ -106,8 +106,14 @@ LONG_SCENARIOS = {
     "fit": Scenario(FITS, ["program"]),
 }
 
+BETWEEN_NODES = {"gradients of FSDP2"}
+"""The rows that no job of one rank applies. test_sharded.py has jobs that do."""
+
 NAMES = [
-    (row, path) for row, patch in patches.PATCHES.items() for path in patch.targets + patch.needs
+    (row, path)
+    for row, patch in patches.PATCHES.items()
+    for path in patch.targets + patch.needs
+    if row not in BETWEEN_NODES
 ]
 IN_EVERY_RUN = [
     ("SyncBatchNorm", f"{patches.DDP}._passing_sync_batchnorm_handle"),
@@ -218,7 +224,7 @@ def test_planted_patches_are_found(outcomes):
 def test_every_row_is_applied_somewhere(outcomes):
     applied = {row for scenario in SCENARIOS for row in outcomes[scenario].report["applied"]}
     of_other_versions = {row for row, patch in patches.PATCHES.items() if not patch.targets}
-    assert applied | of_other_versions == set(patches.PATCHES)
+    assert applied | of_other_versions | BETWEEN_NODES == set(patches.PATCHES)
 
 
 def test_the_command_keeps_no_guards_in_a_job_that_does_not_encrypt(outcomes):
