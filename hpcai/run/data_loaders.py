@@ -28,14 +28,21 @@ from hpcai.core.integers import ceil_div
 from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.errors import DataError, UsageError
-from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, PreparedFeed, ReplayFeed
+from hpcai.run.feeds import (
+    BatchFeed,
+    EpochBatches,
+    LoaderFeed,
+    PreparedFeed,
+    ReplayFeed,
+    WrapperFeed,
+)
 from hpcai.run.job import Job
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.forgotten import stored_members
 from hpcai.run.tracked.implicit import digest_of
 from hpcai.run.tracked.recovering import loader_within
 from hpcai.run.tracked.tree import digest_of_text
-from hpcai.run.wrapped_loaders import set_epoch
+from hpcai.run.wrapped_loaders import WrapperHistory, is_wrapper, set_epoch
 
 ShareTask = tuple[tuple[int, ...], list[Any]]
 """The seeds and the indices of a rank's share of a batch."""
@@ -59,13 +66,19 @@ _WORKER_OPTIONS = (
 
 
 def feed_of(
-    loader: Any, job: Job, data: str | None, start: tuple[int, int], before: Any = None
+    loader: Any,
+    job: Job,
+    data: str | None,
+    start: tuple[int, int],
+    wrappers: WrapperHistory,
+    before: Any = None,
 ) -> BatchFeed:
     """Return a loader's feed. Collective.
 
     Args:
         data: as for `Run.batches`.
         start: the steps and the epochs of the run so far.
+        wrappers: the run's passes over wrappers of DataLoaders.
         before: an earlier state of this loop's feed, which tells whose the data are.
     """
     job.comm.require_same(data=data)
@@ -83,8 +96,9 @@ def feed_of(
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
     if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
         return PreparedFeed(loader, job, start)
+    replayed = partial(WrapperFeed, history=wrappers) if is_wrapper(loader) else ReplayFeed
     if data == "own":
-        return ReplayFeed(loader, job, start, "")
+        return replayed(loader, job, start, "")
     reason = "which is not a plain DataLoader with batches of a map-style dataset"
     if _is_map_style(loader):
         if data or before is None or "seed" in before:
@@ -97,7 +111,7 @@ def feed_of(
             f"data='shared' expected a loader that the ranks can divide, got a {name}, {reason}; "
             "divide the data yourself, and give data='own'"
         )
-    return ReplayFeed(loader, job, start, reason)
+    return replayed(loader, job, start, reason)
 
 
 def samples_of(loader: Any) -> int | None:

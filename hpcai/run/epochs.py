@@ -15,12 +15,14 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.data_loaders import feed_of
 from hpcai.run.epoch_loop import EpochLoop, label
 from hpcai.run.exchange import STOP
-from hpcai.run.feeds import BatchFeed, ReplayFeed
+from hpcai.run.feeds import BatchFeed, ReplayFeed, WrapperFeed
 from hpcai.run.job import Job
+from hpcai.run.loader_parts import epoch_of
 from hpcai.run.loops import LoopRecord
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import arrays, forgotten, generators
 from hpcai.run.tracked.recovering import loader_within
+from hpcai.run.wrapped_loaders import RULE, WrapperHistory, epoch_takers
 
 COMPARED_BATCHES = 8
 
@@ -49,7 +51,9 @@ class Epochs:
         self.plans: dict[str, list[Any]] = {}  # by a loop's place, as in a checkpoint
         self._saved_plans: dict[str, list[Any]] = {}
         self.fills: str | None = None  # the older release whose rule finds missing values
+        self.wrappers = WrapperHistory(job.events.warn_once)
         self._epoch = 0
+        self._highest = 0  # of the epochs that any feed has had
         self._job = job
         self._feed: Any = None
         self._feeds_of_epoch: dict[int, BatchFeed] = {}  # by loop; they may keep their workers
@@ -61,6 +65,11 @@ class Epochs:
     def epoch(self) -> int:
         """As `Run.epoch`."""
         return self._epoch if self.outer_epoch is None else self.outer_epoch
+
+    @property
+    def wrapper_rule(self) -> str:
+        """The release by whose rule a resume must finish the present epoch."""
+        return self._feed.rule if isinstance(self._feed, WrapperFeed) else RULE
 
     def resume(self, plans: dict[str, list[Any]], fills: str | None) -> None:
         """Take the plans of a checkpoint, and its rule for missing values if that is an old one."""
@@ -87,6 +96,7 @@ class Epochs:
         is_tracked: bool,
     ) -> int | None:
         """Give a loop its feed, at its position. Return the step that it ends at. Collective."""
+        epochs_before = _given_epochs(loader)
         goes_on = outer is None and self._feed and self._feed.loader is loader
         if outer is not None:
             self._choose_feed_in_epoch(loop, outer, loader, data, is_tracked)
@@ -95,7 +105,7 @@ class Epochs:
         else:
             start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
             self.close()
-            self._feed = feed_of(loader, self._job, data, start, loop.data)
+            self._feed = feed_of(loader, self._job, data, start, self.wrappers, loop.data)
             self._feed.check_resumable(is_tracked)
         feed: BatchFeed = self._feed
         self._loop = loop
@@ -108,8 +118,10 @@ class Epochs:
                     f"another {type(loader).__name__}; give that one with data={former!r}, or "
                     "start afresh with --resume never"
                 )
+            self._epoch = loop.data["epoch"] - loop.first_epoch  # for a loader that reads it
             feed.from_state(loop.data)
         state = feed.state()
+        self._warn_of_replaced(epochs_before, state["epoch"])
         index = loop.batch_index or feed.index or state["position"] // (feed.batch or 1)
         feed.index = index if state["position"] else 0
         if is_new:
@@ -122,6 +134,18 @@ class Epochs:
         if loop.end is None:
             self._compare_plans(loop, is_new and not goes_on)
         return None if loop.total is None else loop.first_step + loop.total
+
+    @advisory()
+    def _warn_of_replaced(self, given: Mapping[str, int], epoch: int) -> None:
+        """Name a part whose epoch is neither an earlier one of the run's, nor the next."""
+        self._highest = max(self._highest, epoch)
+        for name, number in given.items() if not isinstance(self._feed, WrapperFeed) else ():
+            if number > self._highest + 1:
+                self._job.events.warn_once(
+                    f"run.batches() calls {name}.set_epoch() with the run's epoch, which replaces "
+                    "the higher number that it had. If your code sets that number for a schedule, "
+                    "the schedule starts again: rename the method, and call it by the new name."
+                )
 
     def _choose_feed_in_epoch(
         self, loop: LoopRecord, outer: EpochLoop, loader: Any, data: str | None, is_tracked: bool
@@ -142,7 +166,8 @@ class Epochs:
             # The first loop has the order of a flat one, and each further loop has another.
             first_step = outer.record.first_step
             occasion = generators.mixed(first_step, loop.number) if loop.number else first_step
-            feed = feed_of(loader, self._job, data, (occasion, 0), loop.data or before)
+            start = (occasion, 0)
+            feed = feed_of(loader, self._job, data, start, self.wrappers, loop.data or before)
             feed.check_resumable(is_tracked)
         self._feed = self._feeds_of_epoch[loop.number] = feed
         if loop.data is None:
@@ -240,6 +265,7 @@ class Epochs:
     def _take(self, steps: Steps) -> Any:
         """Return a step's batch, and stop the steps after the last epoch."""
         self._epoch += self.ends_epoch
+        self._highest = max(self._highest, self._loop.first_epoch + self._epoch)
         self.batch_index = self._feed.index
         batch, self.ends_epoch = self._feed.take()
         if self.ends_epoch and self._epoch + 1 == self._loop.epochs:
@@ -261,6 +287,10 @@ class Epochs:
 
     def evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
         """Do as `Run.evaluate`."""
+        with self.wrappers.evaluating():
+            return self._evaluate(loader, function, data)
+
+    def _evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
         job = self._job
         with job.errors_of_all_ranks():
             job.require_same_call("evaluate")
@@ -272,7 +302,7 @@ class Epochs:
                 )
             self.keep_fill_rule(loader)
             epoch = self._feed.state()["epoch"] if self._feed else 0  # they may share a data set
-            feed = feed_of(loader, job, data, (0, epoch))
+            feed = feed_of(loader, job, data, (0, epoch), self.wrappers)
         totals: dict[Any, Any] = {}  # each name's sum and count
         for batch, counts in feed.whole_epoch():
             result = function(batch)
@@ -290,6 +320,14 @@ class Epochs:
             raise UsageError("evaluate expected a batch, got none; give a loader, not an iterator")
         means = {name: float(total / count) for name, (total, count) in totals.items()}
         return means.get(None, means)
+
+
+@advisory(dict)
+def _given_epochs(loader: Any) -> dict[str, int]:
+    """Return the epochs of a loader's parts by their class. PyTorch's sampler only shuffles."""
+    parts = {type(part).__name__: part for part in epoch_takers(loader)}
+    parts.pop("DistributedSampler", None)
+    return {name: epoch_of(part) or 0 for name, part in parts.items()}
 
 
 @advisory(str)

@@ -13,7 +13,15 @@ from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 from hpcai.run.job import Job
 from hpcai.run.tracked import generators
-from hpcai.run.wrapped_loaders import is_data_loader, iterate, loaders_within, set_epoch
+from hpcai.run.wrapped_loaders import (
+    RULE,
+    Start,
+    WrapperHistory,
+    is_data_loader,
+    loaders_within,
+    set_epoch,
+    start_workers,
+)
 
 EpochBatches = Iterator[tuple[Any, bool]]
 """This rank's batches, each with whether it is the last of its epoch."""
@@ -183,19 +191,23 @@ class ReplayFeed(BatchFeed):
 
     def from_state(self, state: dict[str, Any]) -> None:
         """Skip the batches that were taken, while the generators are as the program seeded them."""
-        if state["position"] and state.get("setup", self._setup) != self._setup:
+        if state["position"] and not self._has_setup(state.get("setup", self._setup)):
             self._warn(
                 "PyTorch's seed or the number of ranks has changed since the checkpoint, and each "
                 "rank loads its own batches. The rest of this epoch may repeat or miss samples. "
                 "To avoid that, resume with the same torch.manual_seed() and as many ranks as "
                 "before."
             )
-        for inner in self._data_loaders:
-            if state["epoch"] > self._epoch and inner.persistent_workers:
-                with generators.seeded(0):
-                    iter(inner)  # only their first start draws a seed, which changes the shuffle
-        self._epoch = state["epoch"]
-        while self._epoch == state["epoch"] and self.index < state["position"]:
+        self._move_to(state["epoch"], state["position"])
+
+    def _has_setup(self, setup: list[Any]) -> bool:
+        return setup == self._setup
+
+    def _move_to(self, epoch: int, position: int) -> None:
+        if epoch > self._epoch:
+            start_workers(self._data_loaders)
+        self._epoch = epoch
+        while self._epoch == epoch and self.index < position:
             self.take()
 
     def _rest_of_epoch(self) -> EpochBatches:
@@ -211,7 +223,7 @@ class ReplayFeed(BatchFeed):
         """Return the first batch, and an iterator of the others. A shuffle follows the epoch."""
         set_epoch(self.loader, self._epoch)
         with self._seeding():
-            batches = iterate(self.loader, self._epoch)
+            batches = iter(self.loader)
             return next(batches, _END), batches
 
     def _seeding(self) -> contextlib.AbstractContextManager[Any]:
@@ -232,6 +244,50 @@ class ReplayFeed(BatchFeed):
             )
         self._epoch += ended > 0
         return ended > 0
+
+
+class WrapperFeed(ReplayFeed):
+    """An iterable that holds DataLoaders. `rule`: the release by whose rule this epoch began."""
+
+    def __init__(
+        self, loader: Any, job: Job, start: tuple[int, int], reason: str, history: WrapperHistory
+    ):
+        super().__init__(loader, job, start, reason)
+        self.rule = RULE
+        self._history = history
+        self._key = str(self._first_step)  # a resume gives the same, and each loop another
+        self._start = Start.FIRST
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Also note that the program's code has run since the last pass."""
+        super().begin_epoch(epoch)
+        self._start = Start.EPOCH
+
+    def close(self) -> None:
+        """Also end the pass."""
+        if self._batches is not None:
+            super().close()
+            self._history.end_passes()
+        self.rule = RULE
+
+    def _has_setup(self, setup: list[Any]) -> bool:
+        """Only the order of 0.6 follows PyTorch's seed."""
+        return setup == self._setup if self._history.stored_rule == "0.6" else setup[0] == self.size
+
+    def _move_to(self, epoch: int, position: int) -> None:
+        self._epoch = epoch
+        if position:
+            self.rule = self._history.stored_rule
+            self._start = Start.REPLAY
+            with self._history.replaying(self._key):
+                super()._move_to(epoch, position)
+        self._start = Start.NEXT
+
+    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        one = self._history.begin(self._key, self.loader, self._epoch, self._start)
+        with self._seeding() if self.rule == "0.6" else contextlib.nullcontext():
+            batches = one.batches(self.loader)
+            return next(batches, _END), batches
 
 
 class PreparedFeed(ReplayFeed):

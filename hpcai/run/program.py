@@ -77,6 +77,7 @@ class LoopProgram:
         self.steps = Steps(job, self._after_step, self._at_end)
         self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
+        self.tracked.implicit.wrappers = epochs.wrappers.state
         self._lookout = Lookout(job, self.tracked.values)
         self.entered: call_site.CallStack = {}
         self.unread: dict[str, bool] = {}
@@ -87,7 +88,8 @@ class LoopProgram:
         """Enclose the body of `with Run`."""
         job = self._job
         with job.opened():
-            with self.steps.ending(), contextlib.closing(self._epochs):
+            closing = contextlib.closing
+            with closing(self._epochs.wrappers), self.steps.ending(), closing(self._epochs):
                 try:
                     yield
                 except BaseException as error:
@@ -448,6 +450,9 @@ class LoopProgram:
         records = saved.about.get("loops", [])
         self._epochs.resume(saved.about.get("plans", {}), saved.about.get("fills"))
         contents = saved.about.get("contents")
+        wrappers = self._epochs.wrappers
+        wrappers.stored_rule = saved.about.get("wrapper_rule", "0.5" if contents is None else "0.6")
+        wrappers.resume(self.tracked.implicit.saved_wrappers(saved), saved.ranks == job.comm.size)
         if contents is None:  # version 0.5 has recorded none, but its files may still exist
             paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
             contents = self._contents_of(paths)
@@ -472,6 +477,7 @@ class LoopProgram:
             "loops": [vars(loop).copy() for loop in records],
             "contents": {path: self.loops.contents.get(path, "") for path in paths},
             "plans": dict(self._epochs.plans),
+            "wrapper_rule": self._epochs.wrapper_rule,
         }
 
     def _after_step(self, made: int, is_last: bool) -> None:
@@ -483,6 +489,7 @@ class LoopProgram:
         self._lookout.after_step()
         if is_last and self.outer:
             self._epochs.record_position(loop)
+            self._epochs.wrappers.end_passes()
             self.tracked.implicit.mark(loop.place, None)
         elif is_last:
             self._lookout.end()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -96,6 +96,19 @@ def global_ones(on_gpu: bool = False) -> dict[str, Any]:
     if on_gpu:
         found |= {name_of_gpu(number): one for number, one in enumerate(of_gpus())}
     return found
+
+
+def global_states() -> dict[str, Any]:
+    """Return the states of the global generators on the CPU."""
+    found = global_ones()
+    return {name: known.get_state(found[name]) for name in found if (known := type_of(found[name]))}
+
+
+def set_global_states(states: Mapping[str, Any]) -> None:
+    """Continue from a result of `global_states`."""
+    for name, generator in global_ones().items():
+        if name in states and (known := type_of(generator)):
+            known.set_state(generator, states[name])
 
 
 def of_gpus() -> Sequence[Any]:

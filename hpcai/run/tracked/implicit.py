@@ -1,14 +1,15 @@
 """State that checkpoints hold although no program names it, as far as the steps change it.
 
 That is the libraries' global generators, the flags `requires_grad` and `training` of tracked
-PyTorch objects, and gradients that accumulate over several steps. Each rank has its own.
+PyTorch objects, and gradients that accumulate over several steps. Each rank has its own, and also
+its own history of wrapped DataLoaders.
 """
 
 from __future__ import annotations
 
 import operator
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from hpcai.comm import votes
@@ -66,6 +67,7 @@ class ImplicitState:
         self._versions: list[tuple[Any, int]] = []
         self._alike: dict[str, str] = {}  # the digests of generators that all ranks seeded alike
         self.accumulates = False
+        self.wrappers: Callable[[], dict[str, Any]] = dict  # returns their loaders' history
 
     def watch(self, trees: Mapping[str, StateNode], is_in_epoch: bool) -> None:
         """Note the state at the start of a loop. `trees` has the tracked names."""
@@ -122,6 +124,8 @@ class ImplicitState:
                 path: x.grad for path, x in tensors.items() if not getattr(x.grad, "is_sparse", 1)
             },
         }
+        if wrappers := self.wrappers():
+            state["wrappers"] = wrappers
         if not votes.any_true(ranks.comm, any(state.values())):
             return None
         tree = kinds.describe(state | {"seeds": self._by_slot(self._seeds)}, NAME)
@@ -136,6 +140,11 @@ class ImplicitState:
         if NAME in saved.index:
             offsets = saved.records(NAME)[0].tree.members.get("gpus", _NOTHING)
             self._gpus.saved_offsets = offsets.content or []
+
+    def saved_wrappers(self, saved: SavedState) -> dict[str, Any]:
+        """Return what `wrappers` gave for a checkpoint. Collective."""
+        members = saved.records(NAME)[0].tree.members if NAME in saved.index else {}
+        return kinds.restore(None, members.get("wrappers", _NOTHING))
 
     def mark(self, place: str, saved: SavedState | None) -> None:
         """Note the generators at an epoch's start, or at the end of a loop within it.
