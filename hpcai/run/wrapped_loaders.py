@@ -139,11 +139,14 @@ class WrapperPass:
         self._rule = rule
         self._warn = warn
         self._wrappers: list[Any] = []  # until the pass ends
+        self._targets = [part.target for part in parts]  # a wrapper may drop its loader meanwhile
         self._counters: dict[Any, int] = {}
         self._old_numbers: dict[EpochPart, dict[int | None, int]] = {}  # by the rule of 0.6
         self._is_in_call = False
 
-    def begin(self, within: list[Any], told: list[Any], streams: dict[str, Any] | None) -> None:
+    def begin(
+        self, within: list[Any], told: list[EpochPart], streams: dict[str, Any] | None
+    ) -> None:
         """Give the parts their values.
 
         Args:
@@ -213,6 +216,7 @@ class WrapperPass:
                 part.write(part.history.start)  # what the older rule has replaced
         for active in self.active:
             active.end()
+        self._targets = []
 
     def state(self) -> dict[str, Any]:
         """Return what a checkpoint holds."""

@@ -99,6 +99,12 @@ class Permuting(Wrapper):
         return iter(np.random.permutation(list(super().__iter__())))
 
 
+class Rebuilding(Wrapper):
+    def __iter__(self):
+        self.loaders = [shuffled(3)]
+        return iter([*super().__iter__()])
+
+
 SCHEDULES = {
     "from 30": schedule(lambda epoch: 30 + epoch),
     "halves": schedule(lambda epoch: epoch // 2),
@@ -117,6 +123,7 @@ WRAPPERS = {
     "count of two rounds": lambda now: Telling(lambda count: [2 * count, 2 * count + 1], 0),
     "equal generators": lambda now: Wrapper(shuffled(1), shuffled(1)),
     "global generator": lambda now: Wrapper(DataLoader(range(8), 4, shuffle=True)),
+    "new loaders": lambda now: Rebuilding(shuffled(3)),
     "numpy's generator": lambda now: Permuting(DataLoader(range(4))),
 }
 SCHEDULES |= {name: lambda now, make=make: (make(now), nothing) for name, make in WRAPPERS.items()}
