@@ -179,6 +179,15 @@ def test_each_rank_continues_its_own_count(tmp_path):
     assert seen[::2] == seen[1::2] == [[0, 10], [1, 11], [2, 12]]
 
 
+def test_other_ranks_keep_their_own_generators(tmp_path):
+    def body(run, make):
+        for batch in run.batches(Wrapper(shuffled(run.comm.rank)), 2, data="own"):
+            make(run.comm.allgather_object(batch.tolist()))
+
+    start(tmp_path, body, leave_at=0)
+    assert all(first != second for first, second in start(tmp_path, body, 2)[1:])
+
+
 def test_a_part_that_nobody_tells_gets_the_epochs_of_each_run(tmp_path, capsys):
     told = Scheduled()
 
