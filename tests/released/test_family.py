@@ -17,6 +17,7 @@ REFUSED = Outcome(refusal="DataError: x has nan; a new model with --impute mean 
     "outcome, other, is_worse",
     [
         (POOR, GOOD, True),
+        (POOR._replace(warnings=["give --sample-dim member,time"]), GOOD, True),
         (GOOD, POOR, False),
         (GOOD._replace(error=0.14), GOOD, False),
         (GOOD._replace(error=math.inf), GOOD, True),
@@ -28,21 +29,6 @@ REFUSED = Outcome(refusal="DataError: x has nan; a new model with --impute mean 
 )
 def test_clearly_worse(outcome, other, is_worse):
     assert verdicts.is_clearly_worse(outcome, other) == is_worse
-
-
-def test_a_cure_counts_only_if_it_is_named_and_works():
-    warned = POOR._replace(warnings=["give --target-scale none, or --sample-dim member,time."])
-    cure = {"sample_dim": "member,time"}
-    assert verdicts.find_cure(warned, GOOD, lambda given: GOOD if given == cure else POOR) == cure
-    assert not verdicts.find_cure(warned, GOOD, lambda _: POOR)
-    assert not verdicts.find_cure(warned, GOOD, lambda _: REFUSED)
-    assert not verdicts.find_cure(POOR, GOOD, lambda _: GOOD)
-    assert verdicts.find_cure(REFUSED, GOOD, lambda _: GOOD) == {"impute": "mean"}
-
-
-def test_another_model_is_no_cure():
-    advised = POOR._replace(warnings=["try --channels 32,32,32 or --model mlp"])
-    assert not verdicts.find_cure(advised, GOOD, lambda _: GOOD)
 
 
 @pytest.mark.parametrize(

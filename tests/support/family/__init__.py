@@ -6,8 +6,8 @@ Each FOLDER holds a package `hpcai`, and a NAME may have wildcards. The comparis
 
 1. Each run that a release has stored resumes on the tree as under that release: with the same
    samples and steps, and to the same losses and error.
-2. No fresh run on the tree is refused or clearly worse than under the better release, unless a
-   warning or the refusal names an option that cures it. That option is tried.
+2. No fresh run on the tree is refused or clearly worse than under the best release. Neither a
+   warning nor the changelog excuses it, since the unchanged command would learn worse.
 
 A run's *error* is not taken from its summary. That depends on how the version has read the files:
 which samples it tests on, whether -999 counts as a value, or 0 as missing. Instead the run predicts

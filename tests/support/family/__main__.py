@@ -1,15 +1,12 @@
 """The command: prints each member's runs and failures, and fails if there are any."""
 
-import argparse
 import contextlib
 import sys
-from fnmatch import fnmatch
-from functools import partial
 
 from tests.support import family
 from tests.support.family import verdicts
 from tests.support.family.members import MEMBERS
-from tests.support.family.versions import ROOT, Version, released_outcomes, stored_run
+from tests.support.family.versions import Version, parse_arguments, released_outcomes, stored_run
 
 
 def show(version, outcome):
@@ -27,14 +24,11 @@ def resume_failures(member, release, tree):
 
 
 def fresh_failures(member, best, tree):
-    """Yield a line if the tree's fresh run is clearly worse than `best`, and names no cure."""
+    """Yield a line if the tree's fresh run is clearly worse than `best`."""
     outcome = tree.train(member)
     show("tree", outcome)
     if verdicts.is_clearly_worse(outcome, best):
-        if cure := verdicts.find_cure(outcome, best, partial(tree.train, member)):
-            print(f"         cured by {cure}")
-        else:
-            yield f"fresh run: {outcome}, and no message names a cure; a release had {best}"
+        yield f"fresh run: {outcome}; a release had {best}"
 
 
 def failures_of(member, releases, tree):
@@ -48,23 +42,8 @@ def failures_of(member, releases, tree):
             yield from resume_failures(member, release, tree)
 
 
-def parse_arguments():
-    parser = argparse.ArgumentParser(
-        description=family.__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("names", nargs="*", default=["*"], metavar="NAME")
-    parser.add_argument("--release", action="append", required=True, metavar="FOLDER")
-    parser.add_argument("--tree", default=ROOT, metavar="FOLDER", help="'' for only the releases")
-    arguments = parser.parse_args()
-    patterns = arguments.names
-    arguments.names = [name for name in MEMBERS if any(map(partial(fnmatch, name), patterns))]
-    if not arguments.names:
-        parser.error(f"no member has such a name; there are {', '.join(MEMBERS)}")
-    return arguments
-
-
 def main():
-    arguments = parse_arguments()
+    arguments = parse_arguments(family.__doc__, MEMBERS)
     failures = []
     with contextlib.ExitStack() as stack:
         releases = [stack.enter_context(Version(folder)) for folder in arguments.release]

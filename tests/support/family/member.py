@@ -32,6 +32,7 @@ class Member(NamedTuple):
         model: a name, a function of models.py, or None for the default.
         order: the dims as they are stored, if not in the order of their roles.
         coordinates: the dims that have one, each with its key in CF_ATTRIBUTES.
+        projected: the two dims of a projected grid, which gets a latitude and a longitude of both.
         gaps: the variables that lack cells in training.
         write, write_probe: writers of files.py; the probe's is by default the same.
         give: makes the argument `data` of the path that was written.
@@ -45,6 +46,7 @@ class Member(NamedTuple):
     model: Any = None
     order: str = ""
     coordinates: dict[str, str] = {}
+    projected: str = ""
     gaps: tuple[str, ...] = ()
     write: Callable = files.netcdf
     write_probe: Callable | None = None
@@ -60,6 +62,10 @@ class Member(NamedTuple):
         data = self.draw(self._generator(purpose)).astype("f4")
         for dim, kind in self.coordinates.items():
             data.coords[dim] = dim, np.arange(float(data.sizes[dim])), CF_ATTRIBUTES[kind]
+        if dims := self.projected.split():
+            row, column = np.indices([data.sizes[dim] for dim in dims])
+            data.coords["lat"] = dims, 50 + 0.5 * row + 0.05 * column, CF_ATTRIBUTES["latitude"]
+            data.coords["lon"] = dims, 8 + 0.5 * column - 0.05 * row, CF_ATTRIBUTES["longitude"]
         if self.order:
             data = data.transpose(*self.order.split())
         if lead := self.options.get("lead"):

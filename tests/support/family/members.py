@@ -105,6 +105,10 @@ def ensembles():
     yield member("e", "cf", coordinates=MAP | {"e": "member"})
     yield member("draw", "sample_dim", FIELD | {"sample_dim": "draw,time"})
 
+    for grid in "y x", "rlat rlon", "j i":
+        draw = partial(problems.ensemble, dims=f"member time {grid}", names=("air", "soil"))
+        yield Member(_name("ensemble projected", grid), draw, SOIL, projected=grid)
+
 
 def scales():
     def on_levels(dim, suffix="", count=8, surface=False, **more):

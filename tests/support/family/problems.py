@@ -75,10 +75,10 @@ def ensemble_mean(rng, dims):
     return xr.Dataset({"x": x, "y": x.mean(x.dims[1])})
 
 
-def ensemble(rng, dims):
-    """Each member along the first dim has a target of its own."""
+def ensemble(rng, dims, names=("x", "y")):
+    """Each member along the first dim has a target of its own, which has the second name."""
     x = noise(rng, dims, 5, 24, 8, 10)
-    return xr.Dataset({"x": x, "y": neighbors(x)})
+    return xr.Dataset({names[0]: x, names[1]: neighbors(x)})
 
 
 def calibration(rng, dims):

@@ -1,7 +1,6 @@
 """Decides whether the tree's run of a member is as good as that of the releases."""
 
 import math
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -10,9 +9,6 @@ WORSE_FACTOR, WORSE_MARGIN = 1.5, 0.02
 
 RESUME_TOLERANCE = 1e-3
 """The losses and the error of a resumed run may differ by this fraction, for rounding."""
-
-NO_CURES = {"model", "channels", "hidden", "epochs", "steps", "lr", "skip-broken"}
-"""These options may help any poor run, or drop samples of sound files, so they explain nothing."""
 
 
 class Outcome(NamedTuple):
@@ -37,23 +33,6 @@ def is_clearly_worse(outcome, other):
         return not other.refusal
     # Of two runs that are both no better than the mean, neither is the better one.
     return min(outcome.error, 1) > WORSE_FACTOR * other.error + WORSE_MARGIN
-
-
-def named_cures(outcome):
-    """Return each `--option value` in a run's messages, as keywords of `fit`."""
-    text = "\n".join([*outcome.warnings, outcome.refusal])
-    pairs = dict.fromkeys(re.findall(r"--([a-z][a-z-]*)[ =](\w+(?:[,/.=-]\w+)*)", text))
-    return [
-        {option.replace("-", "_"): int(value) if value.isdigit() else value}
-        for option, value in pairs
-        if option not in NO_CURES
-    ]
-
-
-def find_cure(outcome, best, train_with):
-    """Return the options in a run's messages with which it is not clearly worse; else None."""
-    cures = (cure for cure in named_cures(outcome) if not is_clearly_worse(train_with(cure), best))
-    return next(cures, None)
 
 
 def resume_differences(expected, got):

@@ -1,5 +1,6 @@
 """Runs members on a version of hpcai, and caches their files and what the releases give."""
 
+import argparse
 import hashlib
 import json
 import pickle
@@ -8,6 +9,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 
 from tests.support.command import environment
@@ -22,6 +25,27 @@ SOURCES = "files", "member", "models", "problems", "worker"
 
 ATTEMPTS = 3
 """A release that refuses a member is asked again, since 0.5 refuses some folders by a race."""
+
+
+def parse_arguments(description, names):
+    """Return the command line: `release` and `tree` are folders, and `names` the chosen ones."""
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("names", nargs="*", default=["*"], metavar="NAME")
+    parser.add_argument("--release", action="append", required=True, metavar="FOLDER")
+    parser.add_argument("--tree", default=ROOT, metavar="FOLDER")
+    arguments = parser.parse_args()
+    patterns = arguments.names
+    arguments.names = [name for name in names if any(map(partial(fnmatch, name), patterns))]
+    if not arguments.names:
+        parser.error(f"no name matches; there are {', '.join(names)}")
+    return arguments
+
+
+def number_of(folder):
+    """Return the version of the hpcai in a folder, such as "0.5.0"."""
+    return re.search(r"\d+\.\d+\.\w+", Path(folder, "hpcai/core/version.py").read_text())[0]
 
 
 def folder_of(member):
@@ -42,7 +66,7 @@ class Version:
 
     def __init__(self, folder):
         self.package = Path(folder, "hpcai").resolve()
-        self.number = re.search(r"\d+\.\d+\.\w+", (self.package / "core/version.py").read_text())[0]
+        self.number = number_of(folder)
         self._scratch = tempfile.TemporaryDirectory()
         self._worker = None
         # A link, since the folder may have a package `tests` too, which would hide this one.
@@ -81,10 +105,10 @@ class Version:
         crashed.communicate()
         return Outcome(refusal=f"the process ended with exit code {crashed.returncode}")
 
-    def train(self, member, options=None):
+    def train(self, member):
         """Return the Outcome of a fresh run."""
         with tempfile.TemporaryDirectory() as folder:
-            return self._run(member, Path(folder, "run"), options or {})
+            return self._run(member, Path(folder, "run"), {})
 
     def store(self, member, run_dir):
         """As `train`, and keep the run."""
