@@ -8,8 +8,8 @@ FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and col
 KILLS ?= 1000
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
-LAST_RELEASE ?= 42cc7e9b
-RELEASES ?= 6dc55cda $(LAST_RELEASE)
+LAST_RELEASES ?= 42cc7e9b 55a0848f
+RELEASES ?= 6dc55cda $(LAST_RELEASES)
 
 PARTS := last-release long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test \
     cuda-install-test torch-versions framework-resumes torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist
@@ -21,21 +21,24 @@ CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tes
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
 
-.PHONY: release-check last-release-pages last-release-family $(PARTS) $(OPEN_MPI_PARTS) coverage mutants mutants-kernels mutants-cuda
+.PHONY: release-check last-release-programs last-release-pages last-release-family $(PARTS) $(OPEN_MPI_PARTS) coverage mutants mutants-kernels mutants-cuda
 
 release-check: $(PARTS)  ## all that .ci/run leaves out; hours (parts: CONTRIBUTING.md)
 	+$(OPEN_MPI) $(OPEN_MPI_PARTS)
 
-last-release: last-release-family last-release-pages
+last-release: last-release-programs last-release-family last-release-pages
+
+# PyTorch programs and scripts: run, stopped and resumed on LAST_RELEASES and on this tree (PROGRAMS="loop-* script-*", TREE=FOLDER).
+last-release-programs: $(VENV)/frameworks $(LAST_RELEASES:%=build/release-%/site)
+	python -m tests.support.programs $(LAST_RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(PROGRAMS:%='%')
 
 # Small files and own models, trained and resumed on RELEASES and on this tree (MEMBERS="fill-* own-*", TREE=FOLDER).
 last-release-family: $(VENV)/frameworks $(RELEASES:%=build/release-%/site)
 	python -m tests.support.family $(RELEASES:%=--release build/release-%/site) $(TREE:%=--tree %) $(MEMBERS:%='%')
 
-# The last release's pages and examples, on that release and on this tree (ONLY="fields tables").
-RELEASED := build/release-$(LAST_RELEASE)
-last-release-pages: $(VENV)/frameworks $(RELEASED)/site
-	python -m tests.support.last_release $(RELEASED)/tree $(RELEASED)/site $(ONLY)
+# The pages and examples of LAST_RELEASES, each on its release and on this tree (ONLY="fields tables").
+last-release-pages: $(VENV)/frameworks $(LAST_RELEASES:%=build/release-%/site)
+	for release in $(LAST_RELEASES:%=build/release-%); do python -m tests.support.last_release $$release/tree $$release/site $(ONLY) || exit 1; done
 
 build/release-%/site: | $(VENV)/frameworks
 	mkdir -p $(@D)/tree && git archive $* | tar -x -C $(@D)/tree
