@@ -285,11 +285,13 @@ class EpochPart(LoaderPart):
     def _lost(self, given: int, first: int, latest: int) -> int:
         """Return by how much the wrapper's first number after a resume is behind its count."""
         history = self.history
+        if given > first:  # the count has not started again
+            return 0
         if self._repeats_number:
-            return latest - given if history.is_counted or given <= first else 0
+            return latest - given
         if history.is_counted and history.stride != 0:
             return max(0, latest + (history.stride or self._calls_before) - given)
-        self.is_in_doubt = given <= first and history.stride != 0
+        self.is_in_doubt = history.stride != 0
         return 0
 
 

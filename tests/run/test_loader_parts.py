@@ -105,7 +105,14 @@ class Rebuilding(Wrapper):
         return iter([*super().__iter__()])
 
 
+def set_by_the_program(now):
+    """As accelerate's loader, which counts on from the number that the program gives it."""
+    loader = Telling(lambda count: [count], 0)
+    return loader, lambda epoch: setattr(loader, "count", [10, 11, 13, 13][epoch])
+
+
 SCHEDULES = {
+    "count that the program sets": set_by_the_program,
     "from 30": schedule(lambda epoch: 30 + epoch),
     "halves": schedule(lambda epoch: epoch // 2),
     "in turns": schedule(lambda epoch: epoch % 2),
