@@ -311,8 +311,9 @@ PATCHES = {
         "`HPCAI_FSDP_OVERLAP=0`",
         reason="Between nodes, gathers are asynchronous, and a block's reduction ends while the "
         "next block computes. FSDP2 ignores the handle of a custom reduce-scatter",
-        noticed="Nothing: results have the same bits, and `grad` is set before Python code can "
-        "read it. A reduction blocks if the program could reach its result in another way",
+        noticed="Results have the same bits, and any use of `grad` first ends the reduction. Until "
+        "then its parameters have one more tensor hook. It blocks if the program could reach its "
+        "result in another way",
         tested=FSDP2_TORCH,
         without="FSDP2 waits for each collective",
         needs=(
@@ -324,8 +325,8 @@ PATCHES = {
         targets=("torch.distributed.tensor:DTensor.grad", "torch.distributed.tensor:DTensor._grad"),
         when="the first reduction of FSDP2 that overlaps",
         reason="Reading, setting or deleting a parameter's gradient first ends its reduction",
-        noticed="Nothing in Python. C++ code that reads a parameter's gradient in the middle of a "
-        "backward pass may find none yet",
+        noticed="Code that goes round the attribute in the middle of a backward pass, in C++ or by "
+        "`Tensor.grad.__get__`, may find no gradient yet",
         tested=FSDP2_TORCH,
         without="FSDP2 waits for each reduction of gradients",
     ),
@@ -333,6 +334,7 @@ PATCHES = {
         targets=(
             f"{FSDP2}._fsdp_state:FSDPState._pre_forward",
             f"{FSDP2}._fsdp_state:FSDPState._post_forward",
+            "torch.distributed.fsdp:FSDPModule.unshard",
         ),
         when="the import of `torch.distributed.fsdp`, with `hpcai torch --fsdp-prefetch`",
         reason="Each block starts the gather of the next. The end of the pass drops an unused one, "

@@ -58,7 +58,8 @@ class TorchOptions:
     fsdp_prefetch: bool = option(
         False,
         "gather FSDP2's next block while one computes a forward pass. The program promises that it "
-        "changes no weights during that pass, and that all ranks call the same blocks",
+        "changes no weights during that pass, and that all ranks define and call the same blocks "
+        "in the same order",
     )
     threads: int | None = option(
         None,

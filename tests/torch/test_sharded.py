@@ -58,8 +58,13 @@ def test_a_forward_pass_prefetches_if_the_program_asks(found, request_):
     assert found[f"in flight, {request_}"] == PREFETCHING + BACKWARD
 
 
-def test_a_registered_method_leaves_no_stale_prefetch(found):
-    assert found["registered method"]
+@pytest.mark.parametrize("end", ["registered method", "exception"])
+def test_a_pass_leaves_no_stale_prefetch(found, end):
+    assert found[end]
+
+
+def test_the_prefetch_drops_no_gather_that_the_program_has_asked_for(found):
+    assert found["own unshard"]
 
 
 def test_a_failed_backward_pass_leaves_the_gradients_of_its_finished_blocks(found):

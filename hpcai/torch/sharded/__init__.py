@@ -61,4 +61,5 @@ def _prefetch() -> None:
         "prefetch of FSDP2",
         _pre_forward=gathers.with_prefetch,
         _post_forward=gathers.dropping_prefetches,
+        unshard=gathers.handing_over,
     )

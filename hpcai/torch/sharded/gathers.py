@@ -45,6 +45,7 @@ def with_prefetch(pre_forward: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(pre_forward)
     def gather_and_prefetch(state: Any, *args: Any, **kwargs: Any) -> Any:
+        _drop_prefetches(state)  # of a pass that an exception has ended
         inputs = pre_forward(state, *args, **kwargs)
         _prefetched.difference_update(_blocks_of(state))
         outermost = state._state_ctx.iter_forward_root
@@ -64,13 +65,21 @@ def dropping_prefetches(post_forward: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(post_forward)
     def reshard_and_drop(state: Any, *args: Any, **kwargs: Any) -> Any:
-        if state._is_root:
-            for block in list(_prefetched):
-                if block.comm_ctx is state._comm_ctx:
-                    _drop_gather(block)
+        _drop_prefetches(state)
         return post_forward(state, *args, **kwargs)
 
     return torch.compiler.disable(reshard_and_drop)
+
+
+def handing_over(unshard: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `FSDPModule.unshard`, which makes a prefetched gather the program's own."""
+
+    @functools.wraps(unshard)
+    def take_and_unshard(module: Any, *args: Any, **kwargs: Any) -> Any:
+        _prefetched.difference_update(_blocks_of(module._get_fsdp_state()))
+        return unshard(module, *args, **kwargs)
+
+    return take_and_unshard
 
 
 def _blocks_of(state: Any) -> list[Any]:
@@ -87,8 +96,12 @@ def _prefetch(block: Any) -> None:
         _prefetched.add(block)
 
 
-def _drop_gather(block: Any) -> None:
-    _prefetched.remove(block)
-    unused, block._all_gather_result = block._all_gather_result, None
-    if unused is not None and unused.all_gather_work is not None:
-        unused.all_gather_work.wait()
+def _drop_prefetches(state: Any) -> None:
+    """Drop the unused gathers of a model, if this is the state of its root."""
+    if not state._is_root:
+        return
+    for block in [block for block in _prefetched if block.comm_ctx is state._comm_ctx]:
+        _prefetched.remove(block)
+        unused, block._all_gather_result = block._all_gather_result, None
+        if unused is not None and unused.all_gather_work is not None:
+            unused.all_gather_work.wait()

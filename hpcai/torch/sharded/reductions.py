@@ -13,9 +13,11 @@ the program has another way, the reduction blocks (`_can_defer`).
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import threading
+import weakref
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -58,6 +60,7 @@ class Reduction:
         self._call = call
         self._work: Any = None
         self._shard: Any = None
+        self._guards = contextlib.ExitStack()
         self._lock = threading.RLock()
 
     def start(self) -> tuple[Any, ...]:
@@ -81,6 +84,17 @@ class Reduction:
         """Start the reduce-scatter, for FSDP2."""
         self._work = self._call.reduce_scatter_comm(**arguments, async_op=True)
 
+    def defer(self) -> None:
+        """Finish before any use of a parameter's `grad`, and at the end of the backward pass."""
+        for parameter in (x.sharded_param for x in self._call.fsdp_params):
+            _unfinished[id(parameter)] = self
+            self._guards.callback(_unfinished.pop, id(parameter))
+            if parameter.requires_grad:  # autograd itself may add to it, as for a penalty
+                self._guards.enter_context(parameter.register_hook(lambda _: self.finish()))
+        callback = functools.partial(self.finish)
+        weakref.finalize(callback, self.finish).atexit = False  # a pass that fails drops it
+        torch.autograd.Variable._execution_engine.queue_callback(callback)
+
     def finish(self) -> None:
         """Wait for the collective, and set the gradients. Later calls do nothing."""
         with self._lock:
@@ -91,8 +105,7 @@ class Reduction:
                 work.wait()
                 self._set_gradients()
             finally:
-                for parameter in self._call.fsdp_params:
-                    _unfinished.pop(id(parameter.sharded_param), None)
+                self._guards.close()
                 del self._call, self._shard
 
     def _set_gradients(self) -> None:
@@ -134,8 +147,7 @@ def deferring(reduce: Callable[..., Any]) -> Callable[..., Any]:
         if previous:
             previous.finish()
         _latest.reduction = reduction
-        _unfinished.update({id(x.sharded_param): reduction for x in call.fsdp_params})
-        torch.autograd.Variable._execution_engine.queue_callback(reduction.finish)
+        reduction.defer()
         return results
 
     exclude_from_tracing(Reduction.finish)
@@ -169,8 +181,6 @@ def _can_defer(call: Call) -> bool:
     if runs_program_code:
         return False
     if any(x.grad is not None for x in parameters):  # the program may have kept that tensor
-        return False
-    if any(x._use_count() > 1 for x in parameters):  # C++ has it, as for a penalty on the shards
         return False
     return patches.apply("gradients of FSDP2", grad=_finishing_first, _grad=_finishing_first)
 

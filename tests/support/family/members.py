@@ -179,7 +179,6 @@ def fills():
         writers[f"zarr{version} nan"] = partial(by_zarr, fill=np.nan)
         writers[f"zarr{version} xarray nan"] = by_xarray
         writers[f"zarr{version} xarray 999"] = partial(by_xarray, _FillValue=-999)
-        writers[f"zarr{version} xarray 0"] = partial(by_xarray, _FillValue=0)
         with_zeros[f"zarr{version}"] = by_zarr
         with_zeros[f"zarr{version} unnamed"] = partial(by_zarr, has_names=False)
         with_zeros[f"zarr{version} xarray"] = by_xarray
@@ -187,6 +186,10 @@ def fills():
     warm = partial(problems.field, mean=280)
     for name, write in writers.items():
         yield Member(_name("fill", name), warm, IMPUTED, gaps=("y",), write=write)
+    # Zarr 2 stores a gap of 0 as it stores a true 0. Since 0.6 only the option tells them apart.
+    for version, options in (2, IMPUTED | {"fill_values": "xarray"}), (3, IMPUTED):
+        write = partial(files.zarr_by_xarray, version=version, _FillValue=0)
+        yield Member(f"fill-zarr{version}-xarray-0", warm, options, gaps=("y",), write=write)
     for name in "netcdf FillValue", "hdf5 fillvalue scales", "zarr3 999":
         yield Member(_name("fill input", name), warm, IMPUTED, gaps=("x",), write=writers[name])
         yield Member(_name("fill land", name), problems.ocean, IMPUTED, write=writers[name])

@@ -56,7 +56,7 @@ CHOICES = {
     "subclass": [False, True],
     "mode": ["", "", "", "dispatch", "function"],
     "transform": ["", "", "jacrev", "jvp"],
-    "penalty": [False, False, True],
+    "penalty": ["", "", "plain", "recomputed"],
     "clips": [False, True],
     "keeps_gradients": [False, False, True],
     "evaluates": [False, True],
@@ -76,7 +76,8 @@ SCENES = [
     {"changes_weights_from": 3, "steps": 5},
     {"mode": "dispatch"},
     {"transform": "jvp", "division": "after a sum", "shards_columns": True},
-    {"penalty": True},
+    {"penalty": "plain"},
+    {"penalty": "recomputed"},
     {"prefetch": "flag", "evaluates": True},
 ]
 """Programs that run whatever the seeds are."""
@@ -233,8 +234,14 @@ def order_of(options, step):
 
 
 def loss_of(model, options, step):
-    # The backward pass reaches the penalty last. Its gradient is not sharded.
-    penalty = model.shards[0].sum().full_tensor() / 100 if options.penalty else 0
+    def penalize(factor):  # its gradient is not sharded
+        return factor * model.shards[0].sum().full_tensor()
+
+    penalty = 0  # comes first, so that the backward pass reaches it last
+    if options.penalty == "plain":
+        penalty = penalize(0.01)
+    if options.penalty == "recomputed":
+        penalty = checkpoint(penalize, torch.tensor(0.01, requires_grad=True), use_reentrant=True)
     x = torch.randn(3, 5).as_subclass(Scan if options.subclass else torch.Tensor)
     changes = options.changes_weights_from is not None and step >= options.changes_weights_from
     if options.freezes == "in one step":
@@ -346,6 +353,7 @@ def has_gradient_after_failure():
     model.blocks[1].up.register_full_backward_hook(lambda *_: 1 / 0)
     with contextlib.suppress(ZeroDivisionError):
         model(torch.ones(3, 5), range(BLOCKS)).backward()
+    assert not reductions._unfinished  # it would keep the model, and reach its next parameters
     return [shard.grad is not None for shard in model.shards]
 
 
@@ -358,6 +366,26 @@ def sees_new_weights_in_a_registered_method():
     model.shards[1].zero_()
     first, second = (model.encode(torch.ones(3, 5), range(BLOCKS)) for _ in range(2))
     return bool(first == second)
+
+
+@torch.no_grad()
+def sees_new_weights_after_an_exception():
+    model = build(SimpleNamespace(**PLAIN), [])
+    with contextlib.suppress(IndexError):
+        model(torch.ones(3, 5), [0, BLOCKS])
+    model.shards[1].zero_()
+    first, second = (model(torch.ones(3, 5), range(BLOCKS)) for _ in range(2))
+    return bool(first == second)
+
+
+@torch.no_grad()
+def keeps_a_gather_that_the_program_asks_for():
+    model = build(SimpleNamespace(**PLAIN), [])
+    handles = []
+    model.blocks[0].register_forward_hook(lambda *_: handles.append(model.blocks[1].unshard(True)))
+    model(torch.ones(3, 5), [0])
+    handles[0].wait()
+    return not isinstance(model.blocks[1].up.weight, DTensor)
 
 
 def drawn(seed):
@@ -377,6 +405,8 @@ def main():
     found = {
         "in flight, flag": calls_in_flight(),
         "registered method": sees_new_weights_in_a_registered_method(),
+        "exception": sees_new_weights_after_an_exception(),
+        "own unshard": keeps_a_gather_that_the_program_asks_for(),
     }
     patch_fsdp2(overlaps=True, prefetches=False)
     found |= {
@@ -389,7 +419,7 @@ def main():
     }
     found["caught"] = [
         differs(mock.patch.object(reductions, "_finishing_first", lambda grad: grad), hook="reads"),
-        differs(mock.patch.object(gathers, "_drop_gather"), prefetch="flag", evaluates=True),
+        differs(mock.patch.object(gathers, "_drop_prefetches"), prefetch="flag", evaluates=True),
         differs(prefetch="flag", changes_weights_from=0),  # a broken promise
     ]
     if rank == 0:
