@@ -6,6 +6,7 @@ To test another version of transformers, put it on PYTHONPATH.
 import importlib.metadata
 import importlib.util
 import json
+import os
 import re
 import sys
 import types
@@ -66,7 +67,7 @@ TABLE = {
     "noise_in_workers": "manual_seed(index)",
     "persistent_workers": "dataloader_persistent_workers=False",
 }
-IN_CI = ("restored_on_save", "save_only_model", "only_best", "hub", "torch_noise", "crash")
+IN_CI = ("restored_on_save", "save_only_model", "only_best", "hub", "torch_noise", "crash", "leave")
 OTHERS = tuple(name for name in TABLE if name not in IN_CI)
 
 FOLLOWS_ADVICE = """
@@ -161,12 +162,22 @@ def test_the_checkpoint_is_uploaded_before_it_is_called_saved(trained):
         assert values[saved - 1] == f"checkpoint-{step}"
 
 
-def test_a_resume_passes_over_a_checkpoint_that_a_callback_did_not_finish(trained):
+def test_a_resume_passes_over_a_checkpoint_that_trainer_did_not_finish(trained):
     folder = trained("crash", 2)
     for step in STEPS:
         assert notes(folder, step, "crash") == [step]
         assert f"checkpoint-{step} is half-written" in warnings_in(notes(folder, step, "said"))
         assert notes(folder, step, "weights") == notes(folder, 0, "weights")
+
+
+def test_a_program_that_leaves_in_on_save_resumes_there(trained):
+    folder = trained("leave", 2)
+    for step in STEPS[:-1]:
+        assert notes(folder, step, "crash") == [step]
+        assert "may be absent" in warnings_in(notes(folder, step, "said"))
+        for kind in "rate", "weights":
+            assert notes(folder, step, kind) == notes(folder, 0, kind)
+        assert not list(folder.glob(f"{step}/_*"))
 
 
 @pytest.mark.long
@@ -199,13 +210,71 @@ def test_a_resume_passes_over_checkpoints_without_a_whole_state(tmp_path):
 
 def test_a_half_written_checkpoint_that_nothing_can_replace_is_refused_and_kept(tmp_path):
     folder = folder_with(tmp_path, {5: "{}"}, save_total_limit=1)
-    folder.begin_writing(5)
+    (tmp_path / "checkpoint-5/rng_state_0.pth").touch()
+    marker = tmp_path / "_writing-checkpoint-5.1"
+    marker.touch()
     with pytest.raises(UsageError, match="save_total_limit=2"):
         folder.choose_whole(True)
     with pytest.raises(UsageError, match="an earlier one"):
         folder_with(tmp_path / "other", {}).choose_whole(tmp_path / "checkpoint-5")
-    folder.end_writing()
+    marker.unlink()
     assert folder.choose_whole(True) is True
+
+
+def write_marked(checkpoint):
+    """Write Trainer's files of two ranks after their markers, which stay."""
+    import safetensors.torch
+    import torch
+
+    for rank in range(2):
+        marker = checkpoint.with_name(f"_writing-{checkpoint.name}.{rank}")
+        marker.touch()
+        os.utime(marker, (2, 2))
+    safetensors.torch.save_file({"weight": torch.ones(9)}, checkpoint / "model.safetensors")
+    for name in "optimizer.pt", "rng_state_0.pth", "rng_state_1.pth":
+        torch.save({}, checkpoint / name)
+    (checkpoint / "trainer_state.json").write_text("{}")
+
+
+DAMAGES = {
+    "absent": Path.unlink,
+    "cut": lambda path: path.write_bytes(path.read_bytes()[:-1]),
+    "of an earlier save": lambda path: os.utime(path, (1, 1)),
+}
+
+
+@pytest.mark.parametrize(
+    "name, damage",
+    [
+        *((name, how) for name in ("trainer_state.json", "rng_state_1.pth") for how in DAMAGES),
+        ("model.safetensors", "cut"),
+        ("optimizer.pt", "cut"),
+    ],
+)
+def test_a_marked_checkpoint_is_resumed_only_with_all_files_of_trainer(tmp_path, name, damage):
+    folder = folder_with(tmp_path, {3: "{}", 5: None})
+    write_marked(tmp_path / "checkpoint-5")
+    assert folder.choose_whole(True) is True
+    DAMAGES[damage](tmp_path / "checkpoint-5" / name)
+    assert folder.choose_whole(True) == str(tmp_path / "checkpoint-3")
+
+
+def test_a_checkpoint_that_was_set_aside_is_never_deleted(tmp_path):
+    for _ in range(3):
+        assert folder_with(tmp_path, {5: None}).choose_whole(True) is None
+    assert len(list(tmp_path.glob("_half-written-checkpoint-5*"))) == 3
+
+
+def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCAI_JOB_FILE", "first")
+    folder = folder_with(tmp_path, {3: "{}", 5: None})
+    folder.set_last_of_job(3)
+    folder.begin_writing(5)
+    assert folder.last_of_job() == str(tmp_path / "checkpoint-3")
+    (tmp_path / "checkpoint-5/trainer_state.json").write_text("{}")
+    assert folder.last_of_job() == str(tmp_path / "checkpoint-5")
+    monkeypatch.setenv("HPCAI_JOB_FILE", "second")
+    assert folder_with(tmp_path, {}).last_of_job() is None
 
 
 def test_only_the_same_job_is_given_its_checkpoint(tmp_path, monkeypatch):

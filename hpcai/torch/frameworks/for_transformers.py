@@ -54,9 +54,6 @@ def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
         self.add_callback(callback)
         try:
             return train(self, checkpoint, *args, **kwargs)
-        except SystemExit:  # a program may exit in its own on_save, and then resume from there
-            folder.end_writing()
-            raise
         finally:
             callback.close()
             self.pop_callback(callback)

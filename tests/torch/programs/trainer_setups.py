@@ -105,12 +105,24 @@ class ShortEpoch(transformers.TrainerCallback):
         control.should_epoch_stop = state.global_step == 1
 
 
-class Crash(transformers.TrainerCallback):
-    """Fails within the checkpoint of the cell's step."""
+def fail_in_cells_step(state):
+    if phase == "preempt" and str(state.global_step) == cell.name:
+        raise InterruptedError
+
+
+class Leave(transformers.TrainerCallback):
+    """Ends the job after Trainer's own files."""
 
     def on_save(self, args, state, control, **_):
-        if phase == "preempt" and str(state.global_step) == cell.name:
-            raise InterruptedError
+        fail_in_cells_step(state)
+
+
+class Crash(transformers.Trainer):
+    """Fails within Trainer's own files."""
+
+    def save_model(self, *args, **kwargs):
+        super().save_model(*args, **kwargs)
+        fail_in_cells_step(self.state)
 
 
 class Shrink(transformers.TrainerCallback):
@@ -211,7 +223,8 @@ def setups():
         "sized_stream": {"data": SizedStream()},
         "seeded_noise": {"data": Augmented(seeded_noise)},
         "on_step_begin": {"callbacks": [CuredShrink()]},
-        "crash": {"callbacks": [Crash(), Average()], "save_steps": 2},
+        "crash": {"trainer": Crash, "callbacks": [Average()], "save_steps": 2},
+        "leave": {"callbacks": [Average(), Leave()], "save_total_limit": 1},
         "ignore_data_skip": {"ignore_data_skip": True},
         "forgetful_stopping": stopping | {"restore_callback_states_from_checkpoint": False},
         "eval_on_start": stopping | {"eval_on_start": True},
