@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import traceback
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -67,6 +68,16 @@ def as_typed(command: str) -> str:
     if invocation is None:
         return f"python -m {command}"
     return f"{invocation.prefix} {command.removeprefix('hpcai.')}"
+
+
+def is_called_by_script() -> bool:
+    """Return whether a user's code has called the running command, and may go on after its end."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = getattr(frame.f_globals.get("__spec__"), "name", "")
+        is_console_script = os.path.basename(frame.f_code.co_filename) == "hpcai"
+        if module.partition(".")[0] not in ("hpcai", "runpy") and not is_console_script:
+            return True
+    return False
 
 
 def module_of(words: Sequence[str]) -> tuple[str, Sequence[str]]:

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from hpcai.comm import Communicator, job, run_command, votes
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import commands
 from hpcai.core.arguments import Parser, integer
 from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
@@ -205,7 +206,7 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         by_default.install()
     preemption.install()
     preemption.hold_signal(world)
-    with ending.supervised():
+    with ending.supervised(may_go_on=commands.is_called_by_script()):
         spawn.install(world)
         user_program.run()
     if not (backends.has_made_group() or has_made_reducer()):

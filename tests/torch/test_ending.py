@@ -73,3 +73,24 @@ def test_a_callback_saves_after_the_exit_and_the_job_has_the_largest_code(tmp_pa
     (tmp_path / "program.py").write_text(SAVES_IN_A_CALLBACK)
     code, out, err = command.run(2, program=("-m", "hpcai.torch", tmp_path / "program.py"))
     assert (code, out) == (85, "saved\n"), err
+
+
+CATCHES_THE_EXIT = """
+import atexit, contextlib, sys, hpcai
+from hpcai.comm import ended_peers
+from hpcai.torch.__main__ import main
+hpcai.init()
+atexit.register(lambda: print("at the end:", ended_peers.state.is_impatient))
+with contextlib.suppress(SystemExit):
+    main(sys.argv[1:])
+print("in the script:", ended_peers.state.is_impatient)
+"""
+
+
+@command.needs_mpirun
+@pytest.mark.slow
+def test_an_exit_that_a_script_catches_starts_the_timeout_only_at_its_end(tmp_path):
+    (tmp_path / "program.py").write_text("raise SystemExit(3)")
+    code, out, err = command.run(2, tmp_path / "program.py", program=("-c", CATCHES_THE_EXIT))
+    assert code == 0, err
+    assert out.count("in the script: False") == out.count("at the end: True") == 2

@@ -14,7 +14,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import guest, job
 from hpcai.comm.launch import identity, mismatch
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import importing
+from hpcai.core import commands, importing
 from hpcai.core.arguments import ENCRYPT
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import one_line
@@ -122,4 +122,6 @@ def _end(hosted: Communicator | None, code: int, text: str = "", failed: bool = 
         return code
     for number in (signal.SIGUSR1, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # it is too late to react to a signal
+    if (farewell := job.farewell()) is not None and not commands.is_called_by_script():
+        farewell.limit()  # a command's ranks end together, but a script may work on
     return job.end(code, failed)

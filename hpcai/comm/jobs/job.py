@@ -477,8 +477,6 @@ def end(code: int, failed: bool = False) -> int:
     the program has `failed` in a job of several programs, abort the job, since the other programs
     may wait for this one.
     """
-    if _job.farewell is not None:
-        _job.farewell.limit()  # a command's ranks end together
     if failed and _job.has_other_programs:
         time.sleep(0.2 + min(init().rank, 1))  # rank 0's message comes first
         _abort(code)
@@ -751,6 +749,8 @@ def _end_together(error: HpcaiError) -> None:
         init().leave()
     if init().rank == 0:
         _print_error(error)
+    if _job.farewell is not None:
+        _job.farewell.limit()
     raise SystemExit(end(exit_code(error)))  # Python honors SystemExit from an excepthook
 
 

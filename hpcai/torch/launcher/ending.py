@@ -50,6 +50,7 @@ class _Ending:
         finished: set after the program's exit functions.
         release: if other ranks wait for this rank's orders, the function that ends them.
         exit_functions: those that the program itself has registered, not a library.
+        deferred: the exit or error of a program whose caller may have caught it.
     """
 
     def __init__(self) -> None:
@@ -59,15 +60,21 @@ class _Ending:
         self.finished = threading.Event()
         self.release: Callable[[], object] | None = None
         self.exit_functions: list[Callable[..., Any]] = []
+        self.deferred: BaseException | None = None
 
 
 _ending = _Ending()
 
 
 @contextlib.contextmanager
-def supervised() -> Iterator[None]:
-    """Run the program within this context, once in a process and after MPI has started."""
+def supervised(may_go_on: bool = False) -> Iterator[None]:
+    """Run the program within this context, after MPI has started.
+
+    may_go_on: whether the caller may catch the program's exit or error. Then the rank's end begins
+        only with that of its process.
+    """
     _ending.pid = os.getpid()
+    _ending.deferred = None
     _take_over_mpi_lifecycle()
     atexit.register(_finish)  # runs after the program's exit functions, and before hpcai's
     patches.apply("exit functions", register=_recording_register)
@@ -76,17 +83,25 @@ def supervised() -> Iterator[None]:
     patches.apply("immediate exit", _exit=lambda _: _exit_immediately)
     try:
         yield
-    except SystemExit as stop:
-        _note_exit(exit_code(stop))
-        raise
     except BaseException as error:  # the program may have replaced sys.excepthook
-        _note_exit(_requested_code(error))
-        code = job._code_of_uncaught(error)
-        if (parting := job.farewell()) is None or not farewell.is_early_end(error):
-            _abort_after_program(code)
+        if may_go_on:
+            _ending.deferred = error
         else:
-            parting.fail(code)
+            _begin_end(error)
         raise
+
+
+def _begin_end(error: BaseException) -> None:
+    """Limit the time for which the other ranks go on, after the program's exit or error."""
+    if isinstance(error, SystemExit):
+        _note_exit(exit_code(error))
+        return
+    _note_exit(_requested_code(error))
+    code = job._code_of_uncaught(error)
+    if (parting := job.farewell()) is None or not farewell.is_early_end(error):
+        _abort_after_program(code)
+    else:
+        parting.fail(code)
 
 
 def exit_code(stop: SystemExit) -> int:
@@ -207,6 +222,8 @@ def _finish() -> None:
     if _ending.crash_code:
         flush()
         _abort_job(_ending.crash_code)
+    if _ending.deferred is not None:
+        _begin_end(_ending.deferred)
     if _ending.release is not None:
         with contextlib.suppress(HpcaiError):  # a signal may have ended those ranks
             _ending.release()

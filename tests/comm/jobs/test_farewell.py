@@ -53,3 +53,56 @@ def test_the_timeout_ends_a_save_that_hangs():
     assert (code, out) == (1, ""), err
     assert "rank 1 has ended and waited 5 s for rank 0" in err
     assert "save" in err.partition("in MainThread")[2]
+
+
+CALLS_COMMANDS = """
+import contextlib, runpy, sys
+import hpcai, hpcai.__main__
+from hpcai.comm import ended_peers
+from hpcai.predict.__main__ import main as predict
+from hpcai.train.__main__ import main as train
+
+def check(way):
+    if ended_peers.state.is_impatient:
+        print("the timeout runs after", way)
+
+comm = hpcai.init()
+run = sys.argv[1]
+arguments = ["--hidden", "4", "--steps", "1", "--run-dir", run]
+assert train(arguments) == 0
+check("a return")
+assert train(["--no-such-option"]) == 2
+check("an error")
+alone = comm.split(comm.rank)
+if comm.rank == 0:
+    assert predict([run, "--data", "digits", "--output", f"{run}.csv"], alone) == 0
+    check("a command on one rank")
+sys.argv[1:] = ["--no-such-option"]
+with contextlib.suppress(SystemExit):
+    runpy.run_module("hpcai.train", run_name="__main__")
+check("runpy")
+with contextlib.suppress(SystemExit):
+    hpcai.__main__.main(["train", "--no-such-option"])
+check("hpcai's main")
+assert comm.allreduce(1) == 2
+"""
+
+TELLS_AT_EXIT = """
+import atexit, sys
+atexit.register(lambda: print(sys.modules["hpcai.comm.watchdog.ended_peers"].state.is_impatient))
+"""
+
+
+def test_a_command_that_returns_to_a_script_starts_no_timeout(tmp_path):
+    code, out, err = command.run(2, tmp_path / "run", program=["-c", CALLS_COMMANDS])
+    assert code == 0, err
+    assert "the timeout runs" not in out
+
+
+@pytest.mark.long_except("script")
+@pytest.mark.parametrize("start", ["script", "hpcai train", "hpcai.train"])
+def test_a_command_that_is_the_whole_program_ends_within_the_timeout(tmp_path, start):
+    (tmp_path / "sitecustomize.py").write_text(TELLS_AT_EXIT)
+    program = [command.console_script(), "train"] if start == "script" else ["-m", *start.split()]
+    code, out, err = command.run(2, "--no-such-option", program=program, PYTHONPATH=str(tmp_path))
+    assert (code, out.count("True")) == (2, 2), err
