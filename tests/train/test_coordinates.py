@@ -384,12 +384,12 @@ def test_a_plot_has_the_targets_coordinates(tmp_path, monkeypatch):
 
 
 def test_a_run_of_an_earlier_release_keeps_its_cells(monkeypatch, tmp_path):
-    monkeypatch.setattr("hpcai.data.loading.formats.sample_dims.RULE", 0)
+    monkeypatch.setattr("hpcai.data.loading.formats.sample_dims.RULE", 2)
     data = stations(id=range(6))
     coarse, fine = field("air", [3, 2, 1]), field("soil", np.arange(6) / 2)
     folder = write(tmp_path / "data", [coarse, fine])
     of_stations, of_fields = train(data, lr=0.01, run_dir="stations"), train(folder)
-    monkeypatch.setattr("hpcai.data.loading.formats.sample_dims.RULE", 3)
+    monkeypatch.setattr("hpcai.data.loading.formats.sample_dims.RULE", 4)
     shuffled = data.isel(station=SHUFFLED)
     by_position = of_stations.predict({"air": shuffled.air.values})
     np.testing.assert_array_equal(of_stations.predict(shuffled), by_position)

@@ -81,8 +81,8 @@ def test_attributes_say_what_a_dim_is(attributes, kind):
         ("num_samples time", None, (10,), "time", (12,)),
         ("reactor time", None, (10,), "reactor,time", (1,)),
         ("realization time", None, (10,), "realization,time", (1,)),
-        ("member time y x", None, (10, 9, 8), "member,time", (9, 8)),
-        ("time number y x", None, (10, 9, 8), "number,time", (9, 8)),
+        ("member time y x", None, (9, 8), "member", (10, 9, 8)),
+        ("time number y x", None, (9, 8), "time", (10, 9, 8)),
         ("case time lat lon", None, (10, 9, 8), "case,time", (9, 8)),
         ("member time lat lon", None, (9, 8), "member", (10, 9, 8)),
         ("time member lat lon", None, (9, 8), "time", (10, 9, 8)),
@@ -102,6 +102,45 @@ def test_of_two_meanings_one_is_taken_and_the_other_is_advised(
     assert sample_shape(data, **options) == shape
     assert cure in advice_in(capsys.readouterr().err)
     assert sample_shape(data, sample_dim=cure, **options) == cured
+
+
+@pytest.mark.parametrize(
+    "dims, positions, shape",
+    [
+        ("member time y x", "", (9, 8)),
+        ("time number y x", "", (9, 8)),
+        ("time run j i", "", (9, 8)),
+        ("member time row column", "", (9, 8)),
+        ("member time depth x", "", (9, 8)),
+        ("member time ncells", "", (9,)),
+        ("member time k", "lat lon", (9,)),
+        ("member time k", "", (10, 9)),
+        ("member time x", "", (10, 9)),
+        ("member time station feature", "", (10, 9, 8)),
+        ("run time y x", "", (10, 9, 8)),
+    ],
+)
+def test_each_member_and_time_is_a_sample_on_any_grid_but_not_in_a_series(dims, positions, shape):
+    data = xr.Dataset({"a": noise(dims), "b": noise(dims)})
+    data = data.assign_coords(dict.fromkeys(positions.split(), ("k", np.arange(9.0))))
+    assert sample_shape(data, label_column="b") == shape
+
+
+def test_an_ensemble_on_a_projected_grid_is_learned():
+    air = noise("member time y x")
+    data = xr.Dataset({"air": 5 + air, "soil": 2 * air + air.roll(x=1)})
+    assert fit(data, label_column="soil", epochs=20).summary["test_r2"] > 0.9
+
+
+def test_a_run_of_0_6_keeps_whole_members_on_a_projected_grid(monkeypatch):
+    data = xr.Dataset({"a": noise("member time y x"), "b": 2 * noise("member time y x")})
+    options = {"label_column": "b", "lr_schedule": "constant"}
+    with monkeypatch.context() as as_version_0_6:
+        as_version_0_6.setattr("hpcai.data.loading.formats.sample_dims.RULE", 3)
+        expected = fit(data, run_dir="whole", **options).summary["test_loss"]
+        fit(data, epochs=1, **options)
+    assert fit(data, resume="auto", **options).summary["test_loss"] == expected
+    assert predict(data).rows == predict(data.rename(y="j", x="i")).rows == 12
 
 
 @pytest.mark.parametrize("dim", ["num_samples", "reactor", "realization"])

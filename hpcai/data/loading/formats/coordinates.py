@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.xp import Array
+from hpcai.data.encoding.channels import GRID_KINDS, kind_of
 from hpcai.data.loading.columns import MissingValues
 from hpcai.data.loading.formats import old_cells
 from hpcai.data.loading.formats.array_files import LACKS_FILTER, FileVariable, attribute_text
 from hpcai.data.loading.formats.array_layout import FileCoordinate
-from hpcai.data.loading.formats.sample_dims import RULE
+from hpcai.data.loading.formats.sample_dims import RULE_OF_0_6
 from hpcai.data.loading.formats.times import in_seconds, since_epoch
 
 MAX_AUXILIARY = 1 << 14
@@ -37,7 +38,7 @@ class SampleAxes(NamedTuple):
 
 def is_old(axes: Mapping[str, Any]) -> bool:
     """Return whether version 0.4 or 0.5 began the run that has these axes."""
-    return bool(axes.get("rule", 0) < RULE)
+    return bool(axes.get("rule", 0) < RULE_OF_0_6)
 
 
 def coordinate_paths(variables: dict[str, FileVariable]) -> set[str]:
@@ -69,6 +70,15 @@ class FileCoordinates:
     def by_dim(self, path: str) -> dict[str, Any]:
         """Return the "values" and "attributes" of an array's dims and scalar coordinates."""
         return self._by_dim(self._paths(path, {}))
+
+    def located_dims(self) -> set[str]:
+        """Return the dims whose cells have two coordinates, such as a latitude and a longitude."""
+        counts = collections.Counter(
+            variable.dims[0]
+            for path, variable in self.variables.items()
+            if variable.array.ndim == 1 and _is_position(_name(path), variable)
+        )
+        return {dim for dim, count in counts.items() if count > 1}
 
     def along(self, path: str, samples: Mapping[str, int]) -> SampleAxes:
         """Return an array's coordinates, given the length of each dim of the samples."""
@@ -136,6 +146,10 @@ class FileCoordinates:
 
 def _name(path: str) -> str:
     return path.rpartition("/")[2]
+
+
+def _is_position(name: str, variable: FileVariable) -> bool:
+    return kind_of(name, {name: {"attributes": variable.description}}) in GRID_KINDS
 
 
 def _dim_coordinates(variables: dict[str, FileVariable], paths: Collection[str]) -> dict[str, Any]:

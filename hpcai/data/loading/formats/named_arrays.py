@@ -147,7 +147,8 @@ class NamedArrays(FileFormat):
             main_name = next(name for name, variable in used.items() if variable is main)
             coordinates = in_file.by_dim(paths[main_name])
             used_dims = {name: variable.dims for name, variable in used.items()}
-            *further, dim = sample_dims(main_name, used_dims, coordinates, axes)
+            located = in_file.located_dims()
+            *further, dim = sample_dims(main_name, used_dims, coordinates, located, axes)
             if dim not in (*main.dims, *variables, *coordinates, SNAPSHOTS) or {*further} - {
                 *main.dims
             }:

@@ -7,7 +7,7 @@ target's dims, CF's attributes and whole well-known names. A part of a name only
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from hpcai.core.log import advisory
@@ -18,10 +18,17 @@ from hpcai.data.loading.formats.array_layout import Coordinates, NamedArray
 SNAPSHOTS = "file"
 """The samples' dim if each file is one sample, and states no time."""
 
-RULE_OF_0_4, RULE_OF_0_5, RULE = 1, 2, 3
+RULE_OF_0_4, RULE_OF_0_5, RULE_OF_0_6, RULE = 1, 2, 3, 4
 """The "rule" of a run's axes. Older checkpoints get theirs when they are opened."""
 
 _TRAJECTORIES = ("member", "run")
+
+_MESH = re.compile(
+    r"(n_?|n?mesh2d?_n?)?(cell|node|face|edge|elem|element|point|vertex|vertice)s?"
+    r"|ncol|nod2|nele|values|rgrid|grid_?(index|points?)",
+    re.IGNORECASE,
+)
+"""The well-known names of an unstructured grid's only dim."""
 
 _LIKE_TIME = re.compile(r"(\w+_)?time\w*", re.IGNORECASE)
 _LIKE_GRID = re.compile(r"lev|depth|height|isobaric|^(eta|xi|south|west|bottom)_", re.IGNORECASE)
@@ -29,32 +36,42 @@ _LIKE_TRAJECTORIES = re.compile(r"sampl|batch|memb|ens|reali|run|case|traj|sim",
 
 
 def sample_dims(
-    main: str, dims: Mapping[str, list[str]], coordinates: Coordinates, axes: Mapping[str, Any]
+    main: str,
+    dims: Mapping[str, list[str]],
+    coordinates: Coordinates,
+    located: Collection[str],
+    axes: Mapping[str, Any],
 ) -> list[str]:
     """Return the dims of the samples, with the time last.
 
     main: the array that decides.
     dims: those of each array that the run uses.
+    located: the dims whose cells have a position, as those of an unstructured grid do.
     """
     known = axes["variables"].get(main, {}).get("dims")
     has_known_dims = known is not None and {*known} <= {*dims[main]}
     has_named_dims = has_known_dims and known and "dim_" not in "".join(known)
     chosen = axes["sample_dim"].split(",") if axes["sample_dim"] else []
-    keeps_order = axes["lead"] or axes.get("rule", 0) >= RULE  # 0.5 predicted with the time last
+    # 0.5 predicted with the time last
+    keeps_order = axes["lead"] or axes.get("rule", 0) >= RULE_OF_0_6
     fits = keeps_order and {*chosen, *(known or ())} == {*dims[main]}
     if chosen and (fits or not (has_named_dims and axes.get("predicts"))):
         return chosen
     if has_known_dims and "dim_0" not in known:
         return _as_stored(dims[main], known, coordinates, axes)
-    return _as_stated(main, dims, coordinates, axes)
+    return _as_stated(main, dims, coordinates, located, axes)
 
 
 def _as_stated(
-    main: str, dims: Mapping[str, list[str]], coordinates: Coordinates, axes: Mapping[str, Any]
+    main: str,
+    dims: Mapping[str, list[str]],
+    coordinates: Coordinates,
+    located: Collection[str],
+    axes: Mapping[str, Any],
 ) -> list[str]:
     """Return the first dim, unless it is a grid's, the targets lack it, or --lead needs the time.
 
-    An ensemble's members are samples too in a forecast, and in a series of maps.
+    An ensemble's members are samples too in a forecast, and in a series of fields.
     """
     own = dims[main]
     kinds = kinds_of(own, coordinates)
@@ -62,8 +79,11 @@ def _as_stated(
     targets = [dims[name] for name in dims if is_target(name, axes)]
     rest = [dim for dim in own if kinds[dim] not in ("level", *GRID_KINDS)]
     has_grid = len(own) - len(rest) > 1 or {*times} & {*own}
-    has_map = [*kinds.values()].count("map") > 1
-    splits_members = (axes["lead"] or has_map) and not axes.get("own_model")
+    if axes.get("rule") in (RULE_OF_0_4, RULE_OF_0_6):
+        has_fields = [*kinds.values()].count("map") > 1
+    else:
+        has_fields = _spans_grid(kinds, located)
+    splits_members = (axes["lead"] or has_fields) and not axes.get("own_model")
 
     dim = own[0]
     is_labeled = [dim] in dims.values() and kinds[dim] != "map"
@@ -86,6 +106,14 @@ def _as_stated(
         and all(member in each or each == [dim] for each in used)
     ]
     return [*members, dim]
+
+
+def _spans_grid(kinds: Mapping[str, str], located: Collection[str]) -> bool:
+    """Return whether dims of these kinds have a grid: a plane, a vertical section or a mesh."""
+    sides = [dim for dim, kind in kinds.items() if kind in ("", *GRID_KINDS)]
+    is_section = "level" in kinds.values() and any(kinds[dim] for dim in sides)
+    is_mesh = any(dim in located or _MESH.fullmatch(dim) for dim in sides)
+    return len(sides) > 1 or is_section or is_mesh
 
 
 def is_target(name: str, axes: Mapping[str, Any]) -> bool:
@@ -111,7 +139,7 @@ def _as_stored(
 
 def counts_time(dim: str, coordinates: Coordinates, axes: Mapping[str, Any]) -> bool:
     """Return whether a dim counts time for this run, so that it orders the samples."""
-    if axes.get("rule", 0) >= RULE:
+    if axes.get("rule", 0) >= RULE_OF_0_6:
         return kind_of(dim, coordinates) == "time"
     units = coordinates.get(dim, {}).get("attributes", {}).get("units", "")
     return dim.lower() == "t" or bool(_LIKE_TIME.fullmatch(dim)) or " since " in units.lower()
