@@ -12,7 +12,7 @@ LAST_RELEASES ?= 42cc7e9b 55a0848f
 RELEASES ?= 6dc55cda $(LAST_RELEASES)
 
 PARTS := last-release long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test \
-    cuda-install-test torch-versions framework-resumes torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist
+    cuda-install-test torch-versions framework-resumes fsdp-packages torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist
 OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
@@ -169,6 +169,11 @@ framework-resumes: $(VENV)/frameworks
 	$(INTO) build/stock-programs 'jsonargparse>=4.39,<5' docstring-parser typeshed-client importlib-resources \
 	    trl==1.21.0 datasets==5.2.0 dill multiprocess
 	PYTHONPATH=$(abspath build/stock-programs) pytest -q -m "" -k "stock or trl" tests/torch/test_preemption.py tests/torch/test_trainer_resumes.py
+
+# MONAI, and TRL with PEFT, under FSDP2 on two pretended nodes, against torchrun.
+fsdp-packages: $(VENV)/frameworks
+	$(INTO) build/fsdp-packages monai==1.6.2 trl==1.21.0 datasets==5.2.0 dill multiprocess
+	PYTHONPATH=$(abspath build/fsdp-packages) pytest -q -m "" -k monai tests/torch/test_sharded.py
 
 # PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch).
 torch-suite: $(VENV)/dev-$(MPI)
