@@ -40,18 +40,18 @@ ONE_REPLICA = SimpleNamespace(size=lambda: 1)
 Call = SimpleNamespace
 """The arguments of `foreach_reduce`, by name."""
 
-_unfinished: dict[int, Reduction] = {}
+_unfinished: dict[int, BlockReduction] = {}
 """The reduction that will set a parameter's `grad`, by the parameter's ID."""
 
 
 class _Latest(threading.local):
-    reduction: Reduction | None = None
+    reduction: BlockReduction | None = None
 
 
 _latest = _Latest()
 
 
-class Reduction:
+class BlockReduction:
     """The reduction of one block. group: that of its collective in flight."""
 
     def __init__(self, reduce: Callable[..., Any], call: Call):
@@ -142,7 +142,7 @@ def deferring(reduce: Callable[..., Any]) -> Callable[..., Any]:
             previous.finish()
         if not can_defer:
             return reduce(*args, **kwargs)
-        reduction = Reduction(reduce, call)
+        reduction = BlockReduction(reduce, call)
         results = reduction.start()
         if previous:
             previous.finish()
@@ -150,7 +150,7 @@ def deferring(reduce: Callable[..., Any]) -> Callable[..., Any]:
         reduction.defer()
         return results
 
-    exclude_from_tracing(Reduction.finish)
+    exclude_from_tracing(BlockReduction.finish)
     return start_or_block
 
 
