@@ -115,7 +115,7 @@ def _lightning_cli(package: str) -> Patch:
         noticed='With `devices="auto"` all ranks train one model, where on CPUs torchrun lets '
         "each train alone",
         tested=LIGHTNING,
-        without="LightningCLI needs --trainer.devices and --trainer.num_nodes",
+        without="LightningCLI needs its settings trainer.devices and trainer.num_nodes",
     )
 
 
