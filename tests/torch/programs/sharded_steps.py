@@ -398,6 +398,11 @@ def drawn(seed):
         chosen |= {"transform": "", "subclass": False}
     if chosen["recomputation"] == "plain":
         chosen["transform"] = ""
+    may_lack_gradient = chosen["accumulation"].startswith("no") or chosen["order"] == "random"
+    if may_lack_gradient or chosen["hook"] == "clears":  # FSDP2 cannot add to the penalty's
+        chosen["penalty"] = ""
+    if chosen["hook"] == "clears":  # PyTorch cannot clip no gradients
+        chosen["clips"] = False
     return chosen
 
 
