@@ -1,6 +1,6 @@
 # Short targets; README, .ci/run and people use the same ones. Variables: MPI (mpich, openmpi or intel), VENV, PYTHON, RANKS,
 # JOBS (processes of pytest for slow tests, many of which wait), LOCK (empty for the newest versions of all packages),
-# BASE (the commit after which `make check` looks for changes).
+# BASE (the commit after which `make check` looks for changes), MINUTES and ROWS (of `make rest`).
 PYTHON ?= python3
 MPI ?= mpich
 VENV ?= .venv$(if $(filter mpich,$(MPI)),,-$(MPI))
@@ -8,6 +8,7 @@ EXTRAS ?= dev
 RANKS ?= 2
 JOBS ?= 3
 MPI_RANKS ?= 4
+MINUTES ?= 30
 LOCK ?= constraints.txt
 # The variables also reach the environment in which pip builds the kernels. Python compiles a module at its first import.
 INSTALL = $(if $(LOCK),PIP_CONSTRAINT=$(LOCK) PIP_BUILD_CONSTRAINT=$(LOCK)) pip install -q --no-compile
@@ -49,7 +50,7 @@ OPEN_MPI = $(MAKE) MPI=openmpi VENV=.venv-openmpi EXTRAS=test,serve,encrypt
 PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
 .PHONY: train doctor test check test-all ci-install uv-install compile-torch compile-tests \
-    ci-mpi ci-open-mpi ci-slow lint format types structure slow-test mpi-test openmpi-test torch-test cupy-test cupy-wheel \
+    ci-mpi ci-open-mpi core-test bridge-test open-mpi-promises rest lint format types structure promise-test mpi-test torch-test cupy-test cupy-wheel \
     openmpi-install docs slurm-scripts figures bench bench-mpis gpu-check gpu-wheels lock clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
@@ -69,17 +70,19 @@ check: lint $(VENV)/dev-$(MPI) $(VENV)/docs-$(MPI)  ## for daily work: lint, typ
 structure: $(VENV)/dev-$(MPI)
 	pytest -q $(STRUCTURE)
 
-test-all: test lint types structure slow-test mpi-test  ## also lint, types, the slow tests, and MPI on 4 ranks
+test-all: test lint types structure mpi-test  ## also lint, types, and MPI on 4 ranks
+
+rest: export HPCAI_KERNELS := required
+rest: export HPCAI_CUPY := required
+rest: $(VENV)/frameworks openmpi-install  ## all other tests in turn, for MINUTES; writes tests/record.tsv (ROWS="tests/run asan")
+	@trap : INT; python -m tests.support.rest --minutes $(MINUTES) --jobs $(JOBS) $(ROWS); status=$$?; python docs/tables.py; exit $$status
 
 # One process runs a whole file, since the tests of many files share a costly launch.
-slow-test: $(VENV)/dev-$(MPI)
-	$(PYTEST) --dist loadfile --no-loadscope-reorder -m "slow and not long and not open_mpi" $(addprefix --ignore=,$(STRUCTURE))
+promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as root
+	PROMISES=required $(PYTEST) --dist loadfile -m "promise and slow and not open_mpi"
 
 mpi-test: $(VENV)/dev-$(MPI)
 	for n in $(MPI_RANKS); do mpirun -n $$n pytest -q || exit 1; done
-
-openmpi-test: $(VENV)/dev-$(MPI)
-	$(PYTEST) -m "open_mpi and not long"
 
 torch-test: $(VENV)/frameworks  ## the tests of the backend for PyTorch (installs torch and JAX)
 	$(PYTEST) tests/torch
@@ -87,8 +90,8 @@ torch-test: $(VENV)/frameworks  ## the tests of the backend for PyTorch (install
 
 cupy-test: export HPCAI_CUPY := required
 cupy-test: $(VENV)/dev-$(MPI)  ## all GPU tests, with cupy on the simulated GPU
-	$(PYTEST) -m "not big" $(GPU_TESTS)
-	for n in 2 4; do mpirun -n $$n pytest -q -m "not big" $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
+	$(PYTEST) $(GPU_TESTS)
+	for n in 2 4; do mpirun -n $$n pytest -q $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
 
 # The stages of .ci/run.
 ci-install:
@@ -110,20 +113,32 @@ compile-torch:
 compile-tests:
 	pytest -qq --collect-only > /dev/null
 
+# It takes PyTorch and the frameworks from the first environment, after its own packages.
+SITE_PACKAGES = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 openmpi-install: $(VENV)/run-$(MPI)
 	+$(OPEN_MPI) .venv-openmpi/dev-openmpi
+	@echo $(call SITE_PACKAGES,$(VENV)) > $(call SITE_PACKAGES,.venv-openmpi)/frameworks.pth
 
-# On two nodes, only the files of PyTorch's backend whose calls take other paths there; `make long-test` runs the rest.
+# On two nodes, only the files of PyTorch's backend whose calls take other paths there; `make mpi-layouts` runs all.
 ci-mpi: $(VENV)/frameworks
 	$(MAKE) mpi-test
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,like_gloo group hooks buckets split_samples horovod background)
 
 # Side by side, since ranks that recover from a failure mostly wait.
-ci-open-mpi: openmpi-install
-	+$(OPEN_MPI) -j 2 -O mpi-test openmpi-test
+ci-open-mpi: $(VENV)/frameworks openmpi-install
+	+$(OPEN_MPI) -j 2 -O core-test bridge-test open-mpi-promises
 
-ci-slow: $(VENV)/frameworks
-	$(MAKE) slow-test
+core-test:
+	mpirun -n 4 pytest -q -m "not slow"
+
+# PyTorch's calls against Gloo's, DDP and FSDP2, and README's programs as they are launched.
+bridge-test: export PROMISES := required
+bridge-test:
+	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,group collectives like_gloo training)
+	pytest -q tests/test_pages.py::test_readme_runs
+
+open-mpi-promises:
+	PROMISES=required $(PYTEST) -n 2 -m "promise and open_mpi"
 
 include tests/support/release.mk
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import gc
 import importlib
+import json
 import logging
 import os
 import re
@@ -24,13 +25,16 @@ from hpcai.comm.launch import placement
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
 from hpcai.ops import blas, pools, threads
-from tests.support import levels, owned
+from tests.support import levels, owned, record
 
 for _package in Path(__file__).parent.glob("support/*/__init__.py"):
     pytest.register_assert_rewrite(f"tests.support.{_package.parent.name}")
 
 LAUNCHED = launch()
 UNDER_LAUNCHER = bool(LAUNCHED.name)
+
+# The file in which `make rest` learns what ran. A pytest that a test starts must not write to it.
+SUMMARIES = os.environ.pop("TEST_SUMMARIES", None)
 
 # A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a
 # machine's metadata service.
@@ -64,15 +68,17 @@ def pytest_ignore_collect(collection_path, config):
     """Skip files of which no test would run: importing them takes longer than many tests."""
     if collection_path.suffix != ".py":
         return None
+    selection = config.getoption("-m").split(" and ")
+    needed = []
     if UNDER_LAUNCHER:
-        needed = "mark.mpi"
-    elif config.getoption("-m") == "not slow" and not levels.is_in_depth(collection_path):
-        needed = "mark.smoke"
-    elif config.getoption("-m") == "open_mpi and not long":
-        needed = "mark.open_mpi|ulfm"
-    else:
-        return None
-    return None if re.search(needed, collection_path.read_text()) else True
+        needed.append("mark.mpi")
+    if "not slow" in selection and not levels.is_in_depth(collection_path):
+        needed.append("mark.smoke")
+    if "promise" in selection:
+        needed.append("mark.promise")
+    if "open_mpi" in selection:
+        needed.append("mark.open_mpi|ulfm")
+    return None if all(re.search(text, collection_path.read_text()) for text in needed) else True
 
 
 @pytest.hookimpl(wrapper=True)
@@ -100,6 +106,18 @@ def pytest_collection_modifyitems(config, items):
         (selected if runs else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+
+
+def pytest_sessionfinish(session):
+    if not SUMMARIES:
+        return
+    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:  # another launch runs this file's
+        session.exitstatus = pytest.ExitCode.OK
+    if LAUNCHED.rank == 0:
+        reports = session.config.pluginmanager.getplugin("terminalreporter").stats
+        summary = {outcome: len(reports.get(outcome, ())) for outcome in ("passed", "skipped")}
+        with open(SUMMARIES, "a") as file:
+            print(json.dumps(summary | {"versions": record.versions_in_use()}), file=file)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -137,10 +155,20 @@ def require_whole(report):
         report.longrepr = match[0]
 
 
+def require_promise(report):
+    """Fail where the gate would skip the test of a promise, which would then guard nothing."""
+    if report.skipped and os.environ.get("PROMISES") == "required":
+        report.outcome = "failed"
+        report.longrepr = f"expected the test of a promise to run, got {report.longrepr[-1]}"
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_make_collect_report(collector):
     outcome = yield
-    require_whole(outcome.get_result())
+    report = outcome.get_result()
+    require_whole(report)
+    if isinstance(collector, pytest.Module) and "mark.promise" in collector.path.read_text():
+        require_promise(report)
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -148,6 +176,8 @@ def pytest_runtest_makereport(item, call):
     outcome = yield
     report = outcome.get_result()
     require_whole(report)
+    if item.get_closest_marker("promise"):
+        require_promise(report)
     if report.duration > 5 and LAUNCHED.rank == 0 and "SLOW_TESTS_FILE" in os.environ:  # .ci/run
         with open(os.environ["SLOW_TESTS_FILE"], "a") as file:
             print(f"{report.duration:6.0f} s  {item.nodeid}", file=file)

@@ -164,7 +164,7 @@ def with_fields(folder, begin):
     return on_ranks(2, train)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_failure_in_any_code_for_warnings_changes_no_result(tmp_path, monkeypatch):
     pytest.importorskip("torch")
     faults = Faults(monkeypatch)

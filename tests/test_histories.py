@@ -23,13 +23,11 @@ pytestmark = [
 HISTORIES = int(os.environ.get("HPCAI_TORTURE", "60"))
 
 
-@pytest.mark.long_except("42")
 @pytest.mark.parametrize("seed", range(HISTORIES))
 def test_gpus_give_the_results_of_the_cpu(seed):
     history.check(seed)
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_on_two_nodes_of_two_processes():
     code, stdout, stderr = run(

@@ -69,7 +69,6 @@ def test_an_unknown_command_is_an_error_with_advice(word, advice, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("hpcai.report")
 @pytest.mark.parametrize(
     "command", [["hpcai"], ["hpcai.report", "--help"]], ids=lambda command: command[0]
 )
@@ -98,7 +97,7 @@ def test_the_installed_script_runs_a_command(tmp_path):
     assert (Path(done.stdout.strip()) / "hpcai.h").is_file()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @needs_mpirun
 def test_all_ways_train_a_model_from_the_working_folder_alike(tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
@@ -127,7 +126,6 @@ def test_all_ways_train_a_model_from_the_working_folder_alike(tmp_path):
     assert results[0][1] == 2
 
 
-@pytest.mark.long_except("hpcai {}")
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_advice_repeats_the_command_as_it_was_typed(way, tmp_path):
@@ -139,7 +137,6 @@ def test_advice_repeats_the_command_as_it_was_typed(way, tmp_path):
     )
 
 
-@pytest.mark.long_except("train")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["train", "data inspect", "registry", "coupling"])
 def test_help_before_a_command_shows_its_help(name, tmp_path):
@@ -148,7 +145,6 @@ def test_help_before_a_command_shows_its_help(name, tmp_path):
     assert f" hpcai {name} " in done.stdout.splitlines()[0]
 
 
-@pytest.mark.long_except("trian-2-expected a command")
 @pytest.mark.slow
 @needs_mpirun
 @pytest.mark.parametrize(
@@ -167,7 +163,7 @@ def test_text_is_printed_once_under_a_launcher(words, code, text):
     assert (result[1] + result[2]).count(text) == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_checkout_in_the_working_folder_shadows_nothing(tmp_path):
     add_checkout(tmp_path)
     children = """

@@ -29,7 +29,19 @@ RUN_ELSEWHERE = (
 
 README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [None]
 
+PROMISED = {
+    *("first-run", "tables", "images", "language-models", "fields", "parallelism"),
+    *("failures", "encryption", "solvers", "predict", "serve", "export", "registry"),
+    *("jax_gradients", "torch_horovod"),
+}
+"""The pages and examples that show what README promises."""
 
+
+def case(value, name):
+    return pytest.param(value, marks=[pytest.mark.promise] if name in PROMISED else [])
+
+
+@pytest.mark.promise
 @pytest.mark.slow
 def test_readme_runs(tmp_path):
     pytest.importorskip("torch")
@@ -37,7 +49,11 @@ def test_readme_runs(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(pages.ROOT)))
+@pytest.mark.parametrize(
+    "path",
+    [case(path, path.stem) for path in PAGES],
+    ids=lambda path: str(path.relative_to(pages.ROOT)),
+)
 def test_a_page_runs(path, tmp_path):
     if path.stem in ("torch", "horovod", "own-loop"):
         pytest.importorskip("torch")
@@ -45,17 +61,8 @@ def test_a_page_runs(path, tmp_path):
     assert not (failed := pages.run_page(path, tmp_path)), failed
 
 
-@pytest.mark.long_except(
-    "allreduce",
-    "mpi4py_host",
-    "own_model",
-    "diffusion",
-    "own_codec",
-    "own_gradients",
-    "language_model",
-)
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RUN)
+@pytest.mark.parametrize("name", [case(name, name) for name in RUN])
 def test_an_example_runs_on_two_ranks(name, tmp_path, monkeypatch):
     library = {"torch_trainer": "accelerate", "torch_lightning": "lightning"}.get(name, "torch")
     if name.startswith("torch") and importlib.util.find_spec(library) is None:
@@ -72,7 +79,7 @@ def test_an_example_runs_on_two_ranks(name, tmp_path, monkeypatch):
     assert expected in out.splitlines()[-1]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_example_of_predictions_says_what_the_model_says(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code, _, err = run(2, program=(EXAMPLES / "own_model.py",))
@@ -80,6 +87,10 @@ def test_the_example_of_predictions_says_what_the_model_says(tmp_path, monkeypat
     code, out, err = run(1, program=(EXAMPLES / "predict.py",))
     assert code == 0, err
     assert out.splitlines()[-1] == "[0 1 2]"
+
+
+def test_each_promised_page_has_a_program():
+    assert {path.stem for path in PAGES} | set(RUN) >= PROMISED
 
 
 def test_all_examples_are_run():

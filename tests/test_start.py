@@ -77,7 +77,6 @@ def writes(calls):
     return [call for call in calls if call.writes]
 
 
-@pytest.mark.long_except("allreduce")
 @pytest.mark.parametrize("name", STARTS)
 def test_a_start_makes_few_file_calls_and_writes_nothing(name, tmp_path):
     require_strace()

@@ -62,7 +62,7 @@ def test_a_reworded_message_is_noticed(tmp_path):
 
 
 @needs_mpirun
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_cure_ends_the_deadlock(tmp_path):
     setup, _ = block_with("comm.recv(").text.split("comm.recv(")
     cure = block_with("comm.irecv(").text
@@ -71,7 +71,7 @@ def test_the_cure_ends_the_deadlock(tmp_path):
 
 
 @needs_mpirun
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_cure_gives_equal_weights_on_one_and_two_ranks(tmp_path):
     output_of(block_with("--compress reproducible"), tmp_path)
     assert float(output_of(block_with("hpcai.load("), tmp_path)) == 0

@@ -22,7 +22,7 @@ def shortened(command: Sequence[str]) -> list[str]:
     if module == "hpcai.doctor":
         module = __name__
     elif module == "pytest":
-        options += ["-n", "0", "-m", "not long", "-p", __name__]
+        options += ["-n", "0", "-p", __name__]
     elif module == "bench.core.gpu_parts":
         options.append("--small")
     return [flag, module, *options]

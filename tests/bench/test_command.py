@@ -53,7 +53,7 @@ def bench(ranks, path, *arguments, program=("-m", "hpcai.bench"), **variables):
     return code, " ".join(out.split()), err, json.loads(path.read_text())
 
 
-@pytest.mark.long
+@pytest.mark.promise
 @launches
 def test_uneven_nodes(tmp_path):
     plot = ["--plot", tmp_path / "new/plot.png"] if find_spec("matplotlib") else []
@@ -134,7 +134,6 @@ def test_planted_faults_are_counted_named_and_fail_the_run(tmp_path):
     )
 
 
-@pytest.mark.long
 @launches
 @device.only_standin
 @pytest.mark.parametrize("way", ["staged", "aware", "ipc_open"])
@@ -165,7 +164,6 @@ def test_gpu_arrays_on_the_standin(way, tmp_path):
     assert f"hpcai uses {results['machine']['gpu_paths']}" in out
 
 
-@pytest.mark.long
 @launches
 def test_one_rank_without_kernels(tmp_path):
     program = (
@@ -200,7 +198,6 @@ def test_memory_is_divided_among_the_ranks_of_a_host(tmp_path):
     assert "Sizes from 16 KiB on were left out for lack of memory." in out
 
 
-@pytest.mark.long
 @launches
 def test_a_refusal_is_one_line_before_any_measurement(tmp_path):
     code, out, err = command.run(2, "--json", tmp_path, program=("-m", "hpcai.bench"))

@@ -107,7 +107,6 @@ def real_step(options, shape, monkeypatch):
     return calls, sent, overlaps
 
 
-@pytest.mark.long_except("2-2---compress powersgd:2", "2-2---zero 1 --compress int8")
 @pytest.mark.parametrize(
     ("nodes", "per_node", "flags"),
     [

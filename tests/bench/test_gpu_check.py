@@ -30,7 +30,6 @@ ROWS = {
 }
 
 
-@pytest.mark.long_except("threads")
 @pytest.mark.parametrize("name", gpu_parts.PARTS)
 def test_a_part_gives_its_rows(name, monkeypatch):
     monkeypatch.setenv(
@@ -51,15 +50,13 @@ def checked(name, folder):
     return code, (folder / "gpu.md").read_text()
 
 
-@pytest.mark.long
 def test_laws_hold_without_what_only_the_stand_in_has(tmp_path, monkeypatch):
-    monkeypatch.setattr(gpu_rehearsal, "shortened", lambda words: [*words, "-n0", "-m", "not long"])
+    monkeypatch.setattr(gpu_rehearsal, "shortened", lambda words: [*words, "-n0"])
     code, table = checked("laws", tmp_path)
     assert code == 0, table
     assert " passed" in table
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_processes_meet(tmp_path, monkeypatch):
     """With NVIDIA's MPS, which is started and ended."""
@@ -86,7 +83,6 @@ FAILING = {
 }
 
 
-@pytest.mark.long_except("import os; os.abort()")
 @pytest.mark.parametrize("program", FAILING)
 def test_a_part_that_fails_is_a_row_and_the_next_one_runs(program, tmp_path):
     parts = [
@@ -138,13 +134,11 @@ def test_what_the_doctor_and_pytest_leave_out_is_listed():
     ]
 
 
-@pytest.mark.long
 def test_cudnn_is_compared(tmp_path):
     code, table = checked("cuDNN", tmp_path)
     assert (code, table.count("| yes |")) == (0, 3), table
 
 
-@pytest.mark.long
 @needs_mpirun
 @pytest.mark.parametrize("gpus, backend", [(1, "gloo"), (2, "nccl")])
 def test_ddp_runs_with_the_hook(tmp_path, monkeypatch, gpus, backend):

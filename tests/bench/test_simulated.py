@@ -31,7 +31,6 @@ def test_auto_is_near_the_best_and_the_ring_takes_the_time_of_its_steps():
     )
 
 
-@pytest.mark.long
 def test_extrapolated_lockstep_takes_as_long_as_all_ranks_own_schedules():
     program = simulated_replay.lockstep(16, Call("allreduce", 8 << 20, 4), "hierarchical")[
         "program"

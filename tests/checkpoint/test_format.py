@@ -243,7 +243,6 @@ BITWISE = {
 }
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("case", BITWISE)
 def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, case, monkeypatch):  # noqa: F811
@@ -345,7 +344,7 @@ def losses(tmp_path, run):
     )
 
 
-STEPS = [10, pytest.param(100, marks=pytest.mark.long)]
+STEPS = [10, pytest.param(100, marks=pytest.mark.slow)]
 
 
 def continues(tmp_path, flags, stages, total, relative=1e-4):
@@ -364,7 +363,6 @@ def continues(tmp_path, flags, stages, total, relative=1e-4):
     assert worst < relative
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", STEPS)
 @pytest.mark.parametrize("case", CURVES)

@@ -166,9 +166,7 @@ def kinds_of_fields(fields):
     ]
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
-@pytest.mark.long_except("format 9-missing", "format 9-null", "format 9--1", "format 2-1.5")
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: value[:8])
 def test_every_field_with_an_invalid_value_is_refused_by_name(any_text, value):
     text = any_text
@@ -677,7 +675,6 @@ def test_a_shard_whose_header_says_something_else_is_refused(good, tmp_path):
             pytest.fail(how)
 
 
-@pytest.mark.long_except("format 9")
 @pytest.mark.slow
 @pytest.mark.skipif(
     not Path("/proc/self/statm").exists(), reason="knows by /proc how much memory a process has"

@@ -119,7 +119,6 @@ def meta_of(layout, ranks):
     }
 
 
-@pytest.mark.long_except("1024-128-small", "1024-4-1.5B")
 @pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("ranks, per_node", [(1024, 128), (1024, 4), (16384, 128), (16384, 4)])

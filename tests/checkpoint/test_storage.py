@@ -299,7 +299,6 @@ def test_a_shard_ends_with_a_page_so_that_none_of_it_goes_through_the_cache(tmp_
     assert all(actual[f"{name}/0"].tobytes() == array.tobytes() for name, array in arrays.items())
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "split", ["--mesh dp=3 --zero 3", "--mesh dp=3 --compress int8 --compress-smallest 1"]

@@ -184,8 +184,6 @@ class Reads:
         monkeypatch.setattr(LocalStore, "names", noting(names))
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except("--zero 3", "--compress int8")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",

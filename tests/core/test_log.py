@@ -93,7 +93,6 @@ LIBRARIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("library", LIBRARIES)
-@pytest.mark.long_except("absl")
 def test_a_librarys_logging_neither_swallows_nor_doubles_a_warning(tmp_path, library):
     pytest.importorskip(library)
     code, printed, logged = run(

@@ -38,7 +38,6 @@ TRAINING = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("streams", [">/dev/full 2>/dev/full", ">&- 2>&-", "2>&1 | true"])
-@pytest.mark.long_except(">&- 2>&-")
 def test_unwritable_output_does_not_end_a_program(tmp_path, streams):
     buffered = environment(PYTHONUNBUFFERED="")
     for words, code in ((["-c", PROGRAM], 85), ([*TRAINING, str(tmp_path / "run")], 0)):

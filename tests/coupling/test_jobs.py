@@ -15,7 +15,6 @@ pytestmark = [command.needs_mpirun, pytest.mark.slow]
 BURGERS = pages.ROOT / "examples/burgers"
 
 
-@pytest.mark.long_except("c-messages")
 @pytest.mark.parametrize("shared", ["1", "0"], ids=["memory", "messages"])
 @pytest.mark.parametrize("language", ["c", "fortran", "python"])
 def test_blocks_arrive_whole_and_without_halos(solver, language, shared):
@@ -27,14 +26,12 @@ def test_blocks_arrive_whole_and_without_halos(solver, language, shared):
     )
 
 
-@pytest.mark.long
 def test_learner_ranks_share_the_groups_and_leave_other_programs_alone(solver):
     bystander = [sys.executable, "-c", "from mpi4py import MPI"]
     code, out, err = job(2, "values", "solvers=range(3, 6)", (1, bystander), (3, solver("c")))
     assert (code, out.count("passed")) == (0, 2), err
 
 
-@pytest.mark.long
 def test_a_rank_may_have_an_empty_block(solver):
     code, out, err = job(1, "failures", "7", (7, solver("c")))
     assert (code, out.split()) == (0, ["passed"]), err
@@ -51,7 +48,6 @@ def test_a_solver_is_a_gymnasium_environment(solver):
     assert (code, out.split()) == (0, ["passed"]), err
 
 
-@pytest.mark.long_except("failures LEAVE-2-python-fault6-ended before the learner stopped it")
 @pytest.mark.parametrize(
     ("scenario", "arguments", "language", "fault", "message"),
     [
@@ -96,7 +92,6 @@ def test_a_fault_ends_the_job_with_its_reason(
     assert message in err
 
 
-@pytest.mark.long
 def test_fortran_declares_the_memory_itself(solver):
     code, out, err = job(1, "declared", "1", (1, solver(str(PROGRAMS / "declared.f90"))))
     assert (code, out.split()) == (0, ["passed"]), err
@@ -115,7 +110,6 @@ SCATTERED = (
 )
 
 
-@pytest.mark.long_except("element")
 @pytest.mark.parametrize("way", [*SCATTERED, "unallocated"])
 def test_fortran_refuses_memory_that_is_no_whole_array(solver, way):
     code, _, err = job(1, "declared", "1", (1, [*solver(str(PROGRAMS / "declared.f90")), way]))
@@ -144,14 +138,12 @@ def test_python_warns_once_of_each_copy():
     assert named == ["copy_by_index", "copy_converted", "copy_left", "copy_of_action", "copy_right"]
 
 
-@pytest.mark.long
 def test_a_loaded_agent_keeps_its_bounds():
     pytest.importorskip("gymnasium")
     code, out, err = job(1, "bounds", "1", (1, [sys.executable, PROGRAMS / "copies.py"]))
     assert (code, out.split()) == (0, ["passed"]), err
 
 
-@pytest.mark.long
 def test_ranks_that_never_connect_are_named():
     code, _, err = job(
         1, "values", "timeout_s=1", (1, [sys.executable, "-c", "from mpi4py import MPI"])
@@ -171,7 +163,6 @@ def test_a_solver_without_a_learner_says_how_to_start(solver):
     assert "expected a learner in the job" in done.stderr
 
 
-@pytest.mark.long_except("python-DIE EXIT")
 @ulfm
 @pytest.mark.parametrize(
     ("language", "failures"), [("c", "DIE FREEZE LEAVE EXIT"), ("python", "DIE EXIT")]
@@ -184,7 +175,6 @@ def test_failed_groups_are_replaced_by_a_spare_and_then_by_new_ones(solver, lang
     assert (code, out.split()) == (0, ["passed"]), err
 
 
-@pytest.mark.long_except("failures DIE-2-85-there is no spare group left")
 @ulfm
 @pytest.mark.parametrize(
     ("scenario", "arguments", "expected", "message"),
@@ -200,7 +190,6 @@ def test_solvers_end_with_their_learner(solver, scenario, arguments, expected, m
     assert message in err
 
 
-@pytest.mark.long
 @pytest.mark.skipif(not BURGERS.exists(), reason="installed without examples")
 def test_the_example_learns_to_calm_the_flow_alike_on_any_number_of_ranks(
     solver, tmp_path, monkeypatch

@@ -53,7 +53,6 @@ def assert_rounded(xp, operation, arguments, written):
             )
 
 
-@pytest.mark.each_value
 @halves
 @shapes
 def test_rows(xp, shape, half):

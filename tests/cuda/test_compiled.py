@@ -89,7 +89,6 @@ compiled.kernel(cupy, 0, sys.argv[1], "any")
 
 
 @devices.only_standin
-@pytest.mark.long_except("rails.cu")
 @pytest.mark.parametrize("file", FILES)
 def test_nvidias_tools_read_the_bytes_that_the_driver_gets(file, tmp_path):
     tools = Path(pytest.importorskip("nvidia.cu13").__path__[0], "bin")

@@ -183,9 +183,7 @@ def test_the_doctor_runs_the_trials(executed):
     assert len(names(executed)) == 5
 
 
-@pytest.mark.parametrize(
-    "flags", [GPT, CNN, pytest.param(f"{GPT} --model llama --mesh pp=2", marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("flags", [GPT, CNN, f"{GPT} --model llama --mesh pp=2"])
 def test_a_run_learns_as_without_cudnn(tmp_path, monkeypatch, capsys, executed, flags):
     by_cudnn = run(tmp_path, flags, 2, "cudnn", *ON_GPU)
     assert len(executed) > 2 * 6  # more than the trials
@@ -238,7 +236,6 @@ def test_a_run_without_the_frontend_says_what_to_install(tmp_path, monkeypatch, 
     assert "pip install nvidia-cudnn-frontend" in capsys.readouterr().err
 
 
-@pytest.mark.long
 def test_gpt2_computes_on_tensor_cores_and_a_resnet_moves_half_the_bytes(executed):
     gpt2, resnet, _ = gpu_roofline.RUNS.values()
     with device.calls(dry=True):

@@ -263,7 +263,6 @@ def check_norm(xp, x, groups, tolerance=1e-5):
     checked("group_norm_backward_into", x, dy, x, mean, inverse, weight, groups)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("shape", "groups"),
     [

@@ -13,7 +13,6 @@ from tests.support.ops.blocks import KINDS, values
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("kind", KINDS)
 def test_lanes(xp, kind):
     for n in (1, 255, 1000, 2305):

@@ -89,7 +89,6 @@ def test_rows_with_negative_labels_do_not_count(library):
     assert not dy[labels < 0].any()
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize(
     ("context", "heads", "width", "length"),
     [
@@ -114,7 +113,6 @@ def test_attention(xp, context, heads, width, length):
     assert_same(xp, ops.attention_backward_into, [x * 0, dy, y, norms, x, heads, spans], [0])
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("windows", "context", "kv_heads", "group", "width", "length", "window", "cap"),
     [

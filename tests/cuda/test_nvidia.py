@@ -75,7 +75,6 @@ that are alone.
     reason="nvidia-cuda-nvrtc is not installed",
 )
 @pytest.mark.parametrize("file", FILES)
-@pytest.mark.long_except("collectives.cu", "fold.cu")
 def test_each_kernel_compiles_for_each_architecture_and_spills_nothing(file):
     for architectures in [(75,), (80, 90, 100)] if file in WITH_FALLBACK else [(75, 90, 100)]:
         assert_compiles(file, architectures)

@@ -12,7 +12,6 @@ from tests.support.kernels.launched import assert_same, needs_compiler, on_devic
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("columns", [1, 2, 4, 7, 8, 9])
 def test_columns_of_all_matrices_become_orthonormal(xp, columns):
     lengths = 9, 300, 0, 1001

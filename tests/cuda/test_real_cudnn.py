@@ -22,7 +22,7 @@ from tests.support.described_gpus import GPUS, describe, write_driver
 FOLDER = Path(os.environ.get("CUDNN_FOLDER", "build/cudnn")).absolute()
 
 pytestmark = [
-    pytest.mark.long,
+    pytest.mark.slow,
     device.only_standin,
     pytest.mark.skipif(not (FOLDER / "cudnn").is_dir(), reason="run make cudnn-test"),
 ]

@@ -94,7 +94,6 @@ def test_words_are_the_matches_of_the_pattern():
         assert words.split(text) == plain_words(text), text
 
 
-@pytest.mark.long_except("262144")
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1 << 18])
 def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_path, monkeypatch):
     monkeypatch.setattr(words, "PIECE_BYTES", piece_bytes)
@@ -135,7 +134,6 @@ def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
 
 
 @pytest.mark.mpi
-@pytest.mark.long
 def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     folder = comm.on_root(lambda: tmp_path)
     text = random_text(0, 1500)
@@ -146,7 +144,6 @@ def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     )
 
 
-@pytest.mark.long_except("3-4096-2-special1")
 @pytest.mark.parametrize(
     "ranks, size, min_frequency, special",
     [(1, 512, 1, []), (3, 4096, 2, ["<s>", "</s>"]), (4, 32768, 1, [])],

@@ -142,7 +142,6 @@ def load(tmp_path, record, chosen, **more):
     return text.decode(), answers.decode(), data.warnings
 
 
-@pytest.mark.long_except("no results")
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_field_is_in_the_text_or_in_a_warning_and_never_in_both(tmp_path, name):
     for field, record in LINES:

@@ -109,7 +109,6 @@ def r2(y, predicted, axis=None):
     return 1 - np.square(y - predicted).sum(axis) / np.square(y - y.mean(0)).sum(axis)
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("container", [*ARRAYS, "h5", "nc", "zarr", *TABLES])
 def test_three_targets_in_their_units(container):
     data = store(container, X, Y)

@@ -90,7 +90,6 @@ def test_json_that_is_read_as_text_is_named(contents, tmp_path, monkeypatch):
     assert f"{path} holds JSON" in text.load(path, 8).warnings[0]
 
 
-@pytest.mark.long
 def test_the_command_learns_one_tokenizer_from_json_lines_and_from_their_texts(tmp_path):
     texts = [f"простая проверка слов {number}\n" for number in range(50)]
     (tmp_path / "a.txt").write_text("".join(texts), encoding="utf-8")

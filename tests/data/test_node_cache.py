@@ -204,7 +204,6 @@ print(json.dumps([expected, measured]))
 """
 
 
-@pytest.mark.long
 def test_six_processes_hold_two_epochs_once():
     done = subprocess.run(
         [sys.executable, "-c", RANKS_OF_A_NODE],

@@ -204,7 +204,6 @@ def frozen():
 """
 
 
-@pytest.mark.long
 @command.needs_mpirun
 @pytest.mark.parametrize(
     "function, timeout_s, code, words",

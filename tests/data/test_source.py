@@ -67,7 +67,6 @@ def share(source, step, division, part):
     return source.share(step, division, part, source.new_buffer(division.batch, np.float64))[:3]
 
 
-@pytest.mark.long_except("streamed")
 @pytest.mark.parametrize("name", SOURCES)
 def test_a_source_gives_each_sample_once_in_one_order_on_any_ranks(name, folder, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
@@ -137,7 +136,6 @@ def fit(ranks, data, run, **options):
     return threads.run(ranks, lambda comm: hpcai.fit("mlp", data, comm, **options))[0]
 
 
-@pytest.mark.long_except("4-{'mesh': 'dp=2,pp=2'}")
 @pytest.mark.parametrize(
     "ranks, options",
     [
@@ -158,7 +156,6 @@ def test_files_on_two_nodes_train_as_their_arrays_do(folder, tmp_path, monkeypat
         np.testing.assert_allclose(trained.parameters[name], array, rtol=0, atol=1e-10)
 
 
-@pytest.mark.long_except("10MB-ps:async")
 @pytest.mark.parametrize("strategy", ["gossip:async", "ps:async"])
 @pytest.mark.parametrize("memory", ["70kB", "10MB"])
 def test_asynchronous_ranks_take_each_sample_once(tmp_path, monkeypatch, capsys, strategy, memory):

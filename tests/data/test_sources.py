@@ -90,7 +90,6 @@ def test_a_folder_that_may_not_be_looked_into_is_named(tmp_path, monkeypatch):
             sources.files(spec, tmp_path)
 
 
-@pytest.mark.long
 def test_only_the_table_of_sources_names_a_source():
     """So a new source needs only its reader and its row."""
     modules = structure.parse(Path(sources.__file__).parents[1])

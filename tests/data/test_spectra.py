@@ -17,7 +17,6 @@ def tone(hz, rate, seconds=0.5):
     return np.sin(2 * np.pi * hz * time) * np.sin(np.pi * time / seconds) ** 2
 
 
-@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # librosa's imports
 @pytest.mark.parametrize(
     ("rate", "bands", "window", "hop", "length"),

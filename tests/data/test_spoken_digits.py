@@ -37,7 +37,6 @@ def recordings(tmp_path, monkeypatch):
     return folder
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("split", "name", "tested"), [("takes", "takes", 45), ("speakers", "all speakers", 108)]
 )
@@ -50,7 +49,6 @@ def test_the_example_learns_words(recordings, split, name, tested):
     assert int(correct) > 0.9 * tested
 
 
-@pytest.mark.long
 def test_a_file_with_another_name_is_refused(recordings):
     (recordings / "rise_low_0.wav").rename(recordings / "hello.wav")
     code, _, err = run(2, recordings, program=(PROGRAM,))

@@ -160,7 +160,6 @@ FOLDERS = {
 }
 
 
-@pytest.mark.long_except("llama of bytes", "no prefix", "split", "map ignored", "extra")
 @pytest.mark.parametrize("name", FOLDERS)
 def test_a_folder_and_its_copies_equal_transformers(tmp_path, name):
     build, *settings = FOLDERS[name]

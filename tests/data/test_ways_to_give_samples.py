@@ -107,7 +107,6 @@ def test_figures_are_of_the_rows_for_testing_and_for_validation(tmp_path):
         assert run.history[-1][f"{name}_accuracy"] == (scores.argmax(1) == y).mean()
 
 
-@pytest.mark.long_except("a table")
 @pytest.mark.parametrize("kind", ["arrays", "a table"])
 def test_classes_are_in_the_order_of_their_numbers_not_of_their_digits(tmp_path, kind):
     """Weights in the order of the labels are those by label, and each class is predicted by its own

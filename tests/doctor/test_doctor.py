@@ -68,7 +68,6 @@ def test_it_shows_nodes_and_tries_every_algorithm_that_can_run(monkeypatch, tmp_
     assert findings_for(3)["nodes"][0] == "2, of different sizes"
 
 
-@pytest.mark.long
 def test_it_shows_the_way_of_long_arrays(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     monkeypatch.delenv("HPCAI_LOSSLESS", raising=False)
@@ -95,7 +94,6 @@ def test_a_wrong_sum_is_found(monkeypatch):
     assert findings_for(3)["ring"] == ("SUMS ARE WRONG", False)
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_the_command_prints_once_and_the_tuned_constants_are_used(tmp_path):
     code, out, err = doctors(2, HPCAI_CACHE=str(tmp_path))
@@ -193,7 +191,6 @@ def test_the_table_shows_the_cost_of_a_suboptimal_choice(capsys):
     ]
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_path):
     code, out, err = doctors(2, "--tune", "--largest", "65536", HPCAI_CACHE=str(tmp_path))
@@ -218,7 +215,6 @@ def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_
     )
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_it_predicts_step_times_and_refuses_bad_options_once():
     code, out, err = doctors(2, "--compress", "--strategy", "--hidden", "32,16", "--batch", "32")

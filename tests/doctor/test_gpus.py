@@ -46,7 +46,6 @@ def gpu_findings():
     )[0]
 
 
-@pytest.mark.long
 def test_a_trial_on_one_node_does_not_count_between_nodes(monkeypatch, tmp_path):
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
     findings = gpu_findings()
@@ -157,7 +156,6 @@ def test_without_a_launcher_the_finding_tells_how_to_start_the_trial(monkeypatch
     assert text == f"not tried (no launcher here is known to start a trial); {gpus.BY_HAND}"
 
 
-@pytest.mark.long
 def test_a_result_that_cannot_be_cached_is_still_reported(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path / "file" / "cache"))
@@ -212,7 +210,6 @@ def slurm():
     cluster.close()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("launcher", STARTS)
 @pytest.mark.parametrize("is_aware", [True, False])
 def test_the_trial_runs_between_nodes_of_slurm_and_other_nodes_find_its_result(

@@ -41,7 +41,6 @@ def test_the_cpu_agrees_with_the_references():
     assert failures(operations.cases(np, 512)) == []
 
 
-@pytest.mark.long
 @device.only_standin
 def test_every_cuda_kernel_has_a_case_that_passes(found):
     for name in WITHOUT_LAUNCHER:
@@ -54,7 +53,6 @@ def test_every_cuda_kernel_has_a_case_that_passes(found):
     assert kernels - found.launched == set(), "add a row to hpcai/doctor/selfcheck/table.py"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("side", ["begin", "end"])
 def test_no_kernel_reads_beside_its_arrays(side, monkeypatch):
     cupy = device.library("cupy")
@@ -94,7 +92,6 @@ def missed_faults(text):
     return [file for file, (*_, kernel) in FAULTS.items() if f" {file}:{kernel}" not in text]
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 @device.only_standin
 def test_ten_planted_faults_are_named(found, monkeypatch, tmp_path):
@@ -129,7 +126,6 @@ def use_cases(monkeypatch, *cases):
     monkeypatch.setenv("CASES", ";".join(cases))
 
 
-@pytest.mark.long_except("C++ kernels")
 @pytest.mark.parametrize(
     "part", ["C++ kernels", pytest.param("messages", marks=command.needs_mpirun)]
 )
@@ -139,7 +135,6 @@ def test_the_check_goes_on_after_each_kind_of_failure(found, monkeypatch, part):
     assert re.search(r"(?s): wrong.*1/0: ZeroDivision.*\(11\): .*Segmentation fault", found.text)
 
 
-@pytest.mark.long
 def test_the_check_goes_on_after_a_hang(found, monkeypatch):
     use_cases(monkeypatch, "time.sleep(999)", "[]")
     monkeypatch.setattr(worker, "CASE_S", 5)
@@ -170,14 +165,12 @@ print(f"exit code {__main__.main(['--kernels'])}")
 """
 
 
-@pytest.mark.long
 @command.needs_mpirun
 def test_all_ranks_wait_beyond_the_timeout_and_fail_together(found):
     _, out, err = command.run(2, program=("-c", SLOW_FAILURE), HPCAI_TIMEOUT_S="4")
     assert out.count("exit code 1") == 2, out + err
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 @command.needs_mpirun
 @device.only_standin

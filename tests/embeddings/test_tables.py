@@ -77,7 +77,6 @@ def distance(first, second):
     return max(np.abs(first[name] - second[name]).max() for name in SHAPES)
 
 
-@pytest.mark.long_except("2")
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4, 5, 8])
 def test_tables_on_any_ranks_equal_whole_tables(ranks):
     expected = plain_adam(20)
@@ -133,7 +132,6 @@ def test_a_state_dict_of_other_rows_changes_nothing():
 
 
 @pytest.mark.mpi
-@pytest.mark.long
 def test_mpi_ranks_train_save_and_restore(comm, tmp_path):
     folder = comm.on_root(lambda: tmp_path)
     tables = new_tables(comm)

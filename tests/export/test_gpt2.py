@@ -121,7 +121,6 @@ def test_texts_end_where_those_of_transformers_do(tmp_path):
     assert min(map(len, actual.values())) < 10
 
 
-@pytest.mark.long
 @pytest.mark.skipif(
     "HPCAI_PRETRAINED" not in os.environ, reason="downloads 350 MB; HPCAI_PRETRAINED=1 does it"
 )

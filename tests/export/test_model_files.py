@@ -76,7 +76,6 @@ def check_sharded_export(source, dtype, form="hf"):
         assert np.array_equal(read_back[name], x.astype(np.float32).astype(DTYPES[dtype])), name
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", ["bf16", "f16"])
 @pytest.mark.parametrize("family", tiny.FAMILIES)
 def test_every_pretrained_family(family, dtype):
@@ -89,7 +88,7 @@ def test_every_pretrained_family(family, dtype):
     [
         ("gpt", True, "f32", "hf-gpt2"),
         ("gpt", False, "f32", "hf"),
-        pytest.param("gpt", False, "f64", "hf", marks=pytest.mark.long),
+        ("gpt", False, "f64", "hf"),
         ("llama", True, "bf16", "hf"),
         ("llama", False, "f32", "hf"),
     ],

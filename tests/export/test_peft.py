@@ -51,7 +51,6 @@ def folder(request, tmp_path_factory):
     return folder
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("flags", ["", "--lora-rank 4"])
 def test_the_trainer_has_the_same_losses(folder, tmp_path, flags):
     arguments = f"--data chat:{folder}/orders.jsonl --context 200 --batch 2 --steps 8 --lr 3e-3 {flags}".split()
@@ -64,7 +63,6 @@ def test_the_trainer_has_the_same_losses(folder, tmp_path, flags):
     assert ours[-1].loss < ours[0].loss - 0.2
 
 
-@pytest.mark.long_except("qwen3-qkv,block2/*/up")
 @pytest.mark.parametrize("targets", [None, "qkv,block2/*/up"])
 def test_peft_loads_the_adapters(folder, tmp_path, targets):
     options = {
@@ -107,7 +105,6 @@ def test_peft_loads_the_adapters(folder, tmp_path, targets):
     assert "Assistant:" in transformers.AutoTokenizer.from_pretrained(tmp_path / "hf").chat_template
 
 
-@pytest.mark.long_except("gpt2")
 def test_adapters_for_another_architecture_are_refused(folder, tmp_path, capsys):
     other = (
         {"gelu": "exact"}

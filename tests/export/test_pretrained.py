@@ -117,7 +117,6 @@ def test_scores_and_gradients_are_those_of_transformers(family, monkeypatch):
         ), name
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("mesh", ["", "tp=2", "pp=2"])
 def test_any_mesh_gives_the_scores_and_tokens_of_transformers(family, mesh):
     folder, theirs = family
@@ -251,7 +250,6 @@ def short_scores(path, mesh, x):
     return on_mesh(mesh, lambda ranks: [*restore(source, ranks).predictor.scores(x)])[-1][0]
 
 
-@pytest.mark.long
 @pytest.mark.skipif(
     "HPCAI_PRETRAINED" not in os.environ, reason="downloads 1.2 GB; HPCAI_PRETRAINED=1 does it"
 )

@@ -17,7 +17,6 @@ torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 def test_peft_and_transformers_give_the_same_logits(tmp_path, kind, tied):
@@ -40,7 +39,6 @@ def test_peft_and_transformers_give_the_same_logits(tmp_path, kind, tied):
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind, tied", [("gpt2", False), ("llama", True)])
 def test_the_trainer_has_the_same_losses(tmp_path, kind, tied):
     options = write_base(tmp_path, kind, tied)

@@ -57,7 +57,6 @@ def outputs(run, axes, requests):
     return first
 
 
-@pytest.mark.long
 def test_an_answer_continues_the_rendered_conversation_up_to_the_end_of_its_turn(run):
     lengths = []
     for seed in range(12):

@@ -29,7 +29,6 @@ def run(tmp_path_factory):
     return trained.trained(folder, "gpt", f"text:{folder / 'text.txt'}", **SHAPE)[0]
 
 
-@pytest.mark.long
 def test_text_follows_a_prompt_in_pieces_that_are_whole_characters(run):
     pieces = list(hpcai.complete(run, "am See. Z", max_tokens=12))
     assert "".join(pieces) == "ürich liegt"

@@ -49,7 +49,6 @@ def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(
     assert answers(engine, batch, order, at_once) == expected
 
 
-@pytest.mark.long_except("tp=2,pp=2")
 @pytest.mark.parametrize("mesh", ["tp=2", "pp=2", "tp=2,pp=2", "tp=4", "pp=3"])
 def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
     batch, expected = known

@@ -79,7 +79,6 @@ def test_of_thousands_of_classes_the_summary_has_the_worst():
     assert len(lines) == 2 + metrics.WORST_SHOWN
 
 
-@pytest.mark.long_except("rows-2-options2")
 @pytest.mark.parametrize(
     "ranks, options",
     [

@@ -75,7 +75,6 @@ def outputs_of(engine, requests, cancelled=None):
     return outputs
 
 
-@pytest.mark.long_except("guesses and pp")
 @pytest.mark.parametrize(
     ("model", "axes", "options", "schema"),
     [

@@ -22,7 +22,6 @@ def test_tokens_come_as_often_as_they_are_likely(params, expected):
     np.testing.assert_allclose(np.bincount(drawn, minlength=4) / 4000, expected, atol=0.03)
 
 
-@pytest.mark.long_except("params0-expected0")
 @pytest.mark.parametrize(
     "params, expected",
     [

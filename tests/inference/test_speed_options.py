@@ -52,7 +52,6 @@ def test_numpy_gives_the_scores_of_the_kernels(quantize, monkeypatch):
     ) * np.linalg.norm(expected)
 
 
-@pytest.mark.long_except("-pp=2")
 @pytest.mark.parametrize("mesh", ["tp=1", "tp=2", "pp=2"])
 @pytest.mark.parametrize("quantize", ["", "bf16", "int8", "int4"])
 def test_other_requests_and_guesses_change_no_bit(quantize, mesh):

@@ -46,7 +46,6 @@ def named_once_frozen(pid, path):
     return True
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_a_frozen_rank_is_named_while_the_others_wait(tmp_path):
     path = tmp_path / "run.prom"

@@ -165,7 +165,6 @@ def judged(tmp_path, *checks):
     )
 
 
-@pytest.mark.long_except("a loss is not finite")
 @needs_promtool
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_fires_its_own_alert_by_the_second_evaluation(tmp_path, fault):

@@ -145,7 +145,6 @@ def served():
     return exposition.listen("127.0.0.1", 0)
 
 
-@pytest.mark.long
 def test_from_a_run_to_a_message(tmp_path, sink):
     ports = dict(zip((9090, 9100, 9093), free_ports(3), strict=True)) | {9400: sink.address[1]}
     here = {name: f"127.0.0.1:{port}" for name, port in ports.items()}

@@ -22,7 +22,6 @@ CAPPED = '--model llama --architecture {"logit_cap":0.05}'
 SLOW = pytest.mark.slow
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize(
     "ranks, flags",
     [
@@ -33,7 +32,7 @@ SLOW = pytest.mark.slow
         pytest.param(2, f"{TEXT} --mesh pp=2 --tied --pipeline-schedule gpipe", marks=SLOW),
         pytest.param(1, f"{TEXT} --weights base --lora-rank 2", marks=SLOW),
         pytest.param(1, f"{TEXT} --quantize int8", marks=SLOW),
-        pytest.param(1, f"{TEXT} --tied --device cuda", marks=pytest.mark.long),
+        pytest.param(1, f"{TEXT} --tied --device cuda", marks=pytest.mark.slow),
         pytest.param(1, f"{CHAT} --batch 2 --device cuda", marks=SLOW),
     ],
 )

@@ -19,7 +19,6 @@ from tests.support.serve.trained import on_mesh
 INT8 = np.dtype(np.int8)
 
 
-@pytest.mark.long_except("shape4-form1-numpy")
 @pytest.mark.slow
 @pytest.mark.parametrize("library", ["numpy", "cupy"])
 @pytest.mark.parametrize(

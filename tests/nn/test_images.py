@@ -230,7 +230,6 @@ def test_no_stage_divides_a_residual():
 RESNET = "--model resnet --channels 4,8 --blocks 2 --dropout 0.2 --augment crop:1,flip"
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [RESNET, f"--model {__name__}:own"], ids=["resnet", "own"])
 def test_ranks_meshes_and_a_resume_give_the_parameters_of_one_rank(tmp_path, model):

@@ -38,7 +38,6 @@ RUN = SIZES | {
 }
 
 
-@pytest.mark.long_except("settings1")
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, EVERYTHING | {"gelu": True, "score_cap": 0.5}])
 def test_gradients_are_differences_of_the_loss(settings):
@@ -71,7 +70,6 @@ def trained(folder, data, ranks=1, **options):
     return np.concatenate([x.reshape(-1) for x in weights.read(str(folder)).arrays.values()])
 
 
-@pytest.mark.long_except("2-options1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, options",

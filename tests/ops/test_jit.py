@@ -60,7 +60,7 @@ def compilations():
     return len(loop.dispatcher().stats.cache_misses)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_one_of_three_processes_compiles_and_nothing_is_written_beside_the_source(tmp_path):
     (tmp_path / "source").mkdir()
     program = tmp_path / "source/program.py"

@@ -111,7 +111,6 @@ FILES_OF_KERNELS = {
 }
 
 
-@pytest.mark.long_except("core-v3")
 @pytest.mark.slow
 @pytest.mark.skipif(
     not native.is_native() or "HPCAI_LANES" in os.environ, reason="once, with native kernels"

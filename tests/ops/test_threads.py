@@ -392,7 +392,6 @@ print(threads.team, names.count("hpcai kernels\\n"), os.environ["OPENBLAS_THREAD
 """
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "library, expected",

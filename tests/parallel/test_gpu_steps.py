@@ -88,7 +88,6 @@ def steps_of(folder, name):
     return [[list(map(device.Call._make, calls)) for calls in steps] for steps in by_rank]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", RUNS)
 def test_no_array_is_copied_to_the_host_and_nothing_is_allocated(trained, name):
     for steps in steps_of(trained, name):
@@ -99,7 +98,6 @@ def test_no_array_is_copied_to_the_host_and_nothing_is_allocated(trained, name):
 
 
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.long
 def test_the_host_waits_only_on_events(trained, name):
     for steps in steps_of(trained, name):
         for calls in steps[WARM_STEPS:]:

@@ -48,7 +48,6 @@ def folder(comm):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", range(5))
-@pytest.mark.long_except("1", "4")
 def test_a_mesh_of_processes_trains_the_model_of_one(folder, comm, case):
     splits = SPLITS.get(comm.size, [])
     if case >= len(splits):

@@ -112,17 +112,6 @@ CASES = [(*case, "f64") for case in cases()]
 CASES += [(*case, "f32") for case in list(cases())[:: 1 if os.environ.get("HPCAI_ALL") else 3]]
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except(
-    "dp=1,tp=1,pp=2-zb-h1-0-f64",
-    "dp=1,tp=1,pp=4-gpipe-0-f64",
-    "dp=2,tp=1,pp=2-gpipe-3-f64",
-    "dp=2,tp=1,pp=2-interleaved-3-f64",
-    "dp=1,tp=2,pp=2-zb-h1-0-f64",
-    "dp=1,tp=1,pp=1-1f1b-0-f32",
-    "dp=4,tp=1,pp=1-1f1b-2-f32",
-    "dp=2,tp=2,pp=1-1f1b-3-f32",
-)
 @pytest.mark.parametrize("mesh, schedule, zero, dtype", CASES)
 def test_any_split_trains_the_model_of_one_process(
     tmp_path, text, alone, mesh, schedule, zero, dtype
@@ -159,12 +148,8 @@ SPLITS = {
 }
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("split", SPLITS)
-@pytest.mark.long_except(
-    "pp-rms", "all-dropout", "zero 2-recompute", "zero 3-sum", "interleaved-uneven"
-)
 def test_variants_of_the_model_do_not_depend_on_the_split(tmp_path, text, alone, variant, split):
     flags = VARIANTS[variant]
     ranks = 8 if split == "all" else 4 if "tp=2" in SPLITS[split] and "dp=2" in SPLITS[split] else 2
@@ -176,18 +161,9 @@ def test_variants_of_the_model_do_not_depend_on_the_split(tmp_path, text, alone,
     )
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("more", ["--tied", "--zero 1", "--zero 2"])
 @pytest.mark.parametrize(
     "mesh", ["dp=2", "dp=1,tp=2", "dp=1,pp=2", "dp=2,tp=2", "dp=2,pp=2", "dp=2,tp=2,pp=2"]
-)
-@pytest.mark.long_except(
-    "dp=2---zero 1",
-    "dp=1,tp=2---tied",
-    "dp=1,pp=2---zero 2",
-    "dp=2,tp=2---zero 2",
-    "dp=2,pp=2---tied",
-    "dp=2,tp=2,pp=2---zero 1",
 )
 def test_any_mesh_has_the_norm_of_one_process_and_clips_alike(tmp_path, text, mesh, more):
     """By sgd, as Adam's steps are the same for gradients of any length; the limit is below each

@@ -58,7 +58,6 @@ def assert_close(tmp_path, atol=1e-9):
         np.testing.assert_allclose(found[name], expected[name], atol=atol, err_msg=name)
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [MLP, OWN], ids=["mlp", "own"])
 @pytest.mark.parametrize(
@@ -85,7 +84,6 @@ def test_a_checkpoint_moves_between_meshes(tmp_path):
     assert_close(tmp_path)
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags, atol",

@@ -72,7 +72,6 @@ class AtOnce(Deferred):
         call(*arguments)
 
 
-@pytest.mark.long_except("recomputed", "tied", "compressed", "stage 2")
 @pytest.mark.parametrize("name", RUNS)
 def test_overlap_changes_no_bit_and_gathers_two_models(tmp_path, name):
     expected, needed, _ = trained(tmp_path, f"{RUNS[name]} --overlap never")

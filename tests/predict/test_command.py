@@ -25,7 +25,6 @@ def ready(tmp_path_factory):
     return path, table(folder, rows=ROWS, name="new.csv", seed=1)
 
 
-@pytest.mark.long
 def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
     path, data = ready
     arguments = (path, "--data", data, "--top", "1", "--output")
@@ -49,7 +48,6 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["errors", "some.csv", "whole.csv"]
 
 
-@pytest.mark.long
 def test_metrics_are_printed_and_written(tmp_path, ready):
     pytest.importorskip("matplotlib")
     figures = tmp_path / "figures.json"
@@ -63,7 +61,6 @@ def test_metrics_are_printed_and_written(tmp_path, ready):
     assert picture.read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.long
 def test_a_table_that_does_not_fit_ends_all_ranks_with_one_line(tmp_path, ready):
     (tmp_path / "bad.csv").write_text("a,kind\n1,x\n")
     code, _, err = command.run(
@@ -80,14 +77,12 @@ def test_a_table_that_does_not_fit_ends_all_ranks_with_one_line(tmp_path, ready)
     assert "--output" in err
 
 
-@pytest.mark.long
 def test_without_labels_and_output_the_command_suggests_output(tmp_path, ready):
     (tmp_path / "new.csv").write_text("a,b,kind\n1,2,x\n")
     code, out, _ = command.run(1, ready[0], "--data", tmp_path / "new.csv", program=PROGRAM)
     assert (code, "not judged; --output FILE.csv writes them" in out) == (0, True)
 
 
-@pytest.mark.long
 def test_memory_that_runs_out_ends_all_ranks_with_one_line(tmp_path, ready):
     path, data = ready
     program = """if True:

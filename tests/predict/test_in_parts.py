@@ -35,7 +35,6 @@ KINDS = {
 }
 
 
-@pytest.mark.long_except("svmlight")
 @pytest.mark.parametrize("kind", KINDS)
 def test_parts_are_all_rows_once_each_in_order(tmp_path, monkeypatch, kind):
     model, options, write = KINDS[kind]

@@ -380,7 +380,6 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-@pytest.mark.long_except("labels")
 def test_a_restart_with_other_inputs_predicts_everything_again(
     ready, tmp_path, monkeypatch, change
 ):

@@ -44,7 +44,6 @@ CASES = {
 FIGURES = ("test_mae", "test_rmse", "test_r2", "confusion", "classes")
 
 
-@pytest.mark.long_except("mlp classes")
 @pytest.mark.parametrize("case", CASES)
 def test_metrics_are_those_that_training_reported(tmp_path, case):
     model, data, options = CASES[case]
@@ -102,7 +101,6 @@ def short_parts(monkeypatch):
     monkeypatch.setattr("hpcai.data.table.csv_text.BLOCK_BYTES", 1 << 13)
 
 
-@pytest.mark.long_except("csv")
 @pytest.mark.usefixtures("short_parts")
 @pytest.mark.parametrize("ending", ["csv", "jsonl", "npz"])
 def test_all_formats_have_every_row_once_on_any_number_of_ranks(tmp_path, ready, ending):
@@ -134,7 +132,6 @@ class Killed(BaseException):
     """As if the process were not there any more."""
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("short_parts")
 def test_a_run_interrupted_at_any_point_continues(tmp_path, ready, monkeypatch):
     path, data = ready
@@ -425,7 +422,6 @@ def test_columns_of_frames_are_found_by_their_names(tmp_path):
             call(np.ma.masked_array(x, x > 1))
 
 
-@pytest.mark.long_except("mlp")
 @pytest.mark.parametrize("model", ["mlp", "logistic"])
 def test_a_model_of_a_table_reads_frames_as_it_reads_files(tmp_path, model):
     options = (

@@ -61,7 +61,6 @@ def test_auc_counts_pairs():
     )
 
 
-@pytest.mark.long
 def test_training_comes_within_two_thousandths_of_the_best_auc(recommend):
     output = recommend(1, *SMALL, "--steps=2000", "--checkpoint-steps=2000")
     reached, best = map(
@@ -71,7 +70,6 @@ def test_training_comes_within_two_thousandths_of_the_best_auc(recommend):
     assert best - 0.002 < reached <= best
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_a_signalled_run_resumes_on_other_ranks_with_the_bits_of_one_process(recommend, tmp_path):
     options = (*SMALL, "--steps=300", "--checkpoint-steps=100", "--resume=auto", "--user=7")

@@ -67,7 +67,6 @@ def test_the_layouts_are_what_their_letters_say():
         assert len(by_node.rail_chunks(NodeLayout(hosts), N)) == NodeLayout(hosts).smallest
 
 
-@pytest.mark.every_third
 @every_layout
 @pytest.mark.parametrize(
     "name, n", [*((name, N) for name in CODECS), ("int8", 0), ("int8", 1), ("int8", 40_000)]

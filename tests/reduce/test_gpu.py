@@ -81,18 +81,6 @@ def steps_of(n, *kinds):
     return lambda rank: [values(kind, n, 10 * rank + step) for step, kind in enumerate(kinds)]
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except(
-    "bf16-2 ranks",
-    "fp16-uneven",
-    "fp8-2 x 2",
-    "int8-3 x 2",
-    "int4-5 ranks",
-    "sign-uneven",
-    "dynamiq:4-3 x 2",
-    "dynamiq:4-2 ranks",
-    "topk:0.1-uneven",
-)
 @pytest.mark.parametrize("hosts", HOSTS.values(), ids=HOSTS)
 @pytest.mark.parametrize("name", EXCHANGED)
 def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
@@ -113,7 +101,6 @@ def test_hard_values_without_feedback_have_the_bits_of_the_cpu(cupy, name):
     assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *kinds))
 
 
-@pytest.mark.long_except("int4-1", "dynamiq:3-0", "dynamiq:3-300", "topk:0.1-0")
 @pytest.mark.parametrize("n", [0, 1, 300, 1024])
 @pytest.mark.parametrize("name", ["int4", "dynamiq:3", "topk:0.1"])
 def test_short_arrays_leave_ranks_and_rails_without_a_chunk(cupy, name, n):

@@ -95,7 +95,6 @@ def test_a_repeated_bucket_on_2_nodes_of_4_takes_two_meetings_and_a_byte(xp, mon
         run_on_gpus(8, program)
 
 
-@pytest.mark.long_except("fp8-5-3-nccl")
 @pytest.mark.parametrize("algorithm", ["nccl", ""])
 @pytest.mark.parametrize("size, per_node", [(5, 3), (6, 2), (3, 1)])
 @pytest.mark.parametrize("codec", ["fp8", "int8sr", "topk:0.1", "dynamiq"])
@@ -113,7 +112,6 @@ def test_means_equal_those_of_cpus(xp, monkeypatch, codec, size, per_node, algor
     np.testing.assert_allclose(run_on_gpus(size, program, xp), expected, atol=1e-3)
 
 
-@pytest.mark.long_except("fp8")
 @pytest.mark.parametrize("codec", ["fp8", "topk:0.1", "dynamiq"])
 def test_residuals_move_between_devices_and_numbers_of_ranks(xp, codec):
     def program(comm, library, saved):
@@ -197,7 +195,6 @@ def test_gpus_wait_in_the_fence_for_a_late_neighbor(xp, monkeypatch, has_fence):
     assert all(run_on_gpus(4, program)) == has_fence
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("zero", [0, 1, 2])
 def test_the_trainer_takes_one_meeting_a_bucket_and_resumes_a_cpus_run(
     xp, monkeypatch, tmp_path, zero

@@ -90,7 +90,6 @@ KEEPERS = {
 }
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("algorithm", ["auto", "nccl"])
 @pytest.mark.parametrize("name", KEEPERS)
 def test_two_streams_by_turns_give_the_results_of_one(monkeypatch, name, algorithm):

@@ -325,17 +325,7 @@ def run_steps(hosts, compress, steps, saved=None, **settings):
     return delivered[0], owed[0], states
 
 
-@pytest.mark.long_except(
-    "bf16-aa",
-    "int8-aaa",
-    "sign-aabbcc",
-    "int8sum-aa",
-    "dynamiq-aaa",
-    "dynamiq-aabbcc",
-    "topk:0.1-aabbcc",
-    "randomk:0.1-aa",
-    "powersgd:2-aa",
-)
+@pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "aaa", pytest.param("aabbcc", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("compress", CODECS)
 def test_the_same_ranks_resume_bit_for_bit_and_nothing_is_lost(compress, hosts):
@@ -349,7 +339,6 @@ def test_the_same_ranks_resume_bit_for_bit_and_nothing_is_lost(compress, hosts):
     np.testing.assert_allclose(undisturbed + owed, true_sum(len(hosts), range(3)), atol=2e-5)
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_what_is_owed_survives_other_ranks_and_codecs(seed):

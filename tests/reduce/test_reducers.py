@@ -64,7 +64,6 @@ def cases(names, *slow_sizes):
             yield from (pytest.param(name, size, marks=pytest.mark.slow) for size in slow_sizes)
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("name, size", [*cases(EVERYWHERE, 1, 2, 5)])
 def test_nothing_is_lost_and_all_ranks_have_the_same_bytes(name, size):
     reducer = EVERYWHERE[name]

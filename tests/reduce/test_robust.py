@@ -141,7 +141,6 @@ def test_a_rule_equals_byzfl(name, ranks, dtype, tolerance):
     )
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.usefixtures("_byzfl", "clean_environment")
 @pytest.mark.parametrize(

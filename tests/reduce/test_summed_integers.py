@@ -46,11 +46,7 @@ def assert_nothing_is_lost(codec, lowest, where, n=50):
     np.testing.assert_allclose(delivered[0] + np.mean(residuals, 0), expected, atol=1e-5)
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except(
-    *(f"{dtype}-True-cpu" for dtype in DTYPES),
-    *("i1-False-cpu", "u8-False-cpu", "u2-True-verified", "i1-True-gpu", "u4-True-gpu"),
-)
+@pytest.mark.each_value
 @pytest.mark.parametrize("where", ["cpu", "verified", pytest.param("gpu", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("overflows", [False, True])
 @pytest.mark.parametrize("dtype", DTYPES)

@@ -26,7 +26,6 @@ def flat(arrays):
     return np.concatenate([np.asarray(x).ravel() for x in arrays], dtype=np.float64)
 
 
-@pytest.mark.long_except("0", "1", "2")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_nothing_is_lost_over_resumes_on_random_layouts(seed):

@@ -36,7 +36,6 @@ def stages(registry, name="ash"):
     return [version.stage for version in registry.state.models[name].versions]
 
 
-@pytest.mark.long
 def test_many_writers_that_are_killed_change_a_registry_as_if_one_after_another(
     tmp_path, monkeypatch
 ):

@@ -43,7 +43,6 @@ def test_no_action_is_left_out():
     )
 
 
-@pytest.mark.long_except("viewer")
 @pytest.mark.parametrize("user", MAY)
 def test_each_role_with_each_command(user, site, capsys):
     for action, command in COMMANDS:
@@ -253,7 +252,6 @@ def damaged(raws, kind, rng):
     return {number: raw for number, raw in enumerate(raws, 1) if raw is not None}
 
 
-@pytest.mark.long
 def test_1000_edits_cuts_and_reorderings_of_the_log_are_found(site):
     for user in ("viewer", "stranger", "trainer", "publisher"):
         main(["--folder", "models", "--identity", f"{user}.token", "rollback", "ash"])

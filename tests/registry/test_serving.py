@@ -40,7 +40,6 @@ def clients(server, total):
     return [threading.Thread(target=ask) for _ in range(CLIENTS)], answers
 
 
-@pytest.mark.long
 def test_promotions_and_rollbacks_fail_no_request(tmp_path):
     private, public = pair(tmp_path)
     registry = Registry(tmp_path / "models")

@@ -43,6 +43,7 @@ def data_of(commit, name):
     return words[words.index("--data") + 1] if "--data" in words else "digits"
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_models_of_released_runs_predict_and_become_other_files(folder, capsys):
     for commit, name in STORED:
@@ -82,6 +83,7 @@ def test_models_of_released_runs_predict_and_become_other_files(folder, capsys):
             ), (commit, name)
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_released_runs_continue_as_they_did(folder):
     """Old names stay in summary.json and metrics.jsonl, for programs that read them."""

@@ -87,6 +87,7 @@ def print_dangling_lines():
                 print(f"{path}: {old} -> {new}")
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_every_line_leads_to_a_name_that_exists():
     """In a process of its own, since hpcai.torch registers a backend."""

@@ -41,6 +41,7 @@ def compare_all():
     print(count)
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_every_old_name_gives_todays_object():
     """In a process of its own: hpcai.torch registers a backend, and old paths stay in sys.modules."""
@@ -64,6 +65,7 @@ def test_the_table_has_only_released_names():
         assert released.renamed(path).keys() <= {*names}, path
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "warning"),
@@ -112,6 +114,7 @@ def test_names_that_never_existed_are_errors():
             importlib.import_module(path).nonsense  # noqa: B018
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_a_command_runs_by_its_old_path():
     old, new = (

@@ -252,6 +252,7 @@ def test_on_threads(shared, monkeypatch):
     to_itself(hpcai.run_threads(1, lambda comm: comm)[0])
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 @needs_mpirun
 def test_under_mpi():

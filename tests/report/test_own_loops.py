@@ -197,7 +197,6 @@ def test_a_name_for_each_step_is_refused(tmp_path, capsys):
     assert "expected at most 1,000 names" in capsys.readouterr().err
 
 
-@pytest.mark.long
 def test_memory_does_not_grow_with_the_steps_and_peaks_stay(tmp_path, monkeypatch):
     monkeypatch.setattr(curve, "MAX_BINS", 500)
     monkeypatch.setattr(reading, "CHUNK_BYTES", 5000)

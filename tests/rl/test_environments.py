@@ -23,7 +23,6 @@ def play(envs):
     return [*results, envs.reset(seed=[4, 3, 2, 1, 0])]
 
 
-@pytest.mark.long_except("CartPole-v1-2")
 @pytest.mark.parametrize("ranks", [1, 2, 4])
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1", "Blackjack-v1", "Taxi"])
 def test_results_are_those_of_gymnasium(name, ranks):

@@ -45,7 +45,6 @@ def same(agent, other):
     return agent.flat.tobytes() == other.flat.tobytes() and agent.history == other.history
 
 
-@pytest.mark.long_except("evolution-Blackjack-v1")
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1", "Blackjack-v1"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_results_have_the_same_bits_on_any_number_of_ranks(algorithm, name):
@@ -56,7 +55,6 @@ def test_results_have_the_same_bits_on_any_number_of_ranks(algorithm, name):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.long_except("evolution")
 def test_processes_give_the_result_of_one_rank(comm, algorithm):
     if comm.size <= 5:
         assert same(
@@ -155,7 +153,6 @@ def mean_return(name, agent):
     return total / 10
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("learn", "name", "steps", "settings", "least"),
     [

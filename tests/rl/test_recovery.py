@@ -38,7 +38,6 @@ def run(ranks, algorithm, folder, elastic="never", signal=0, victims=None, **mor
     )
 
 
-@pytest.mark.long
 def test_a_signal_to_one_rank_leaves_a_checkpoint_to_resume(tmp_path):
     code, _, err = run(2, "ppo", tmp_path, signal=10, victims={2: 1})
     assert code == 85, err
@@ -49,7 +48,6 @@ def test_a_signal_to_one_rank_leaves_a_checkpoint_to_resume(tmp_path):
     assert out.splitlines()[-1].startswith("3 [1, 2, 3, 4, 5, 6] ")
 
 
-@pytest.mark.long_except("evolution_strategies")
 @ulfm
 @pytest.mark.parametrize("algorithm", ["ppo", "evolution_strategies"])
 def test_the_survivors_go_on(algorithm, tmp_path):
@@ -65,7 +63,6 @@ def test_the_survivors_go_on(algorithm, tmp_path):
         assert out.split()[-1] == run(1, algorithm, tmp_path / "b")[1].split()[-1]
 
 
-@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize("last", ["_commit", "_write_summary"])
 def test_ranks_may_fail_in_a_recovery_and_after_the_last_step(last, tmp_path):

@@ -41,7 +41,6 @@ OTHERS = {
 }
 
 
-@pytest.mark.long
 def test_other_spaces_are_refused(algorithm, tmp_path):
     for name, (spaces, others) in OTHERS.items():
         run = tmp_path / name

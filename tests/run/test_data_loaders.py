@@ -473,7 +473,6 @@ def with_plain_epochs(run, loader):
         yield from run.batches(loader)
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("loop", [lambda run, x: run.batches(x, 3), nested, with_plain_epochs])
 @pytest.mark.parametrize("leave_at", [1, 3])
 @pytest.mark.parametrize(

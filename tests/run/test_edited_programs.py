@@ -61,10 +61,8 @@ def edited(text, rng):
     return "def body(run, make):\n" + textwrap.indent(text, "    ")
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(600))
-@pytest.mark.long_except(*map(str, range(45)))
 def test_an_edited_program_ends_as_undisturbed(tmp_path, monkeypatch, seed):
     """A third of the programs have only run.epochs, and resume although their frames tell nothing."""
     rng = random.Random(seed)

@@ -148,7 +148,6 @@ def seeded_start(*arguments, **more):
     return start(*arguments, **more)
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 def test_a_program_ends_alike_after_a_preemption_in_any_step_or_in_all(tmp_path, capsys, body):
@@ -167,7 +166,6 @@ class Killed(Exception):
     pass
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 @pytest.mark.parametrize("every", [1, 3])

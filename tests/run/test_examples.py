@@ -59,7 +59,6 @@ def test_an_example_adds_six_lines_and_is_on_the_page(library):
 @pytest.mark.slow
 @pytest.mark.parametrize("compress", ["none", "int8"])
 @pytest.mark.parametrize("library", LIBRARIES)
-@pytest.mark.long_except("numpy-int8")
 def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
     tmp_path, monkeypatch, library, compress
 ):
@@ -89,7 +88,7 @@ def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
     assert_ends_undisturbed(library, compress)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @needs_mpirun
 @pytest.mark.parametrize("library", ["torch", "jax"])
 def test_an_example_runs_on_two_nodes(tmp_path, monkeypatch, library):

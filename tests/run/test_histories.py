@@ -121,7 +121,7 @@ def last_saved(folder):
     return int(names[-1].removeprefix("step-")) if names else 0
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @command.needs_mpirun
 @pytest.mark.parametrize("seed", range(HISTORIES))
 def test_histories_of_signals_and_kills_at_any_instant(tmp_path, seed):
@@ -186,7 +186,7 @@ def survives(folder, ranks, strikes, **variables):
         "0:after:3 1:after:7 2:before:12",
     ],
 )
-@pytest.mark.long_except("0:write:8-3", "0:commit:24-4")
+@pytest.mark.slow
 def test_a_step_function_survives_failed_ranks(tmp_path, strikes, per_node):
     made = survives(tmp_path, 4, strikes.split(), HPCAI_RANKS_PER_NODE=per_node)
     assert sorted(made) == sorted(strikes.split())
@@ -194,7 +194,7 @@ def test_a_step_function_survives_failed_ranks(tmp_path, strikes, per_node):
 
 @ulfm
 @pytest.mark.parametrize("seed", range(HISTORIES))
-@pytest.mark.long
+@pytest.mark.slow
 def test_histories_of_failed_ranks(tmp_path, seed):
     rng = random.Random(seed)
     first, second = rng.sample(range(4), 2)

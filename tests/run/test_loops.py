@@ -159,7 +159,6 @@ BODIES = (
 )
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 def test_loops_resume_from_every_step_on_other_ranks(tmp_path, body):

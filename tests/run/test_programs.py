@@ -56,18 +56,15 @@ def folders(tmp_path_factory):
     return [tmp_path_factory.mktemp(name) for name in ("undisturbed", "disturbed")]
 
 
-@pytest.mark.long_except("language", "physics", "with_nnx")
 def test_a_process_is_preempted_in_every_step(program, folders, monkeypatch, capsys):
     check_preemptions(program, folders, monkeypatch, capsys)
 
 
 @pytest.mark.mpi
-@pytest.mark.long_except("nested")
 def test_ranks_are_preempted_in_every_step(program, folders, monkeypatch, capsys):
     check_preemptions(program, hpcai.init().broadcast_object(folders), monkeypatch, capsys)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1800)
 @command.needs_mpirun
 def test_a_node_is_killed_in_every_step(program, folders, monkeypatch):

@@ -45,7 +45,6 @@ def under_flux(folder, *arguments):
     return process.returncode, out, err
 
 
-@pytest.mark.long_except("fork-loader", "forkserver-process")
 @pytest.mark.parametrize("kind", ["process", "loader"])
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_children_serve_the_step_in_which_the_job_is_signaled(tmp_path, method, kind):

@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.slow, command.needs_mpirun]
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_sharded_model_resumes_bit_for_bit_and_under_other_wrappers(tmp_path, monkeypatch):
     def train(ranks, cases):
         program = [Path(__file__).with_name("wrapped_program.py")]
@@ -27,7 +27,6 @@ def test_a_sharded_model_resumes_bit_for_bit_and_under_other_wrappers(tmp_path, 
         torch.testing.assert_close(torch.load(f"{name}.pt"), expected, rtol=0, atol=limit)
 
 
-@pytest.mark.long
 def test_stock_objects_resume_bit_for_bit_and_on_other_ranks(tmp_path, monkeypatch):
     pytest.importorskip("accelerate")
 

@@ -36,7 +36,6 @@ def of_trainer(by_package):
     return sum(count for package, count in by_package.items() if package not in OUTSIDE_THE_TRAINER)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "training, per_node", [("plain", 128), ("plain", 4), ("ZeRO", 128), ("int8", 128)]
 )

@@ -109,7 +109,6 @@ class Llama:
             yield Cost(sum(2 * (run.stop - run.start) for run in runs), len(runs), delivered[rank])
 
 
-@pytest.mark.long_except("128-1024")
 @pytest.mark.parametrize("per_node, ranks", [(128, 1024), (128, 768), (4, 1024), (4, 1000)])
 def test_a_rank_of_70b_reads_and_gets_its_share_at_a_resume(tmp_path, per_node, ranks):
     llama = Llama(tmp_path, LLAMA_70B)

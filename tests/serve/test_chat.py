@@ -50,7 +50,6 @@ def continued(server, prompt="u:hi\na:", **fields):
     )[1]["choices"][0]
 
 
-@pytest.mark.long
 def test_an_answer_continues_the_rendered_conversation(server):
     parts = [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]
     sent_back = {
@@ -140,7 +139,6 @@ def test_a_chat_needs_the_key(server):
     assert server.ask("POST", PATH, model="run", messages=HI)[0] == 401
 
 
-@pytest.mark.long
 def test_under_a_policy_a_chat_needs_the_same_role_as_a_completion(tmp_path):
     for user in filter(None, MAY):
         keys.make_token(str(tmp_path / user))
@@ -249,7 +247,6 @@ def test_the_request_of_vllms_benchmark_gets_as_many_tokens_as_it_asks_for(serve
     )
 
 
-@pytest.mark.long
 def test_langchain_chats_and_gets_structured_output(tmp_path, monkeypatch):
     pytest.importorskip("tokenizers")
     pytest.importorskip("llguidance")

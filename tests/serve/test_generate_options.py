@@ -82,7 +82,6 @@ def test_top_p_limits_the_candidates(ready, top_p):
     assert 0.1 < max(before) < top_p + 1e-3
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("temperature", [0.3, 1.0, 3.0])
 def test_tokens_are_drawn_by_their_probabilities_at_the_temperature(ready, temperature):
     drawn = [

@@ -89,7 +89,6 @@ def test_tritons_package_talks_to_it(server, name):
     client.close()
 
 
-@pytest.mark.long_except("rows")
 @pytest.mark.smoke
 def test_an_output_has_the_form_of_the_others_unless_it_names_its_own(server, name):
     output = json.loads(server.ask("GET", f"/v2/models/{name}")[2])["outputs"][0]["name"]

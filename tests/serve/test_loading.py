@@ -90,7 +90,6 @@ def test_a_request_for_a_table_names_its_columns(tmp_path):
             answer(**wrong)
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_the_command_writes_what_the_model_writes_on_a_mesh(tmp_path):
     path, _ = trained.trained(tmp_path, "gpt", trained.text(tmp_path), **trained.GPT)

@@ -295,7 +295,6 @@ def hang_up_at_random(server, seed, wrong):
         wrong.append((seed, answer.status, raw[:500]))
 
 
-@pytest.mark.long
 def test_clients_that_hang_up_leave_nothing_behind_and_harm_nobody(server):
     wrong = []
     for first in range(0, CLIENTS, 25):
@@ -313,7 +312,6 @@ def test_clients_that_hang_up_leave_nothing_behind_and_harm_nobody(server):
     )
 
 
-@pytest.mark.long
 def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
     frozen = server.ranks()[1]
     for _ in range(2):
@@ -332,7 +330,6 @@ def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
     assert server.complete(max_tokens=5)[1]["choices"][0]["text"] == expected("hello", 1, 5)
 
 
-@pytest.mark.long
 def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
     with serving(tmp_path, 1, "--most-requests", 2, "--answer-s", 4) as server:
         assert server.complete("a", n=3)[0] == 400  # which never fit
@@ -352,7 +349,6 @@ def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
         wait_for(lambda: server.metric("hpcai_cache_pages_used") == 0)
 
 
-@pytest.mark.long
 def test_after_a_signal_open_requests_finish_and_new_ones_are_refused(tmp_path):
     with serving(tmp_path, 2, "--grace-s", 300) as server:
         responses = []
@@ -405,7 +401,6 @@ def test_a_lost_rank_fails_open_requests_and_the_exit_code_requests_a_restart(tm
         assert ended(server)[0] == RanksLost.exit_code
 
 
-@pytest.mark.long
 def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
     folder = tmp_path / "run"
     folder.mkdir()
@@ -475,7 +470,6 @@ def test_keys_are_asked_for_but_not_for_health(tmp_path):
         assert server.ask("POST", "/v1/completions", b" " * (1 << 26))[0] == 401
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "options, code, words",
     [

@@ -5,8 +5,6 @@ import signal
 import subprocess
 import sys
 
-import pytest
-
 from tests.support import command
 from tests.support.serve.trained import points, trained
 
@@ -45,7 +43,6 @@ def test_each_method_reports_size_and_quality(tmp_path):
     assert "small exists; give a new name" in line
 
 
-@pytest.mark.long
 def test_a_fault_ends_all_ranks_with_one_line_and_leaves_nothing(tmp_path):
     path, _ = trained(tmp_path, "mlp", points(), hidden=(8,))
     for flags, expected in (

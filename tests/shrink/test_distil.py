@@ -42,7 +42,6 @@ def table(tmp_path_factory):
     ]
 
 
-@pytest.mark.long
 def test_a_pruned_model_learns_further_and_its_zeros_stay(tmp_path, table):
     data, path = table
     steps = [("structured", 0.5), ("prune", 0.4), ("teacher", path)]

@@ -90,7 +90,6 @@ def test_the_engine_continues_a_text_with_the_scores_of_the_layers(tmp_path, let
         assert output.logprob == pytest.approx(expected[length - 1].max(), abs=2e-3)
 
 
-@pytest.mark.long_except("gpt-int8")
 @pytest.mark.parametrize("name", ["int8", "int4:32"])
 @pytest.mark.parametrize("model", ["mlp", "cnn", "gpt"])
 def test_the_small_model_is_the_one_that_was_trained(tmp_path, letters, model, name):
@@ -115,7 +114,6 @@ def test_the_small_model_is_the_one_that_was_trained(tmp_path, letters, model, n
     assert "as trained" not in anew.stages[-1].said[0]
 
 
-@pytest.mark.long_except("int4:32-True")
 @pytest.mark.parametrize(
     ("form", "tied"),
     [("int8", False), ("int4:32", False), ("int4:64", False), ("int8", True), ("int4:32", True)],

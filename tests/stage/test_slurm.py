@@ -4,6 +4,7 @@ Each of its nodes has its own /dev/shm, which stands for the node's disk.
 """
 
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -48,7 +49,6 @@ def slurm():
     cluster.close()
 
 
-@pytest.mark.long
 def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path, monkeypatch):
     recorder = f'#!/bin/sh\n{shutil.which("sbcast")} "$@"\necho $? >> {tmp_path}/broadcasts'
     pretend(monkeypatch, tmp_path / "bin", sbcast=recorder)
@@ -74,7 +74,7 @@ def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path
     assert slurm.ends(job, limit=400) == "COMPLETED", slurm.about(job)
 
     log = (tmp_path / "log").read_text()
-    assert log.count("ranks          2") == 2
+    assert len(re.findall("  ranks +2 ", log)) == 2
     for rank in (0, 1):
         trace = tmp_path / f"trace-{rank}"
         assert calls_below(trace, tmp_path / "venv", PACKAGE_DIR) == []

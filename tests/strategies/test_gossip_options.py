@@ -60,7 +60,6 @@ def test_the_gossip_rate_sets_how_far_a_replica_moves(tmp_path, rate):
     assert np.allclose(mixed, unmixed + rate * (mean - unmixed), atol=0.05)
 
 
-@pytest.mark.long_except("{'strategy': 'gossip:ring', 'global_every': 1}-[0.25, 0.25, 0.25, 0.25]")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "weights"),
@@ -83,7 +82,6 @@ def test_the_topology_sets_the_mixing_weights(tmp_path, options, weights):
     assert np.allclose(mixed, expected, atol=1e-5)
 
 
-@pytest.mark.long_except("int8")
 @pytest.mark.slow
 @pytest.mark.parametrize("compress", ["randomk:0.3", "powersgd:2", "int8"])
 def test_compression_of_several_buckets_resumes_its_counters(tmp_path, compress):

@@ -192,7 +192,6 @@ def test_no_rank_learns_while_another_reads_the_checkpoint(tmp_path, clicks):
     assert first_goes_on >= last_has_read
 
 
-@pytest.mark.long
 def test_sparse_models_learn_by_other_strategies_too(tmp_path, clicks):
     for strategy in ("sync", "ps", "local:4"):
         flags = [
@@ -234,7 +233,6 @@ def test_ranks_without_common_memory_are_refused(tmp_path, clicks, monkeypatch):
         train(2, options(tmp_path, *clicks, "--strategy", "hogwild"))
 
 
-@pytest.mark.long_except("2")
 @pytest.mark.parametrize("left", range(4))
 def test_ranks_whose_common_memory_has_run_out_are_refused(tmp_path, clicks, monkeypatch, left):
     """Else each would have a counter of samples, or an order, of its own."""

@@ -12,7 +12,6 @@ from tests.support.train.mesh import TINY
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
-@pytest.mark.long_except("4---mesh tp=2,pp=2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, flags",

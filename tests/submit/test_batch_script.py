@@ -137,7 +137,6 @@ ENDS = {
 }
 
 
-@pytest.mark.long_except("all ranks lost under ulfm")
 @pytest.mark.parametrize("case", ENDS)
 def test_how_training_ends_decides_whether_the_job_is_requeued(monkeypatch, tmp_path, case):
     does, more, code, requeued, words = ENDS[case]
@@ -215,7 +214,6 @@ def test_a_signal_before_the_launch_requeues_the_job(monkeypatch, tmp_path, when
     assert not (tmp_path / "bin" / "launched").exists()
 
 
-@pytest.mark.long_except("variables7---with-ft ulfm --prtemca state_base_recoverable 1 python -m")
 @pytest.mark.parametrize(
     "variables, words",
     [

@@ -38,7 +38,6 @@ def outcome(capsys, monkeypatch, folder, argv, env, cwd):
     return code, out
 
 
-@pytest.mark.long_except("1")
 @pytest.mark.parametrize("block", range(4))
 def test_random_submissions(capsys, monkeypatch, tmp_path, block):
     """`make fuzz-inputs` makes more of them."""
@@ -130,7 +129,6 @@ def test_a_log_lies_in_the_folder_that_was_named():
         bash.log_pattern("/a\\b", "slurm-%j.log")
 
 
-@pytest.mark.long_except("SLURM_NNODES")
 @pytest.mark.parametrize(
     "name",
     [

@@ -183,7 +183,6 @@ def test_a_job_that_pbs_refuses_leaves_nothing(pbs, submit, tmp_path):
     assert (tmp_path / "logs/program.pbs").read_text() == "of an earlier job"
 
 
-@pytest.mark.long
 def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
     pbs, submit, tmp_path, monkeypatch
 ):
@@ -226,7 +225,6 @@ def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
     assert second == {name: value for name, value in first.items() if name not in ("-J", "depend")}
 
 
-@pytest.mark.long
 def test_the_template_warns_itself_and_keeps_the_options_of_qsub_until_the_limit_of_restarts(
     pbs, submit, tmp_path
 ):
@@ -294,7 +292,7 @@ def test_a_full_queue_ends_the_run_with_85(pbs, submit, tmp_path):
     assert "could not be requeued" in out
 
 
-@pytest.mark.long
+@pytest.mark.promise
 @needs_mpirun
 @pytest.mark.parametrize("launcher", ["mpirun"] if OPEN_MPI or INTEL_MPI else ["mpirun", "mpiexec"])
 def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
@@ -326,7 +324,6 @@ def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
     assert log.read_text().count("continuing after step") == 1  # by rank 0 of one world
 
 
-@pytest.mark.long_except("1")
 @needs_mpirun
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):

@@ -239,7 +239,6 @@ RESERVING = [
 ]
 
 
-@pytest.mark.long_except("--sbatch=--ntasks-per-gpu=2", "SBATCH_GRES=gpu:4")
 @pytest.mark.parametrize("reserving", RESERVING)
 def test_reserved_gpus_are_used(capsys, monkeypatch, tmp_path, reserving):
     assert (
@@ -251,9 +250,6 @@ def test_reserved_gpus_are_used(capsys, monkeypatch, tmp_path, reserving):
     assert "reserves GPUs, which stay idle" in err
 
 
-@pytest.mark.long_except(
-    "--sbatch=--gres=nvme:10 -- -m hpcai.bench --device=cuda---gpus-per-task=1"
-)
 @pytest.mark.parametrize(
     "line, words",
     [

@@ -107,7 +107,6 @@ ENDS = {
 }
 
 
-@pytest.mark.long_except("85")
 @pytest.mark.parametrize("case", ENDS)
 def test_the_exit_code_decides_on_requeueing(monkeypatch, tmp_path, case):
     does, more, code, requeued = ENDS[case]
@@ -115,7 +114,6 @@ def test_the_exit_code_decides_on_requeueing(monkeypatch, tmp_path, case):
     assert (outcome[0], bool(outcome[2])) == (code, requeued), outcome[1]
 
 
-@pytest.mark.long_except("Exited with exit code 85-0-program")
 @pytest.mark.parametrize(
     "text", [PROGRAM, script.train(script.BatchJob())], ids=["program", "training"]
 )
@@ -146,7 +144,6 @@ with hpcai.Run("runs/mine", MPI.COMM_WORLD) as run:
 """
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_a_loop_in_a_run_is_requeued_and_goes_on_in_the_folder_of_its_log(monkeypatch, tmp_path):
     (tmp_path / "mine.py").write_text(OWN_LOOP)
@@ -244,7 +241,6 @@ exit $code
 """
 
 
-@pytest.mark.long
 def test_the_exit_code_of_a_launcher_that_ends_just_as_the_job_is_signalled_is_kept():
     functions = Path(script.__file__).with_name("job.sh").read_text()
     for attempt in range(20):

@@ -29,6 +29,7 @@ LAUNCHERS = (
     else {"srun-pmi2": "srun --mpi=pmi2"}
 )
 WRONG = ("srun", "srun --mpi=pmi2" if OPEN_MPI else "srun --mpi=pmix")
+TWO_RANKS = "  ranks +2 "
 
 
 pytestmark = [
@@ -170,7 +171,6 @@ def short(slurm, tmp_path_factory):
     return jobs
 
 
-@pytest.mark.long
 def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
     """In a folder and by a name that need quotes in bash, in Slurm's header, and in its pattern for
     logs.
@@ -192,20 +192,18 @@ def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
     output = slurm.say("scontrol", "show", "job", run.job)
     assert f"JobName={name}\n" in output
     assert f"Comment={name}" in output
-    assert "ranks          2" in run.said.stdout
+    assert re.search(TWO_RANKS, run.said.stdout)
     assert "training ended with exit code 0" in run.said.stdout
     assert f"job {run.job}: COMPLETED" in run.said.stderr
     assert slurm.state(run.job) == "COMPLETED"
 
 
-@pytest.mark.long_except("bench-busbw")
-@pytest.mark.parametrize("script, words", [("train", "ranks          2"), ("bench", "busbw")])
+@pytest.mark.parametrize("script, words", [("train", TWO_RANKS), ("bench", "busbw")])
 def test_the_scripts_by_hand_choose_the_launcher(slurm, short, script, words):
     assert slurm.ends(short[script].job) == "COMPLETED", short[script].log.read_text()
-    assert words in short[script].log.read_text()
+    assert re.search(words, short[script].log.read_text())
 
 
-@pytest.mark.long_except("srun")
 @pytest.mark.parametrize("launch", WRONG)
 def test_a_wrong_launcher_is_refused(slurm, short, launch):
     assert slurm.ends(short[launch].job) == "FAILED"
@@ -217,6 +215,7 @@ def test_a_wrong_launcher_is_refused(slurm, short, launch):
     assert not short[launch].run.exists()
 
 
+@pytest.mark.promise
 def test_usr1_leaves_a_checkpoint_and_the_requeued_job_goes_on(slurm, tmp_path):
     """By each launcher, beside each other."""
     runs = {}
@@ -241,7 +240,7 @@ def test_usr1_leaves_a_checkpoint_and_the_requeued_job_goes_on(slurm, tmp_path):
         assert json.loads((run.folder / "summary.json").read_text())["ranks"] == 2 * ranks[launcher]
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_job_of_higher_priority_preempts_the_run(slurm, tmp_path):
     run = Run(
         slurm,
@@ -283,7 +282,7 @@ def kill_orphans(folder):
                 os.kill(int(process.name), signal.SIGKILL)
 
 
-@pytest.mark.long
+@pytest.mark.promise
 def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
     """Under Open MPI by mpirun, which ends with 0 when it loses a node."""
     launcher = "mpirun" if OPEN_MPI else "srun-pmi2"
@@ -321,7 +320,6 @@ def cancelled(slurm, tmp_path_factory):
     return Run(slurm, tmp_path_factory.mktemp("cancelled"), training=("--checkpoint-steps", "0"))
 
 
-@pytest.mark.long
 def test_a_sweep_is_an_array_whose_tasks_are_requeued_one_by_one(slurm, cancelled, tmp_path):
     run = Run(slurm, tmp_path, "--sweep", "lr=0.1,0.01", training=("--checkpoint-steps", "0"))
     folders = [run.folder / "lr=0.1", run.folder / "lr=0.01"]
@@ -347,7 +345,6 @@ def test_a_sweep_is_an_array_whose_tasks_are_requeued_one_by_one(slurm, cancelle
     assert [entry["steps"] for entry in summaries] == [steps] * 2
 
 
-@pytest.mark.long
 def test_scancel_leaves_a_checkpoint_and_does_not_requeue(slurm, cancelled):
     run = cancelled
     run.wait_for_training()
@@ -368,7 +365,6 @@ os.write(1, f"{sys.argv[1]} {comm.allreduce(numpy.ones(1))[0]:g} {[[*ranks] for 
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("way", ["by name", "by sizes", "mpirun"])
 def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
     """Under srun all programs give names, or a variable gives the sizes.
@@ -402,7 +398,6 @@ def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
     assert log.read_text().count("learner 3 [[0], [1, 2, 3]]") == 3
 
 
-@pytest.mark.long
 def test_ranks_are_bound_to_their_share_of_the_cores(tmp_path):
     """On a node of its own, with Slurm's plugin for affinity."""
     seen = allocation.processors()
@@ -441,7 +436,6 @@ def test_ranks_are_bound_to_their_share_of_the_cores(tmp_path):
         cluster.close()
 
 
-@pytest.mark.long
 def test_srun_starts_the_console_script_in_a_folder_with_a_checkout(slurm, tmp_path):
     add_checkout(tmp_path)
     (tmp_path / "mine.py").write_text(MODEL)
@@ -467,8 +461,7 @@ def test_srun_starts_the_console_script_in_a_folder_with_a_checkout(slurm, tmp_p
     assert json.loads((tmp_path / "runs/digits-make/summary.json").read_text())["ranks"] == 2
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("launcher", ["auto", "mpirun"])
+@pytest.mark.parametrize("launcher", [pytest.param("auto", marks=pytest.mark.promise), "mpirun"])
 def test_a_pytorch_loop_with_workers_goes_through_three_allocations(slurm, tmp_path, launcher):
     pytest.importorskip("torch")
 
@@ -496,7 +489,6 @@ def test_a_pytorch_loop_with_workers_goes_through_three_allocations(slurm, tmp_p
     assert result("stopped", 3, 14) == result("undisturbed")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("plugin", ["none", "pmi2", "pmix"])
 def test_programs_in_an_interactive_shell(slurm, tmp_path, plugin):
     """A typed program has one rank, and a step that is started there has all of its own."""

@@ -1,1 +1,1 @@
-"""What tests share, and the programs behind `make release-check`."""
+"""What tests share, and the programs behind `make rest`."""

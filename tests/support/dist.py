@@ -279,7 +279,7 @@ def try_wheel(python, wheel, folder):
 
 def trained(output, also):
     """Exit with the output unless two ranks have trained."""
-    if "ranks          2" not in output or not also:
+    if not re.search("  ranks +2 ", output) or not also:
         raise SystemExit(f"{output}\nexpected training on 2 ranks with kernels")
 
 

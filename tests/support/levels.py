@@ -1,6 +1,6 @@
-"""Derives the markers `slow` and `long` from a test's folder and its other markers.
+"""Derives the marker `slow` from a test's folder and its other markers.
 
-pyproject.toml explains each marker. Nothing is drawn: a level always has the same tests.
+CONTRIBUTING.md explains the three kinds of test. Nothing is drawn: a kind always has the same tests.
 """
 
 from __future__ import annotations
@@ -29,37 +29,13 @@ def is_in_depth(path: Path) -> bool:
 
 
 def mark(cases: list[pytest.Function]) -> None:
-    """Add the derived markers to all cases of one test function."""
-    chosen = set(_chosen(cases))
-    is_quick = is_in_depth(cases[0].path) or cases[0].get_closest_marker("smoke")
+    """Mark those cases of one test function as slow that `make test` leaves out."""
+    quick = set(_with_each_value(cases) if cases[0].get_closest_marker("each_value") else cases)
+    if not is_in_depth(cases[0].path) and not cases[0].get_closest_marker("smoke"):
+        quick = set()
     for case in cases:
-        if case not in chosen:
-            case.add_marker("long")
-        if not is_quick or case.get_closest_marker("long") or case.get_closest_marker("open_mpi"):
+        if case not in quick or case.get_closest_marker("open_mpi"):
             case.add_marker("slow")
-    if cases[0].get_closest_marker("every_third"):
-        _keep_every_third(cases)
-
-
-def _keep_every_third(cases: list[pytest.Function]) -> None:
-    slow = [case for case in cases if case.get_closest_marker("slow")]
-    for index, case in enumerate([case for case in slow if not case.get_closest_marker("long")]):
-        if index % 3:
-            case.add_marker("long")
-
-
-def _chosen(cases: list[pytest.Function]) -> list[pytest.Function]:
-    if marker := cases[0].get_closest_marker("long_except"):
-        by_id = {case.callspec.id: case for case in cases}
-        if unknown := [name for name in marker.args if name not in by_id]:
-            raise pytest.UsageError(
-                f"{cases[0].originalname}: long_except expected some of {list(by_id)}, "
-                f"got {unknown}"
-            )
-        return [by_id[name] for name in marker.args]
-    if cases[0].get_closest_marker("each_value"):
-        return _with_each_value(cases)
-    return cases
 
 
 def _with_each_value(cases: list[pytest.Function]) -> list[pytest.Function]:

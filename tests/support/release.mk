@@ -1,6 +1,7 @@
-# The parts of `make release-check`, each of which also runs alone. They need root, micromamba and the packages of .ci/run.
+# The parts: checks that are no test file. `make rest` runs them in turn, and each also runs alone.
+# They need root, micromamba and the packages of .ci/run.
 GCC_9 := $(abspath build/gcc-9)/bin/x86_64-conda-linux-gnu-g++
-MINUTES ?= 30
+FUZZ_MINUTES ?= 30
 SEED ?= 0
 TORCH ?= 2.6.0 2.15.0
 COMPILERS ?= $(GCC_9) clang++
@@ -11,9 +12,11 @@ TORTURE = python -m tests.support.torture --seed $(SEED)
 LAST_RELEASES ?= 42cc7e9b 55a0848f
 RELEASES ?= 6dc55cda $(LAST_RELEASES)
 
-PARTS := last-release long-test intel-test ucx-test lowest-test newest-test compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test \
-    cuda-install-test torch-versions framework-resumes fsdp-packages torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist
-OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
+# Each is a row of tests/record.tsv.
+PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test \
+    compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test torch-versions older-frameworks \
+    stock-programs fsdp-packages torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
+    with-openmpi-launches with-openmpi-many-hosts with-openmpi-torture with-openmpi-serve-torture
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
@@ -21,10 +24,14 @@ CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tes
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
 
-.PHONY: release-check last-release-programs last-release-pages last-release-family $(PARTS) $(OPEN_MPI_PARTS) coverage mutants mutants-kernels mutants-cuda
+.PHONY: release-check last-release $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts torture serve-torture \
+    coverage mutants mutants-kernels mutants-cuda
 
-release-check: $(PARTS)  ## all that .ci/run leaves out; hours (parts: CONTRIBUTING.md)
-	+$(OPEN_MPI) $(OPEN_MPI_PARTS)
+release-check:  ## what has not passed since the last release, by tests/record.tsv
+	@$(PYTHON) -m tests.support.record $(lastword $(LAST_RELEASES))
+
+with-openmpi-%: $(VENV)/frameworks openmpi-install
+	+$(OPEN_MPI) $*
 
 last-release: last-release-programs last-release-family last-release-pages
 
@@ -44,18 +51,14 @@ build/release-%/site: | $(VENV)/frameworks
 	mkdir -p $(@D)/tree && git archive $* | tar -x -C $(@D)/tree
 	pip install -q --no-deps --target $@ $(@D)/tree
 
-# The long tests, and the MPI tests on other numbers of ranks.
-long-test: $(VENV)/frameworks
-	$(PYTEST) -m "long and not open_mpi"
-	for n in 2 3; do mpirun -n $$n pytest -q -m "not big" || exit 1; done
-	mpirun -n 4 pytest -q -m "long and not big"
+# The MPI tests on other numbers of ranks, and on two nodes.
+mpi-layouts: $(VENV)/frameworks
+	$(MAKE) MPI_RANKS="2 3" mpi-test
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q tests/torch
 
-# All tests for Open MPI, with the libraries that some need, and those that depend most on the launcher (MPI=openmpi).
+# The tests that depend most on MPI and its launcher (MPI=openmpi).
 LAUNCHING := tests/comm/jobs/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
-openmpi-long-test: $(VENV)/dev-$(MPI)
-	pip install -q --no-compile torch==2.13.0 dp-accounting 'tokenizers<1'
-	$(PYTEST) -m open_mpi
+launches: mpi-test
 	$(PYTEST) $(LAUNCHING) tests/train/test_script.py tests/submit tests/stage tests/doctor tests/coupling tests/comm/transport/tls
 
 # Intel MPI, in an environment of its own.
@@ -63,7 +66,7 @@ intel-test:
 ifeq ($(MPI),intel)
 	$(MAKE) MPI_RANKS="2 4" mpi-test
 	$(PYTEST) tests/comm/jobs/test_shared_jobs.py
-	pytest -q -m "" tests/submit/test_pbs.py -k after_the_warning
+	pytest -q tests/submit/test_pbs.py -k after_the_warning
 else
 	$(MAKE) MPI=intel VENV=.venv-intel EXTRAS=test intel-test
 endif
@@ -95,7 +98,7 @@ $(LOWEST)/installed: $(SOURCES)
 # The newest versions of all packages, as users get them without constraints.txt.
 newest-test:
 	rm -rf build/newest
-	$(MAKE) LOCK= VENV=build/newest build/newest/frameworks test slow-test
+	$(MAKE) LOCK= VENV=build/newest build/newest/frameworks test mpi-test promise-test
 
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
 compilers: $(VENV)/dev-$(MPI) $(filter $(GCC_9),$(COMPILERS))
@@ -124,13 +127,13 @@ tsan:
 # The CUDA kernels compiled for V100, by the NVRTC of CUDA 12.
 volta-test: $(VENV)/dev-$(MPI)
 	pip install -q --upgrade --no-deps --target build/nvrtc12 nvidia-cuda-nvrtc-cu12
-	PYTHONPATH=build/nvrtc12 pytest -m "" -q tests/cuda/test_nvidia.py -k volta
+	PYTHONPATH=build/nvrtc12 pytest -q tests/cuda/test_nvidia.py -k volta
 
 # The example of a codec in Numba CUDA: compiled by numba-cuda, and run by its simulator.
 numba-cuda-test: $(VENV)/dev-$(MPI)
 	pip install -q --upgrade --no-deps --no-compile --target build/numba-cuda 'numba-cuda==0.30.*' 'cuda-bindings==13.5.*' \
 	    'cuda-core==1.3.*' cuda-pathfinder 'nvidia-nvvm==13.0.*' 'nvidia-nvjitlink==13.0.*' 'nvidia-cuda-runtime==13.0.*'
-	PYTHONPATH=$(abspath build/numba-cuda) pytest -m "" -q tests/compress/test_numba_cuda.py
+	PYTHONPATH=$(abspath build/numba-cuda) pytest -q tests/compress/test_numba_cuda.py
 
 # Missing waits between streams: 1,000 random histories, 100 on processes, then each wait dropped (SEED).
 gpu-histories: $(VENV)/dev-$(MPI)
@@ -140,7 +143,7 @@ gpu-histories: $(VENV)/dev-$(MPI)
 # The real cuDNN plans hpcai's graphs, without a GPU (1.7 GB).
 cudnn-test: $(VENV)/dev-$(MPI)
 	test -d build/cudnn || pip install -q --no-deps --target build/cudnn nvidia-cudnn-frontend nvidia-cudnn-cu13 nvidia-cublas nvidia-cuda-nvrtc cuda-bindings
-	pytest -q -m long tests/cuda/test_real_cudnn.py
+	pytest -q tests/cuda/test_real_cudnn.py
 
 # The documented extras for GPUs, without the system's CUDA: each library loads (4 GB at a time).
 cuda-install-test:
@@ -158,22 +161,25 @@ torch-versions: $(VENV)/dev-$(MPI)
 	    test -d $$packages/site-packages/torch || \
 	        micromamba create -qy --no-pyc -p $$folder -c conda-forge "pytorch=$$version=cpu_generic*" python=$${packages##*python} 2>/dev/null || \
 	        pip install -q --no-compile --target $$packages/site-packages torch==$$version || exit 1; \
-	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q -m "" $(patsubst %,tests/torch/test_%.py,group training hooks like_gloo collectives batch_norm) || exit 1; \
+	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q $(patsubst %,tests/torch/test_%.py,group training hooks like_gloo collectives batch_norm) || exit 1; \
 	done
 
-# The tables of preempted set-ups on older frameworks, and stock programs under Slurm. long-test has the installed versions.
+# The tables of preempted set-ups on older frameworks.
 INTO = pip install -q --no-compile --no-deps --upgrade --target
-framework-resumes: $(VENV)/frameworks
+older-frameworks: $(VENV)/frameworks
 	$(INTO) build/older-frameworks 'lightning==2.4.*' 'transformers==4.57.*' 'huggingface_hub<1' 'tokenizers==0.22.*'
-	PYTHONPATH=$(abspath build/older-frameworks) pytest -q -m "" -p no:huggingface_hub tests/torch/test_*_resumes.py
+	PYTHONPATH=$(abspath build/older-frameworks) $(PYTEST) --dist loadfile -p no:huggingface_hub $(patsubst %,tests/torch/test_%_resumes.py,lightning trainer gpu)
+
+# LightningCLI and TRL's own script, preempted under Slurm.
+stock-programs: $(VENV)/frameworks
 	$(INTO) build/stock-programs 'jsonargparse>=4.39,<5' docstring-parser typeshed-client importlib-resources \
 	    trl==1.21.0 datasets==5.2.0 dill multiprocess
-	PYTHONPATH=$(abspath build/stock-programs) pytest -q -m "" -k "stock or trl" tests/torch/test_preemption.py tests/torch/test_trainer_resumes.py
+	PYTHONPATH=$(abspath build/stock-programs) $(PYTEST) -k "stock or trl" tests/torch/test_preemption.py tests/torch/test_trainer_resumes.py
 
 # MONAI, and TRL with PEFT, under FSDP2 on two pretended nodes, against torchrun.
 fsdp-packages: $(VENV)/frameworks
 	$(INTO) build/fsdp-packages monai==1.6.2 trl==1.21.0 datasets==5.2.0 dill multiprocess
-	PYTHONPATH=$(abspath build/fsdp-packages) pytest -q -m "" -k monai tests/torch/test_sharded.py
+	PYTHONPATH=$(abspath build/fsdp-packages) pytest -q -k monai tests/torch/test_sharded.py
 
 # PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch).
 torch-suite: $(VENV)/dev-$(MPI)
@@ -183,14 +189,14 @@ torch-suite: $(VENV)/dev-$(MPI)
 # DeepSpeed's ZeRO and tensor-parallel inference, against Gloo. It compiles a kernel, which takes two minutes.
 deepspeed-test: $(VENV)/frameworks
 	pip install -q deepspeed ninja
-	pytest -m "" -q tests/torch/test_deepspeed.py
+	pytest -q tests/torch/test_deepspeed.py
 
 # Comparisons with scikit-learn, librosa, Opacus, ByzFL, datasets, webdataset and published models.
 oracle-test: $(VENV)/frameworks
 	pip install -q scikit-learn librosa opacus langchain-openai
 	pip install -q datasets webdataset s3fs  # datasets may need an older fsspec, and s3fs must match that
 	pip install -q --no-deps byzfl==0.0.11
-	HPCAI_PRETRAINED=1 $(PYTEST) -m "not big" \
+	HPCAI_PRETRAINED=1 $(PYTEST) \
 	    $$(grep -rlE --include='test_*.py' 'sklearn|librosa|opacus|langchain|byzfl|"datasets"|webdataset|HPCAI_PRETRAINED' tests)
 
 # More than 2**31 elements; needs 20 GiB of memory.
@@ -199,17 +205,17 @@ big: $(VENV)/dev-$(MPI)
 
 # 64 ranks on 8 network namespaces: train, stop, resume on 30, freeze a host (MPI=openmpi, root).
 many-hosts: $(VENV)/dev-$(MPI)
-	RANKS_PER_HOST=8 pytest -m "" -rP --timeout 1800 tests/train/test_many_hosts.py tests/comm/watchdog/test_frozen_host.py
+	RANKS_PER_HOST=8 pytest -rP --timeout 1800 tests/train/test_many_hosts.py tests/comm/watchdog/test_frozen_host.py
 
 # Random collectives on 1 to 8 ranks, on one node and on several: with cross-memory attach, without it, and by messages alone.
 fuzz: $(VENV)/dev-$(MPI)
 	for pair in $(FUZZ); do for way in HPCAI_REACH=1 HPCAI_REACH=0 HPCAI_NODE=0; do \
-	    env $$way HPCAI_FUZZ=$${pair#*:} HPCAI_FUZZ_SEED=$(SEED) mpirun -n $${pair%:*} pytest -m "" -q -rP tests/comm/calls/test_fuzz.py tests/comm/executors/test_executors.py -k 'numpy or same_bytes' || exit 1; \
+	    env $$way HPCAI_FUZZ=$${pair#*:} HPCAI_FUZZ_SEED=$(SEED) mpirun -n $${pair%:*} pytest -q -rP tests/comm/calls/test_fuzz.py tests/comm/executors/test_executors.py -k 'numpy or same_bytes' || exit 1; \
 	done; done
 
-# 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (MINUTES, SEED).
+# 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (FUZZ_MINUTES, SEED).
 fuzz-inputs: $(VENV)/dev-$(MPI)
-	python -m tests.support.fuzz_inputs --minutes $(MINUTES) --seed $(SEED)
+	python -m tests.support.fuzz_inputs --minutes $(FUZZ_MINUTES) --seed $(SEED)
 
 # Ranks killed and frozen in runs and collectives (MPI=openmpi), and while checkpoints are written.
 torture: $(VENV)/dev-$(MPI)
@@ -219,16 +225,16 @@ ifeq ($(MPI),openmpi)
 	$(TORTURE) --freeze $$(($(KILLS) / 5))
 	$(TORTURE) --kills $$(($(KILLS) / 10)) --replicas
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --servers async --upon 0.3
-	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/comm/jobs/test_killed.py --timeout 7200
+	HPCAI_TORTURE=$(KILLS) pytest tests/comm/jobs/test_killed.py --timeout 7200
 endif
-	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/comm/transport/shared_memory/test_node_failures.py -k histories
-	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/checkpoint/test_format.py -k kill --timeout 1800
-	HPCAI_TORTURE=$$(($(KILLS) / 5)) $(PYTEST) -m "" tests/run/test_histories.py --timeout 7200
+	HPCAI_TORTURE=$(KILLS) pytest tests/comm/transport/shared_memory/test_node_failures.py -k histories
+	HPCAI_TORTURE=$(KILLS) pytest tests/checkpoint/test_format.py -k kill --timeout 1800
+	HPCAI_TORTURE=$$(($(KILLS) / 5)) $(PYTEST) tests/run/test_histories.py --timeout 7200
 
 # Servers: 100 ranks killed, 100 frozen, 1,000 clients that hang up, ten minutes of overload.
 serve-torture: $(VENV)/dev-$(MPI)
 	python -m tests.serve.torture
-	HPCAI_TORTURE=1000 pytest -m "" tests/serve/test_server.py -k hang_up --timeout 600
+	HPCAI_TORTURE=1000 pytest tests/serve/test_server.py -k hang_up --timeout 600
 
 # Sdist and wheels into dist/, each tried in an empty environment (PYTHONS="python3.12 ..."; default: all installed).
 dist:

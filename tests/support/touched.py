@@ -1,4 +1,5 @@
-"""The last part of `make check`: runs the tests of the packages that a change touches.
+"""The last part of `make check`: runs the quick tests of the packages that a change touches, and
+all tests of the test files and pages that it touches.
 
     python -m tests.support.touched [BASE]
 
@@ -12,8 +13,7 @@ import sys
 from pathlib import Path
 
 from tests.support import pages
-
-ROOT = Path(__file__).parents[2]
+from tests.support.record import ROOT, git
 
 USERS_OF_KERNELS = {
     "node": ("comm",),
@@ -27,26 +27,24 @@ USERS_OF_KERNELS = {
 }
 """For each folder of kernels/cpu, the packages whose tests cover it."""
 
-LARGE = {"tests/comm", "tests/train"}
-"""Their slow tests take many minutes, and are left to `.ci/run slow`."""
-
 NO_TESTS = 5
 """The exit code of pytest if it has selected nothing."""
 
+NAMES = ("--name-only", "--no-renames")
+
+
+def files_since(commit: str, root: Path) -> list[str]:
+    """Return the paths that differ from a commit, also new, moved and deleted ones."""
+    new = git(root, "ls-files", "--others", "--exclude-standard")
+    return git(root, "diff", *NAMES, commit) + new
+
 
 def changed_files(base: str | None, root: Path = ROOT) -> list[str]:
-    """Return the paths of the change, also new, moved and deleted ones."""
-
-    def git(*words: str) -> list[str]:
-        done = subprocess.run(["git", *words], cwd=root, capture_output=True, text=True)
-        return done.stdout.splitlines()
-
-    if base and not git("rev-parse", "--verify", "--quiet", f"{base}^{{commit}}"):
+    """Return the paths of the change."""
+    if base and not git(root, "rev-parse", "--verify", "--quiet", f"{base}^{{commit}}"):
         sys.exit(f"BASE: expected a commit or a branch, got {base}")
-    since = git("merge-base", "HEAD", base or "@{upstream}") or ["HEAD"]
-    names = ("--name-only", "--no-renames")
-    paths = git("diff", *names, *since) + git("ls-files", "--others", "--exclude-standard")
-    return paths or ([] if base else git("show", *names, "--format="))
+    (since,) = git(root, "merge-base", "HEAD", base or "@{upstream}") or ["HEAD"]
+    return files_since(since, root) or ([] if base else git(root, "show", *NAMES, "--format="))
 
 
 def tests_of(path: str) -> list[str]:
@@ -87,7 +85,8 @@ def main(base: str | None = None) -> int:
     found = {path for path in found if (ROOT / path.partition("::")[0]).exists()}
     if not found:
         print("The change touches no package.")
-    levels = {"not long and not open_mpi": found - LARGE, "not slow": found & LARGE}
+    folders = {path for path in found if (ROOT / path).is_dir()}
+    levels = {"not slow": folders, "not open_mpi and not big": found - folders}
     for level, paths in levels.items():
         options = ["-q", "-m", level, *sorted(paths)]
         alone = ["pytest", "-n", "2", "--dist", "worksteal", *options]

@@ -61,20 +61,17 @@ def random_groups(world, backend="hpcai"):
 
 
 @pytest.mark.parametrize("seed", range(30))
-@pytest.mark.long_except("as placed-0", "across nodes-1")
 def test_random_programs_give_the_sums_of_a_serial_computation(group, seed, monkeypatch):
     monkeypatch.setattr(background, "_warn_once", lambda *_: None)  # of chains, which are right
     assert random_programs.Program(seed, random_groups(group)).run(steps=60) == []
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_the_random_programs_are_right_over_gloo(world, gloo, seed):
     assert random_programs.Program(seed, random_groups(world, "gloo")).run(steps=60) == []
     dist.barrier(gloo)
 
 
-@pytest.mark.long
 def test_random_programs_notice_a_callback_that_overtakes(group, comm, monkeypatch):
     next_place = background.next_place
     monkeypatch.setattr(

@@ -24,7 +24,6 @@ def sync_batch_norm(request):
 @pytest.mark.parametrize(
     "inputs, weights", [("bfloat16", "float32"), ("float16", "float16"), ("float64", "float64")]
 )
-@pytest.mark.each_value
 def test_statistics_have_at_least_32_bits(comm, sync_batch_norm, inputs, weights):
     """Both the count and the sums of these 131,072 values a channel would overflow f16."""
     torch.manual_seed(0)

@@ -38,6 +38,7 @@ def check_resume(found):
     assert found["planted"] != weights
 
 
+@pytest.mark.promise
 def test_loops_resume_exactly_on_a_gpu_that_is_not_current(tmp_path):
     scenes = "own_calls", "whole", "preempted", "resumed", "planted"
     for of_rank in loops(tmp_path, *KINDS, *scenes):
@@ -46,7 +47,6 @@ def test_loops_resume_exactly_on_a_gpu_that_is_not_current(tmp_path):
             assert of_rank[kind]["other GPUs"] == {}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("choice", ["", "set_device", "device_id", "set_device device_id"])
 def test_a_new_start_resumes_to_the_weights_of_pytorch_alone(tmp_path, choice):
     words = choice.split()
@@ -67,12 +67,10 @@ def test_cpu_groups_work_beside_a_bound_gpu(tmp_path):
     assert launch("gpu_groups.py", tmp_path, "nccl bound")[0] == ["nccl bound"]
 
 
-@pytest.mark.long
 def test_a_late_rank_is_named_and_the_job_goes_on(tmp_path):
     assert launch("gpu_groups.py", tmp_path, "late")[0] == ["late"]
 
 
-@pytest.mark.long
 def test_groups_work_beside_each_default_backend(tmp_path):
     scenes = [*BACKENDS, "none bound", "cpu:gloo,cuda:nccl bound"]
     finished, err = launch("gpu_groups.py", tmp_path, *scenes)
@@ -80,7 +78,6 @@ def test_groups_work_beside_each_default_backend(tmp_path):
     assert err.count("the program keeps Gloo") == 1
 
 
-@pytest.mark.long
 def test_lightning_prepares_its_data(tmp_path):
     pytest.importorskip("lightning")
     assert "lightning" in launch("gpu_groups.py", tmp_path, "lightning")[0]

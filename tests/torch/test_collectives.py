@@ -77,7 +77,6 @@ def of_inference(x):
 
 
 @pytest.mark.parametrize("n", [3, HEAD_ELEMENTS // 2, HEAD_ELEMENTS])
-@pytest.mark.each_value
 def test_ranks_may_take_different_ways(world, n):
     """test_like_gloo.py checks the results of plain tensors, which are the reference here."""
     expected = calls(n)
@@ -91,7 +90,6 @@ def test_ranks_may_take_different_ways(world, n):
 
 
 @pytest.mark.parametrize("kind", [torch.nn.Parameter, of_inference])
-@pytest.mark.each_value
 def test_an_asynchronous_call_returns_before_the_other_ranks_join(world, monkeypatch, kind):
     assert world.queue.overlaps != world.comm.shares_memory or not native.is_native()
     monkeypatch.setattr(world.queue, "overlaps", True)

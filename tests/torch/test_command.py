@@ -41,7 +41,6 @@ def seen_by(ranks, *arguments, **more):
     return json.loads(out.splitlines()[-1]), err
 
 
-@pytest.mark.long
 def test_a_program_for_torchrun_runs_as_a_module_on_uneven_nodes_with_compression(tmp_path):
     stale = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "RANK": "5", "WORLD_SIZE": "9"}
     options = ("--threads", "1", "--compress", "int8", "--symmetric")
@@ -60,7 +59,6 @@ def test_a_program_for_torchrun_runs_as_a_module_on_uneven_nodes_with_compressio
     assert "had no effect" not in err
 
 
-@pytest.mark.long
 def test_a_program_for_torchrun_runs_as_over_gloo_and_resumes_on_other_ranks(tmp_path):
     folder = tmp_path / "checkpoint"
     expected, _ = seen_by(2, "--backend", "gloo", FOR_TORCHRUN, tmp_path / "other", *FORKED)
@@ -93,7 +91,6 @@ mp.spawn(worker, args=(2,), nprocs=2)
 """
 
 
-@pytest.mark.long
 def test_an_old_program_gets_its_local_rank_and_the_ranks_replace_its_processes(tmp_path):
     code, out, err = run_source(2, OLD, tmp_path, "--compress", "bf16")
     assert sorted(out.splitlines()) == [
@@ -120,7 +117,6 @@ def test_a_program_keeps_its_local_rank_and_ends_in_an_exit_function(tmp_path):
     assert (code, out) == (7, "default\n"), err
 
 
-@pytest.mark.long
 def test_ranks_that_train_alone_are_warned_and_nccl_without_a_gpu_is_one_line(tmp_path):
     source = (
         "torch.optim.SGD([torch.ones(1, requires_grad=True)], 1).step()\n"
@@ -152,7 +148,6 @@ assert (dist.get_backend(), type(dist.new_group()).__name__) == ("nccl", "Proces
 """
 
 
-@pytest.mark.long
 def test_pretended_gpus_copy_count_and_train_as_real_ones(tmp_path):
     source = FOR_TORCHRUN.with_name("pretended_gpus.py").read_text() + FOR_GPUS
     code, _, err = run_source(2, source, tmp_path, "--cuda-as-cpu", CUDA_VISIBLE_DEVICES="")
@@ -173,7 +168,6 @@ torch.cuda.set_device(0)
     assert err.endswith("put --cuda-as-cpu before the program.\n")
 
 
-@pytest.mark.long
 def test_two_versions_of_pytorch_are_one_line():
     source = (
         BEGIN
@@ -210,6 +204,7 @@ dist.all_reduce(x)
 """
 
 
+@pytest.mark.promise
 def test_a_stall_in_a_repeated_call_names_the_lines_of_both_ranks(tmp_path):
     code, _, err = run_source(2, HANGS, tmp_path)
     assert code
@@ -267,7 +262,6 @@ def test_after_the_import_only_gloo_by_name_runs_over_gloo_and_is_warned_of(tmp_
     assert err.count("or start it with: mpirun -n 2 python -m hpcai.torch") == 1
 
 
-@pytest.mark.long
 def test_the_comparison_prints_a_table():
     quick = (
         "import sys; from hpcai.torch import __main__; from hpcai.torch.launcher import compare as c; "
@@ -289,7 +283,6 @@ def test_the_comparison_prints_a_table():
     )
 
 
-@pytest.mark.long
 def test_without_mpi_there_is_one_line():
     line = [sys.executable, "-m", "hpcai.torch", FOR_TORCHRUN]
     done = subprocess.run(

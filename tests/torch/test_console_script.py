@@ -26,10 +26,9 @@ sys.exit(7)
     "way, command, has_checkout",
     [
         (WAYS[0], "torch", True),
-        pytest.param(WAYS[1], "torch.horovod", False, marks=pytest.mark.long),
+        (WAYS[1], "torch.horovod", False),
     ],
 )
-@pytest.mark.long
 def test_a_program_finds_what_it_finds_under_python(way, command, has_checkout, tmp_path):
     (tmp_path / "work").mkdir()
     (tmp_path / "work/mine.py").write_text(PROGRAM)

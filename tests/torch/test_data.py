@@ -24,7 +24,6 @@ KEPT_GROUPS = []
 @pytest.mark.mpi
 @pytest.mark.parametrize("backend", ["hpcai", "gloo"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("HPCAI_FUZZ", 3))))
-@pytest.mark.long_except("0-gloo")
 def test_any_history_gives_the_order_of_an_undisturbed_run(
     comm, world, tmp_path, monkeypatch, backend, seed
 ):

@@ -10,7 +10,7 @@ from tests.support import command, pages
 
 pytestmark = [
     command.needs_mpirun,
-    pytest.mark.long,
+    pytest.mark.slow,
     pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="make deepspeed-test"),
 ]
 EXAMPLE = pages.ROOT / "examples" / "torch_deepspeed.py"

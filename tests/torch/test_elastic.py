@@ -32,7 +32,6 @@ def test_horovods_elastic_training_loses_two_ranks():
 
 
 @pytest.mark.skipif(not PROGRAM.exists(), reason="installed without examples")
-@pytest.mark.long
 def test_it_goes_on_after_a_kill(tmp_path):
     loop = f"until {command.MPIRUN} -n 2 {sys.executable} {PROGRAM}; do sleep 0.1; done"
     how = {

@@ -45,7 +45,6 @@ def test_a_destroyed_group_refuses_calls(world):
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks_per_node", ["2", "1"])
 @pytest.mark.parametrize("calls, groups", [(1000, 80), (1_000_000, 3000)])
-@pytest.mark.long_except("1000-80-2")
 def test_calls_and_destroyed_groups_leave_nothing(calls, groups, ranks_per_node):
     arguments = str(calls), str(groups)
     code, out, err = command.run(

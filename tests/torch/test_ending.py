@@ -45,7 +45,6 @@ JOBS = {
 
 @command.needs_mpirun
 @pytest.mark.slow
-@pytest.mark.long_except("handler after backward-2")
 @pytest.mark.parametrize("ranks_per_node", ["2", "1"])
 @pytest.mark.parametrize("how", JOBS)
 def test_the_job_waits_for_a_rank_that_saves(how, ranks_per_node):
@@ -68,7 +67,6 @@ sys.exit(2 if rank else 85)
 
 
 @command.needs_mpirun
-@pytest.mark.long
 def test_a_callback_saves_after_the_exit_and_the_job_has_the_largest_code(tmp_path):
     (tmp_path / "program.py").write_text(SAVES_IN_A_CALLBACK)
     code, out, err = command.run(2, program=("-m", "hpcai.torch", tmp_path / "program.py"))

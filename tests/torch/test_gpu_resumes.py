@@ -57,7 +57,6 @@ def check(folder, resumed_on=(0, 1)):
             assert_touched(case, "resumed", rank, [resumed_on[rank]])
 
 
-@pytest.mark.long_except("trainer")
 @pytest.mark.parametrize("framework", LIBRARIES)
 def test_resume_is_exact_and_a_missing_wait_shows(tmp_path, framework):
     more = "moved_late" if framework == "run" else ""
@@ -65,7 +64,6 @@ def test_resume_is_exact_and_a_missing_wait_shows(tmp_path, framework):
     check(tmp_path)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("options", ["--set-device", "--device-id", "--set-device --device-id"])
 @pytest.mark.parametrize("framework", LIBRARIES)
 def test_program_may_choose_its_gpu(tmp_path, framework, options):
@@ -73,7 +71,6 @@ def test_program_may_choose_its_gpu(tmp_path, framework, options):
     check(tmp_path)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("framework", ["lightning", "trainer"])
 def test_framework_resumes_on_two_nodes_what_began_on_one(tmp_path, framework):
     launch(framework, tmp_path, f"--cases scaler {FIRST}")
@@ -81,7 +78,6 @@ def test_framework_resumes_on_two_nodes_what_began_on_one(tmp_path, framework):
     check(tmp_path, resumed_on=(0, 0))
 
 
-@pytest.mark.long
 def test_run_resumes_loaders_scalers_and_gradients(tmp_path):
     cases = "--cases moved_late scaler accumulation reseeded gpu_sampler pinned pinned_own"
     launch("run", tmp_path, f"{cases} {FIRST}")
@@ -89,7 +85,6 @@ def test_run_resumes_loaders_scalers_and_gradients(tmp_path):
     check(tmp_path)
 
 
-@pytest.mark.long
 def test_run_resumes_on_other_gpus(tmp_path):
     cases = "--cases moved_late reseeded accumulation two_gpus"
     launch("run", tmp_path, f"{cases} {FIRST} --gpus 0 2", devices=4)
@@ -98,7 +93,6 @@ def test_run_resumes_on_other_gpus(tmp_path):
     assert_touched(tmp_path / "two_gpus", "preempted", 1, [2, 3])
 
 
-@pytest.mark.long
 def test_run_gives_more_ranks_new_streams(tmp_path):
     launch("run", tmp_path, FIRST)
     launch("run", tmp_path, f"{SECOND} --gpus 0 1 2", ranks=3, devices=3)
@@ -111,7 +105,6 @@ def test_run_gives_more_ranks_new_streams(tmp_path):
         assert_touched(case, "resumed", rank, [rank])
 
 
-@pytest.mark.long
 def test_run_resumes_without_a_gpu(tmp_path):
     launch("run", tmp_path, FIRST)
     assert "generators of more GPUs" in launch("run", tmp_path, SECOND, devices=0)
@@ -134,7 +127,6 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.long
 def test_loaders_work_beside_nccl_with_a_default_device(tmp_path):
     path = tmp_path / "program.py"
     path.write_text(ON_DEFAULT_DEVICE)

@@ -18,7 +18,6 @@ def test_all_adapters_agree_and_resume_with_their_residuals_on_two_nodes(tmp_pat
     check(2, 1, tmp_path, 0, 1)
 
 
-@pytest.mark.long
 def test_all_adapters_agree_and_keep_their_residuals_from_layout_to_layout(tmp_path):
     for run, (ranks, per_node) in enumerate([(2, 2), (4, 2), (3, 1), (2, 2)]):
         check(ranks, per_node, tmp_path, run)

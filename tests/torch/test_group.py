@@ -52,7 +52,6 @@ def reduction(name):
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.long_except("torch.float32", "torch.bfloat16", "torch.int8")
 def test_all_reduce(world, gloo, dtype):
     for shape, name in itertools.product(SHAPES, ("SUM", "MIN", "MAX", "PRODUCT")):
         x = drawn(shape, dtype)

@@ -48,7 +48,6 @@ def started(world, how, **options):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("how", CODECS)
-@pytest.mark.long_except("none", "int8", "topk:0.1", "powersgd:2")
 def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
     net, hook, optimizer = started(world, how)
     train(net, steps=range(3), optimizer=optimizer)
@@ -64,7 +63,6 @@ def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
     assert torch.equal(train(net, steps=range(3, 6), optimizer=optimizer), expected)
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("value", [np.inf, np.nan])
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
@@ -210,7 +208,6 @@ def test_a_state_dict_has_one_residual_for_each_node_and_continues_bit_for_bit()
 )
 @pytest.mark.parametrize("name", ["int4", "dynamiq:4"])
 @pytest.mark.parametrize("was_own, is_own", [(False, False), (True, False), (True, True)])
-@pytest.mark.each_value
 def test_the_total_residual_survives_another_layout(before, after, name, was_own, is_own):
     saved, left_out, _ = reduced_on_nodes(before, {}, range(2), name, was_own)
     _, also_left_out, residual = reduced_on_nodes(after, saved, [2], name, is_own)
@@ -254,7 +251,6 @@ class Sums(torch.nn.Module):
 @pytest.mark.mpi
 @pytest.mark.parametrize("uses_thread", [False, True])
 @pytest.mark.parametrize("how", [None, "int8"])
-@pytest.mark.each_value
 def test_unusual_buckets_get_their_means(world, how, uses_thread, monkeypatch):
     monkeypatch.setattr(world.queue, "overlaps", uses_thread)
     cases = [
@@ -369,7 +365,6 @@ def sharded_gradient(compress, dtype=torch.float32, divisor=None):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("options", [{}, {"dtype": torch.bfloat16}, {"divisor": 8.0}])
-@pytest.mark.long_except("options1", "options2")
 def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, options, monkeypatch):
     exact, _ = sharded_gradient(None, **options)
     for compress in ("int8", "fp8"):

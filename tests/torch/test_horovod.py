@@ -36,7 +36,6 @@ TRUTH = {
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.long_except("torch.int8", "torch.bfloat16", "torch.float32")
 def test_reductions(dtype):
     for op, shape in itertools.product(TRUTH, ((), (5,), (3, 0), (2, 3, 4), (200, 100))):
         local = of_rank(hvd.rank(), *shape, dtype=dtype)

@@ -97,7 +97,6 @@ def test_gradients_that_are_scaled():
 
 
 @pytest.mark.parametrize("search", [None, "strong_wolfe"])
-@pytest.mark.long_except("strong_wolfe")
 def test_an_optimizer_that_compares_losses(search):
     """Ranks have other losses, by which they would make other numbers of passes."""
 

@@ -31,7 +31,6 @@ PROGRAMS = {
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", PROGRAMS)
-@pytest.mark.long_except("benchmark")
 def test_a_program_runs_and_learns_the_same_on_all_ranks(name, comm, monkeypatch, capfd):
     torch.set_num_threads(1)
     monkeypatch.setattr(sys, "argv", [name])

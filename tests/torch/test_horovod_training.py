@@ -263,7 +263,6 @@ def test_batch_normalization_over_all_ranks():
     torch.testing.assert_close(ours.eval()(part), plain.eval()(part))
 
 
-@pytest.mark.long
 def test_the_program_of_digits():
     for arguments in ((), ("--fp16-allreduce", "--gradient-predivide-factor", "2")):
         accuracy, model = digits.main(*arguments)
@@ -271,7 +270,6 @@ def test_the_program_of_digits():
         assert equal_on_all_ranks(model)
 
 
-@pytest.mark.long
 def test_the_program_of_images_goes_on_from_its_checkpoint(tmp_path):
     folders = [hvd.broadcast_object(str(tmp_path / name)) for name in ("whole", "parts")]
     for folder in folders:

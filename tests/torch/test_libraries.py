@@ -17,7 +17,7 @@ MISSING = [
 ]
 pytestmark = [
     command.needs_mpirun,
-    pytest.mark.long,
+    pytest.mark.slow,
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}"),
 ]
 PROGRAM = Path(__file__).parent / "programs" / "libraries.py"

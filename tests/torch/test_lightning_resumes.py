@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support import command
+from tests.support import command, shared_launch
 
 MISSING = [name for name in ("lightning", "torchdata") if importlib.util.find_spec(name) is None]
 pytestmark = [
@@ -21,8 +21,10 @@ pytestmark = [
 
 PROGRAM = Path(__file__).with_name("programs") / "lightning_set_ups.py"
 
-TWO_RANKS = """manual plateau plateau_by_steps one_cycle max_steps accumulation early_stopping
-hpcai_loader torchdata frequent_validation sized_stream asynchronous plain_loader with_time"""
+PROMISED = "manual plateau one_cycle accumulation torchdata plain_loader with_time"
+
+TWO_RANKS = """plateau_by_steps max_steps early_stopping hpcai_loader frequent_validation
+sized_stream asynchronous"""
 
 ONE_RANK = """accumulation_schedule torchdata_shuffle rare_validation no_validation
 manual_optimization bf16 limited_batches workers persistent_workers two_loaders reloads
@@ -43,53 +45,52 @@ CURES = {
 }
 """The set-ups that are warned of. All others must be equal, and get no warning."""
 
+SET_UPS = [
+    *(pytest.param(name, 2, marks=pytest.mark.promise) for name in PROMISED.split()),
+    *((name, 2) for name in TWO_RANKS.split()),
+    *((name, 1) for name in ONE_RANK.split()),
+]
 
-def launch(ranks, folder, phases, names):
-    options = {"program": ("-m", "hpcai.torch"), "limit": 900, "OMP_NUM_THREADS": "1"}
-    code, _, err = command.run(ranks, PROGRAM, folder, phases, *names, **options)
-    assert code == 0, err[-4000:]
+
+def launch(ranks, folder, names):
+    options = {"program": ("-m", "hpcai.torch"), "limit": 600, "OMP_NUM_THREADS": "1"}
+    for phase in ("preempt", "resume"):
+        code, _, err = command.run(ranks, PROGRAM, folder, phase, *names, **options)
+        assert code == 0, err[-4000:]
+
+
+@pytest.fixture
+def row(request):
+    """The folder of the case's set-up, with a cell for each step of a signal."""
+    return shared_launch.folder_of_case(request, launch)
 
 
 def texts(cell, kind):
     return [path.read_text() for path in sorted(cell.glob(f"*.{kind}"))]
 
 
-def check(row):
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("name, ranks", SET_UPS)
+def test_a_set_up_is_equal_after_a_restart_or_was_warned_of(row, name, ranks):
     """Compare each rank's samples, learning rates, validations and weights."""
     undisturbed, *cells = sorted(row.iterdir(), key=lambda cell: int(cell.name))
     expected = texts(undisturbed, "trace")
+    assert len(expected) == ranks
     assert "weights" in expected[0]
     equal = [texts(cell, "trace") == expected for cell in cells]
     said = "".join(texts(undisturbed, "said"))
-    print(f"{row.name}: {sum(equal)} of {len(equal)} equal", "and warned" * bool(said))
+    print(f"{name}: {sum(equal)} of {len(equal)} equal", "and warned" * bool(said))
 
-    has_time = row.name == "with_time"
+    has_time = name == "with_time"
     preemptions = sum("preempted: saved" in "".join(texts(cell, "said")) for cell in cells)
-    assert preemptions == len(cells) - (3 if has_time else 1), row.name  # the last ones finish
-    if row.name in CURES:
-        assert said.startswith("step 1: warning:"), row.name
-        assert CURES[row.name] in said, row.name
+    assert preemptions == len(cells) - (3 if has_time else 1)  # the last ones finish
+    if name in CURES:
+        assert said.startswith("step 1: warning:")
+        assert CURES[name] in said
     else:
-        assert not said, row.name
-    if has_time or row.name not in CURES:
-        assert all(equal), (row.name, equal)
-
-
-def test_a_plateau_and_a_loader_that_is_set_up_early_resume_and_a_plain_one_is_warned_of(tmp_path):
-    names = ["plateau", "one_cycle", "plain_loader"]
-    launch(1, tmp_path, "preempt,resume", names)
-    for name in names:
-        check(tmp_path / name)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("ranks, names", [(2, TWO_RANKS), (1, ONE_RANK)], ids=["two", "one"])
-def test_each_set_up_is_equal_after_a_restart_or_was_warned_of(tmp_path, ranks, names):
-    launch(ranks, tmp_path, "preempt", names.split())
-    launch(ranks, tmp_path, "resume", names.split())
-    for name in names.split():
-        check(tmp_path / name)
+        assert not said
+    if has_time or name not in CURES:
+        assert all(equal), equal
 
 
 def test_a_write_that_breaks_off_leaves_the_last_checkpoint(tmp_path):

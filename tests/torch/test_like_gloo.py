@@ -230,7 +230,6 @@ def test_each_call_with_each_kind_of_tensor(world, gloo, name):
 
 
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.long_except("all_reduce", "all_reduce, async", "all_gather", "send and recv")
 def test_each_call_within_torch_func(world, name):
     call = CALLS[name]
     outputs = tensors(call.outputs, 5, 0)
@@ -247,7 +246,6 @@ def test_each_call_within_torch_func(world, name):
 
 
 @pytest.mark.parametrize("name", [name for name, call in CALLS.items() if call.inputs])
-@pytest.mark.long_except("reduce_scatter_tensor", "all_to_all_single")
 def test_inputs_may_be_expanded_or_conjugate_views(world, gloo, name):
     call = CALLS[name]
     for length in LENGTHS[1:]:
@@ -377,7 +375,6 @@ def test_a_failed_background_call_is_raised_once_and_later_calls_end(world):
 
 @pytest.mark.parametrize("memory", ["staged", "attached", "symmetric"])
 @pytest.mark.parametrize("op", ["SUM", "AVG", "MAX", "PRODUCT"])
-@pytest.mark.each_value
 def test_reduce_scatter_only_reads_on_each_path(world, memory, op):
     length = 100003
     op = getattr(dist.ReduceOp, op)
@@ -511,7 +508,6 @@ def check_message_moves(wait, waiting_side):
 
 @pytest.mark.parametrize("waiting_side", ["receiver", "sender"])
 @pytest.mark.parametrize("wait", WAITS)
-@pytest.mark.each_value
 def test_messages_move_in_every_wait(world, gloo, wait, waiting_side):
     neighbors()
     check_message_moves(partial(WAITS[wait], gloo), waiting_side)
@@ -570,7 +566,6 @@ def gradients_under_join(group, hook, by_initial_size):
 
 @pytest.mark.parametrize("by_initial_size", [True, False])
 @pytest.mark.parametrize("hook", HOOKS)
-@pytest.mark.long_except("built-in-True", "built-in FP16-False", "none-False", "int8-False")
 def test_gradients_of_uneven_inputs(world, gloo, hook, by_initial_size):
     """hpcai's hooks stand in for no hook."""
     expected = gradients_under_join(
@@ -596,7 +591,6 @@ def test_the_hook_shows_in_the_profiler(world):
 # Horovod's calls.
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("length", LENGTHS[1:])
 @pytest.mark.parametrize("kind", KINDS)
 def test_horovods_calls_take_each_kind_of_tensor(horovod, kind, length):

@@ -46,7 +46,6 @@ samples = [{"x": x} for x in torch.ones(4, 3)]
 
 @command.needs_mpirun
 @pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize("framework", OF_THE_USER)
 def test_an_example_trains_at_its_first_start(tmp_path, monkeypatch, framework):
     if importlib.util.find_spec(framework) is None:

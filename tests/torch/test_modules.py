@@ -50,7 +50,6 @@ DATA = {"classes": np.argmax(X, 1), "quantities": (X.sum(1) - X.sum(1).mean()) /
 
 
 @pytest.mark.parametrize("case", DATA)
-@pytest.mark.long_except("quantities")
 def test_a_module_as_it_is(comm, folder, case):
     """With the loss that fits the data."""
     y = DATA[case]

@@ -20,10 +20,10 @@ MAX_ERRORS |= {"topk:0.2": 1.0, "powersgd:8": 1.0}
 @pytest.mark.parametrize(
     "ranks, per_node, reach, codecs",
     [
-        (2, 1, "", ["none", "fp8", "dynamiq:6"]),
-        pytest.param(4, 2, "", list(MAX_ERRORS), marks=pytest.mark.long),
-        pytest.param(4, 2, "0", ["none", "fp8"], marks=pytest.mark.long),
-        pytest.param(3, 3, "", ["none", "fp8", "topk:0.2"], marks=pytest.mark.long),
+        pytest.param(2, 1, "", ["none", "fp8", "dynamiq:6"], marks=pytest.mark.promise),
+        (4, 2, "", list(MAX_ERRORS)),
+        (4, 2, "0", ["none", "fp8"]),
+        (3, 3, "", ["none", "fp8", "topk:0.2"]),
     ],
 )
 def test_ddp_on_the_simulated_gpu_compresses_through_its_own_group(ranks, per_node, reach, codecs):
@@ -53,7 +53,6 @@ def beside(tmp_path, scene, *options, **variables):
     return err
 
 
-@pytest.mark.long
 def test_compress_says_before_the_first_step_what_it_does(tmp_path):
     lines = beside(tmp_path, "compress", "--compress", "fp8").splitlines()
     expected = [
@@ -69,6 +68,7 @@ def test_compress_says_before_the_first_step_what_it_does(tmp_path):
     assert [part for line in lines for part in expected if part in line] == expected
 
 
+@pytest.mark.promise
 def test_a_stall_in_the_other_backend_gets_warnings_with_the_late_rank(tmp_path):
     _, in_run, in_plain_loop = beside(tmp_path, "stall").split("hpcai: warning: ")
     assert in_run.startswith("step 2 has lasted ")

@@ -202,7 +202,6 @@ def test_every_change_has_a_row_and_is_on_the_page(outcomes, scenario):
     check_changes(outcomes[scenario])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("scenario", LONG_SCENARIOS)
 def test_every_change_of_the_other_commands_has_a_row(sweep, scenario):
     check_changes(sweep[scenario])
@@ -256,7 +255,6 @@ def test_a_missing_name_is_warned_of_or_refused(outcomes, row, path):
     check_start(row, path, outcomes[row, path])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("row, path", NAMES)
 def test_the_program_starts_or_is_refused_without_each_name(sweep, row, path):
     check_start(row, path, sweep[row, path])

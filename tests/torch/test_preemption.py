@@ -144,8 +144,7 @@ def submit(tmp_path, monkeypatch, request):
 
 
 @pytest.mark.parametrize("framework", ["lightning", "trainer"])
-@pytest.mark.parametrize("kind", [SlurmJob, PbsJob])
-@pytest.mark.long
+@pytest.mark.parametrize("kind", [pytest.param(SlurmJob, marks=pytest.mark.promise), PbsJob])
 def test_a_job_is_requeued_after_signals_at_any_moment(tmp_path, submit, kind, framework):
     rng = random.Random(f"{kind.__name__} {framework}")
     (tmp_path / "slow").touch()
@@ -169,7 +168,6 @@ def test_a_job_is_requeued_after_signals_at_any_moment(tmp_path, submit, kind, f
     assert (tmp_path / "validated").read_text().split() == list(map(str, range(EPOCHS)))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("framework, way", [("lightning", "link"), ("trainer", "last")])
 def test_a_signal_to_one_rank_over_another_backend_loses_no_validation(
     tmp_path, submit, framework, way
@@ -185,7 +183,6 @@ def test_a_signal_to_one_rank_over_another_backend_loses_no_validation(
     assert (tmp_path / "validated").read_text().split() == list("0123")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("framework", ["lightning", "trainer"])
 def test_a_program_that_does_not_resume_is_requeued_only_once(tmp_path, submit, framework):
     (tmp_path / "signal-1").touch()
@@ -198,7 +195,6 @@ def test_a_program_that_does_not_resume_is_requeued_only_once(tmp_path, submit, 
     assert "expected the program to resume" in job.log()
 
 
-@pytest.mark.long
 def test_under_slurm_lightning_needs_no_line_to_resume(tmp_path, submit):
     (tmp_path / "signal-3").touch()
     job = submit(SlurmJob, program_of("lightning"), tmp_path, "slurm")
@@ -208,7 +204,6 @@ def test_under_slurm_lightning_needs_no_line_to_resume(tmp_path, submit):
     assert not list(tmp_path.glob("hpc_ckpt*"))
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_a_stock_lightning_cli_finishes_its_epochs_and_equals_the_undisturbed_run(
     tmp_path, submit, monkeypatch
@@ -234,7 +229,6 @@ def test_a_stock_lightning_cli_finishes_its_epochs_and_equals_the_undisturbed_ru
     assert result_in(tmp_path) == result_in(tmp_path / "own")
 
 
-@pytest.mark.long
 def test_lightning_requeues_a_batch_script_of_its_own(tmp_path, request):
     if why := refused():
         pytest.skip(why)
@@ -270,7 +264,6 @@ with hpcai.Run("run") as run:
 """
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize(
     "source, warnings", [(STEP, ["handles SIGUSR1", "trains alone", "never used"]), (IN_A_RUN, [])]
 )

@@ -62,6 +62,7 @@ OF_THE_JOB = {
 """Variables whose values differ: they name a job's own resources, or torchrun's agent."""
 
 
+@pytest.mark.promise
 def test_a_program_observes_what_it_does_under_torchrun(tmp_path):
     code, out, err = run_source(2, OBSERVER, tmp_path, "fit", OMP_NUM_THREADS="1")
     assert code == 0, err
@@ -167,7 +168,6 @@ FAILURES = {
 }
 
 
-@pytest.mark.long_except("exception")
 @pytest.mark.parametrize("how", FAILURES)
 def test_a_rank_that_ends_early_cleans_up_and_ends_the_job(how, tmp_path):
     end, wait, expected_code, phrase = FAILURES[how]
@@ -241,7 +241,6 @@ os._exit(0)
 """
 
 
-@pytest.mark.long
 def test_a_program_may_start_mpi_number_its_ranks_and_exit_at_once(tmp_path):
     code, out, err = run_source(3, OWN_MPI, tmp_path, HPCAI_RANKS_PER_NODE="2")
     assert (code, out) == (3, "saved\n"), err

@@ -40,44 +40,49 @@ def found():
     return findings(range(4), per_node=2)
 
 
+@pytest.mark.promise
 def test_programs_have_the_bits_of_pytorchs_own_fsdp2(found):
     assert found["differing"] == []
 
 
+@pytest.mark.promise
 def test_the_comparison_catches_planted_faults(found):
     assert found["caught"] == [True, True, True]
 
 
+@pytest.mark.promise
 def test_by_default_only_the_backward_pass_overlaps(found):
     assert found["in flight"] == found["in flight, compressed"] == WAITING + BACKWARD
     assert [reductions for _, reductions in found["in flight, replicas"][4:]] == [0, 1, 1, 1]
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("request_", ["flag", "PyTorch's prefetch"])
 def test_a_forward_pass_prefetches_if_the_program_asks(found, request_):
     assert found[f"in flight, {request_}"] == PREFETCHING + BACKWARD
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("end", ["registered method", "exception"])
 def test_a_pass_leaves_no_stale_prefetch(found, end):
     assert found[end]
 
 
+@pytest.mark.promise
 def test_the_prefetch_drops_no_gather_that_the_program_has_asked_for(found):
     assert found["own unshard"]
 
 
+@pytest.mark.promise
 def test_a_failed_backward_pass_leaves_the_gradients_of_its_finished_blocks(found):
     assert found["after a failure"] == [False, False, True, True]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("first, per_node", [(4, 2), (24, 2), (44, 1)])
 def test_more_random_programs(first, per_node):
     assert findings(range(first, first + 20), per_node)["differing"] == []
 
 
-@pytest.mark.long
 @pytest.mark.skipif(
     not all(map(importlib.util.find_spec, ["monai", "trl"])), reason="run make fsdp-packages"
 )

@@ -21,7 +21,6 @@ from hpcai.torch.backend import signal_handlers  # noqa: E402
 
 
 @pytest.mark.parametrize("ranks_per_node", ["2", "1"])
-@pytest.mark.long_except("2")
 def test_a_handler_makes_collectives_and_ctrl_c_ends_a_wait(ranks_per_node):
     program = ("-m", "hpcai.torch", Path(__file__).with_name("programs") / "handlers.py")
     code, out, err = command.run(2, program=program, HPCAI_RANKS_PER_NODE=ranks_per_node)
@@ -74,7 +73,6 @@ train(hvd.elastic.TorchState(model, optimizer))
 """
 
 
-@pytest.mark.long
 def test_horovod_runs_a_handler_after_its_call_and_logs_the_signal():
     code, out, err = command.run(2, program=("-c", HOROVOD))
     assert (code, out) == (0, "[2.0, 2.0]\n" * 2), err
@@ -210,7 +208,6 @@ signal.raise_signal(signal.SIGUSR1)
 """
 
 
-@pytest.mark.long
 def test_the_log_says_that_nobody_answers_and_nothing_of_timers(tmp_path):
     (tmp_path / "train.py").write_text(UNANSWERED)
     code, _, err = command.run(1, tmp_path / "train.py", program=("-m", "hpcai.torch"))

@@ -74,7 +74,6 @@ def run_source(ranks, source, tmp_path, **more):
     return run(ranks, script, **more)
 
 
-@pytest.mark.long
 def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
     # the job starts many processes that import PyTorch
     code, out, err = run(2, SPAWNING, tmp_path, limit=900, PYTHONPATH="")
@@ -90,7 +89,6 @@ def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
     assert "rank 0 starts the program's processes, and they use Gloo" in err
 
 
-@pytest.mark.long
 def test_the_table_is_what_python_gives(tmp_path):
     line = [sys.executable, SPAWNING, tmp_path]
     done = subprocess.run(
@@ -136,7 +134,6 @@ def test_across_nodes_arguments_are_copies_and_shared_objects_are_refused(tmp_pa
     assert "has changed tensors among its arguments" in err
 
 
-@pytest.mark.long
 def test_another_number_of_processes_is_one_line_unless_they_are_helpers(tmp_path):
     source = """mp.start_processes(lambda _: os.write(1, b'helper'), start_method='fork')
 try:
@@ -165,7 +162,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long
 def test_a_failed_worker_ends_the_job_if_the_others_go_on(tmp_path):
     code, _, err = run_source(2, STUCK, tmp_path, HPCAI_RANKS_PER_NODE="1")
     assert code == 1

@@ -32,7 +32,6 @@ OVER_TCP = {
 }
 
 
-@pytest.mark.long
 @command.needs_mpirun
 def test_no_call_sends_much_more_than_it_must():
     program = ("-m", "hpcai.torch", Path(__file__).parent / "programs" / "traffic.py")
@@ -82,7 +81,6 @@ def test_the_examples_convolution_equals_that_of_the_whole_grid(world, comm):
     torch.testing.assert_close(found[:, :, rows], expected[:, :, rows])
 
 
-@pytest.mark.long
 @command.needs_mpirun
 def test_the_example_equals_its_serial_run():
     program = [pages.ROOT / "examples" / "torch_halos.py"]

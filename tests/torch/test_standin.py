@@ -46,13 +46,11 @@ def test_each_claim_holds_on_both_ranks():
     assert sorted(out.split()) == sorted(2 * re.findall(r"@claim\ndef (\w+)", program.read_text()))
 
 
-@pytest.mark.long
 def test_frameworks_train_as_on_the_cpu(tmp_path):
     code, _, err = launch(PROGRAMS / "standin_training.py", tmp_path)
     assert code == 0, err
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "mistake, message",
     [(LATE_RANK, "Watchdog caught collective"), (UNEQUAL_CALLS, "the real one would hang")],

@@ -49,7 +49,6 @@ def test_nothing_has_to_be_set():
         assert str([("LOCAL_RANK", rank), ("RANK", rank), ("WORLD_SIZE", "2")]) in out
 
 
-@pytest.mark.long
 def test_one_process_without_a_launcher():
     program = START + "dist.all_reduce(x)\nprint(x.sum().item(), dist.get_world_size())"
     done = subprocess.run(
@@ -98,7 +97,6 @@ WRONG = {
 
 
 @pytest.mark.parametrize("mistake", WRONG)
-@pytest.mark.long
 def test_mistakes_in_calls_end_the_job_with_an_error(mistake):
     call, *phrases = WRONG[mistake]
     code, _, err = run(2, START + call)
@@ -116,7 +114,6 @@ PLACES = {
 
 
 @pytest.mark.parametrize("case", PLACES)
-@pytest.mark.long
 def test_ranks_that_contradict_mpi_are_refused(case):
     variables, phrases = PLACES[case]
     code, _, err = run(2, START, **variables)
@@ -143,7 +140,6 @@ def test_the_rendezvous_refuses_variables_that_contradict_mpi(
         next(torch.distributed.rendezvous("env://"))
 
 
-@pytest.mark.long
 def test_torchrun_without_mpirun_is_refused(tmp_path):
     program = tmp_path / "program.py"
     program.write_text(START)
@@ -167,7 +163,6 @@ def test_tensors_of_gpus_are_refused_by_name():
         tensors.require_cpu(torch.empty(3, device="meta"))
 
 
-@pytest.mark.long
 def test_a_tensor_of_horovods_names_for_which_a_rank_does_not_come_is_named():
     program = """
 import time, torch, hpcai.torch.horovod as hvd
@@ -182,7 +177,6 @@ hvd.allreduce(torch.ones(3), name="gradient") if hvd.rank() == 0 else time.sleep
     assert "in need of 'allreduce.gradient'" in err
 
 
-@pytest.mark.long
 def test_an_error_of_some_ranks_is_shown_and_not_the_mismatch_that_follows():
     program = """
 import torch, hpcai.torch.horovod as hvd
@@ -271,12 +265,12 @@ print("fine")
 """
 
 
-@pytest.mark.long
 def test_master_addr_needs_no_rank_and_no_port():
     code, out, err = run(2, BEGIN + MEETINGS, MASTER_ADDR="127.0.0.1", HPCAI_RANKS_PER_NODE="1")
     assert (code, out.count("fine")) == (0, 2), err
 
 
+@pytest.mark.promise
 def test_ranks_meet_across_network_namespaces(tmp_path):
     if why := lacks_namespaces():
         pytest.skip(why)

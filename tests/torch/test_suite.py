@@ -24,7 +24,6 @@ SAMPLE = (
 )
 
 
-@pytest.mark.long
 def test_tests_of_pytorch_pass_on_three_ranks(tmp_path):
     log = tmp_path / "log"
     line = [

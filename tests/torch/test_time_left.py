@@ -56,7 +56,6 @@ deadline.rename("noted")
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_preempted", [False, True])
 def test_slurm_tells_the_time_limit_or_the_grace_time(tmp_path, request, is_preempted):
     if why := refused():

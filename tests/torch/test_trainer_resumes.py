@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.errors import UsageError
-from tests.support import command
+from tests.support import command, shared_launch
 from tests.support.submit.slurm_cluster import Cluster, refused
 
 LIBRARIES = ("torch", "accelerate", "transformers")
@@ -23,6 +23,7 @@ MISSING = [name for name in LIBRARIES if importlib.util.find_spec(name) is None]
 pytestmark = [
     command.needs_mpirun,
     pytest.mark.slow,
+    pytest.mark.timeout(1500),
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}"),
 ]
 
@@ -67,8 +68,13 @@ TABLE = {
     "noise_in_workers": "manual_seed(index)",
     "persistent_workers": "dataloader_persistent_workers=False",
 }
-IN_CI = ("restored_on_save", "save_only_model", "only_best", "hub", "torch_noise", "crash", "leave")
-OTHERS = tuple(name for name in TABLE if name not in IN_CI)
+PROMISED = ("manual", "accumulation", "restored_on_save", "save_only_model", "only_best", "stream")
+
+SET_UPS = [
+    *(pytest.param(name, 2, marks=pytest.mark.promise) for name in PROMISED),
+    *((name, 2) for name in TABLE if name not in PROMISED),
+    *((name, 1) for name in TABLE),
+]
 
 FOLLOWS_ADVICE = """
 import os, sys, time, torch, transformers
@@ -93,21 +99,20 @@ def launch(ranks, *words, **variables):
     return command.run(ranks, *words, program=program, limit=600, **VARIABLES, **variables)
 
 
-@pytest.fixture(scope="module")
-def trained(tmp_path_factory):
-    """Return a function that gives a set-up's folder. Two launches serve many set-ups."""
-    folders = {}
+def preempt_and_resume(ranks, folder, names):
+    for phase in ("preempt", "resume"):
+        code, _, err = launch(ranks, folder, phase, *names)
+        assert code == 0, err
 
-    def folder_of(name, ranks):
-        names = (*IN_CI, *OTHERS) if ranks == 1 else IN_CI if name in IN_CI else OTHERS
-        if (names, ranks) not in folders:
-            folders[names, ranks] = tmp_path_factory.mktemp("setups")
-            for phase in ("preempt", "resume"):
-                code, _, err = launch(ranks, folders[names, ranks], phase, *names)
-                assert code == 0, err
-        return folders[names, ranks] / name
 
-    return folder_of
+@pytest.fixture
+def folder(request, name, ranks):
+    """The folder of the case's set-up, with a cell for each step of a signal."""
+    return shared_launch.folder_of_case(request, preempt_and_resume)
+
+
+def on_two_ranks(name):
+    return pytest.mark.parametrize("name, ranks", [(name, 2)])
 
 
 def notes(folder, step, *kinds, rank=0):
@@ -126,12 +131,8 @@ def first_warnings(folder, step):
     return warnings_in(values[: events[1]])
 
 
-@pytest.mark.parametrize("ranks", [2, 1])
-@pytest.mark.parametrize("name", TABLE)
-@pytest.mark.long_except(*(f"{name}-2" for name in IN_CI if name in TABLE))
-def test_a_setup_resumes_exactly_or_is_warned_of(trained, name, ranks):
-    folder = trained(name, ranks)
-
+@pytest.mark.parametrize("name, ranks", SET_UPS)
+def test_a_setup_resumes_exactly_or_is_warned_of(folder, name, ranks):
     def history(step):
         return [notes(folder, step, "samples", "rate", "weights", rank=r) for r in range(ranks)]
 
@@ -148,30 +149,33 @@ def test_a_setup_resumes_exactly_or_is_warned_of(trained, name, ranks):
         assert not any(warnings_in(notes(folder, step, "said")) for step in STEPS)
 
 
-def test_the_checkpoint_has_the_program_s_own_arguments(trained):
+@on_two_ranks("save_only_model")
+def test_the_checkpoint_has_the_program_s_own_arguments(folder):
     torch = pytest.importorskip("torch")
-    path = trained("save_only_model", 2) / "1/checkpoint-1/training_args.bin"
+    path = folder / "1/checkpoint-1/training_args.bin"
     stored = torch.load(path, weights_only=False)
     assert (stored.save_only_model, stored.save_strategy) == (True, "steps")
 
 
-def test_the_checkpoint_is_uploaded_before_it_is_called_saved(trained):
+@on_two_ranks("hub")
+def test_the_checkpoint_is_uploaded_before_it_is_called_saved(folder):
     for step in STEPS[:-1]:
-        values = notes(trained("hub", 2), step, "uploaded", "said")
+        values = notes(folder, step, "uploaded", "said")
         saved = next(index for index, text in enumerate(values) if "preempted: saved" in text)
         assert values[saved - 1] == f"checkpoint-{step}"
 
 
-def test_a_resume_passes_over_a_checkpoint_that_trainer_did_not_finish(trained):
-    folder = trained("crash", 2)
+@pytest.mark.promise
+@on_two_ranks("crash")
+def test_a_resume_passes_over_a_checkpoint_that_trainer_did_not_finish(folder):
     for step in STEPS:
         assert notes(folder, step, "crash") == [step]
         assert f"checkpoint-{step} is half-written" in warnings_in(notes(folder, step, "said"))
         assert notes(folder, step, "weights") == notes(folder, 0, "weights")
 
 
-def test_a_program_that_leaves_in_on_save_resumes_there(trained):
-    folder = trained("leave", 2)
+@on_two_ranks("leave")
+def test_a_program_that_leaves_in_on_save_resumes_there(folder):
     for step in STEPS[:-1]:
         assert notes(folder, step, "crash") == [step]
         assert "may be absent" in warnings_in(notes(folder, step, "said"))
@@ -180,7 +184,6 @@ def test_a_program_that_leaves_in_on_save_resumes_there(trained):
         assert not list(folder.glob(f"{step}/_*"))
 
 
-@pytest.mark.long
 def test_the_advice_works_at_a_first_start_with_a_slow_rank_0(tmp_path):
     (tmp_path / "train.py").write_text(FOLLOWS_ADVICE)
     program = ("-m", "hpcai.torch", tmp_path / "train.py")
@@ -292,7 +295,6 @@ def test_an_earlier_fold_is_not_given_a_later_one_s_checkpoint(tmp_path, monkeyp
     assert folder_with(tmp_path, {}).last_of_job() is None
 
 
-@pytest.mark.long
 def test_transformers_4_on_cpu_ranks_is_warned_of(tmp_path):
     if not importlib.metadata.version("transformers").startswith("4."):
         pytest.skip("needs transformers 4")
@@ -321,7 +323,6 @@ def write_model_and_texts(folder):
     (folder / "texts" / "train.jsonl").write_text("\n".join(lines))
 
 
-@pytest.mark.long
 def test_the_sft_script_of_trl_finishes_after_three_preemptions_under_slurm(tmp_path, request):
     trl = importlib.util.find_spec("trl")
     if why := refused() if trl else "not installed: trl":

@@ -67,7 +67,6 @@ def test_tensor_parallel(world, gloo):
     )
 
 
-@pytest.mark.long
 def test_distributed_checkpoint(world, tmp_path):
     import torch.distributed.checkpoint as dcp
 
@@ -82,7 +81,6 @@ def test_distributed_checkpoint(world, tmp_path):
     assert torch.equal(parameters(other), expected)
 
 
-@pytest.mark.long
 def test_compiled_programs(world):
     """Which have functional collectives, that find the group by its name."""
 

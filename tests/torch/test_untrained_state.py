@@ -128,7 +128,6 @@ def before_step(monkeypatch, number, action):
 
 
 @pytest.mark.parametrize("options", [{}, {"zero": 1}, {"strategy": "local:2"}], ids=str)
-@pytest.mark.long_except("{'strategy': 'local:2'}")
 def test_all_ranks_train_the_model_of_rank_0(comm, fit, options):
     net = Stateful(comm.rank)
     trained = fit(net, **options)
@@ -146,7 +145,6 @@ def test_written_buffers_are_those_of_rank_0_before_each_step(comm, fit, monkeyp
     assert seen == [seen[0]] * comm.size
 
 
-@pytest.mark.long
 def test_a_checkpoint_brings_the_state_to_a_new_module_and_other_ranks(comm, fit):
     whole = Stateful(0)
     first = Stateful(0)
@@ -285,7 +283,6 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
 
 
 @pytest.mark.parametrize("every", [1, 5])
-@pytest.mark.long
 def test_the_guard_takes_no_write_for_damage(comm, fit, three, every):
     guarded = Stateful(comm.rank)
     plain = Stateful(comm.rank)
@@ -302,7 +299,6 @@ def flip(tensor):
 @pytest.mark.parametrize(
     "name, rank", list(zip([*CONSTANT, *WRITTEN[:3]], itertools.cycle([0, 2])))
 )
-@pytest.mark.long_except("through_data-2")
 def test_the_guard_names_the_rank_and_the_value_of_a_flipped_bit(
     comm, fit, three, monkeypatch, name, rank
 ):
@@ -373,7 +369,6 @@ def once(comm, draw):
 
 
 @pytest.mark.parametrize("kind", OWN)
-@pytest.mark.long
 def test_a_rare_draw_from_another_generator_is_no_corruption(comm, fit, three, monkeypatch, kind):
     monkeypatch.setattr(guard, "REPETITIONS", 2)
     with pytest.raises(UsageError, match="in step 3; the model or the data draw random numbers"):
@@ -391,7 +386,6 @@ def test_without_random_numbers_one_wrong_gradient_names_its_rank(comm, fit, thr
     [lambda call, rank: call > 4, lambda call, rank: call % 7 == 5 and rank < 2],
     ids=["all", "two"],
 )
-@pytest.mark.long_except("all")
 def test_a_counter_outside_the_buffers_is_no_corruption(comm, fit, three, wins):
     calls = itertools.count()
     with pytest.raises(UsageError, match="keep other state than buffers"):

@@ -39,7 +39,6 @@ def test_all_ranks_get_the_same_result(tmp_path):
     assert repr(first) == f"Trained(checkpoint={first.checkpoint!r})"
 
 
-@pytest.mark.long_except("mlp-options3")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
@@ -547,7 +546,6 @@ def test_options_may_be_numpys_and_paths(tmp_path):
         trained(tmp_path, 1, data=f"csv:{tmp_path}/absent.csv")
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("path_kind", ["run", "checkpoints", "checkpoint"])
 def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, path_kind):

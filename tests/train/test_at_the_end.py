@@ -29,7 +29,6 @@ WAYS = {
 }
 
 
-@pytest.mark.long_except("ZeRO-vector")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "array"), [*((case, "vector") for case in WAYS), ("buckets", "matrix")]

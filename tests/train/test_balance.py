@@ -124,7 +124,6 @@ EXACT = [
 ]
 
 
-@pytest.mark.long_except("4-flags3")
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks, flags", EXACT)
 def test_any_shares_give_the_parameters_of_one_process(tmp_path, moving, ranks, flags):

@@ -145,7 +145,6 @@ def test_a_resume_on_the_same_layout_keeps_its_bits_after_new_tuning(tmp_path, t
     assert recorded(tmp_path) == {"bytes": MIB, "layout": "3 nodes of 1 rank"}
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, flags, nbytes", [(2, "", MIB), (3, "", 4 * MIB), (2, "--bucket-bytes 5000", 5000)]

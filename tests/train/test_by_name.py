@@ -81,7 +81,6 @@ def earlier(tmp_path_factory):
     return train
 
 
-@pytest.mark.long_except("arrays-csv-number", "frame-files-number", "csv-arrays-classes")
 @pytest.mark.parametrize("task", ["classes", "number"])
 @pytest.mark.parametrize(
     ("first", "second"), [*itertools.product(("frame", "csv", "files", "arrays"), NAMED + UNNAMED)]
@@ -122,7 +121,6 @@ def test_a_missing_column_is_refused_by_name(earlier, tmp_path, second, option):
 
 @pytest.mark.parametrize("second", ["frame", "csv", "files"])
 @pytest.mark.parametrize("classes", [["dog", "bee", "cat"], ["dog", "elk", "fox"]])
-@pytest.mark.long_except("classes0-files", "classes1-frame")
 def test_weights_learn_new_classes_but_a_teacher_does_not(
     earlier, tmp_path, capfd, second, classes
 ):

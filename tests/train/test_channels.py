@@ -46,12 +46,10 @@ def errors(trained):
     return {each["name"]: each["test_rmse"] for each in trained.summary["variables"]}
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("model", [None, "mlp"])
 @pytest.mark.parametrize(
     "upper, levels, surface", [(0, 1, 1), (0, 1, 8), (1, 13, 0), (8, 4, 0), (0, 1, 70), (5, 13, 5)]
 )
-@pytest.mark.long_except("0-1-8-mlp", "5-13-5-None", "1-13-0-None")
 def test_neither_a_unit_nor_the_order_of_variables_changes_a_relative_error(
     model, upper, levels, surface
 ):
@@ -224,7 +222,6 @@ def test_samples_lie_along_the_first_dim_or_a_warning_names_it(
     assert predict(folder).rows == samples
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("model", ["softmax", "fcn"])
 def test_predictions_are_laid_out_as_the_targets_were(model):
     runtime = pytest.importorskip("onnxruntime")
@@ -358,7 +355,6 @@ def test_a_plot_has_north_up_and_colors_for_the_prediction_too(monkeypatch):
     assert axes.collections[0].get_clim() == (0, fields[:, :, 0].max())
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize(
     "options",
     [
@@ -432,7 +428,6 @@ def torch_step():
     return Module()
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("model", [Step, torch_step])
 @pytest.mark.parametrize("in_file, base, size", [(True, 293, 1), (False, 293, 1), (True, 0, 50)])
 def test_an_own_model_that_predicts_in_the_targets_units_gets_them_unscaled(

@@ -39,7 +39,7 @@ def test_a_run_shows_its_result_and_writes_its_files(tmp_path):
     assert summary["test_accuracy"] > 0.9
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_help_is_printed_once_and_starts_no_mpi():
     code, out, _ = run(3, "--help")
     assert code == 0
@@ -55,7 +55,7 @@ def test_help_is_printed_once_and_starts_no_mpi():
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_reproducible_training_gives_the_same_bits_on_any_number_of_processes(tmp_path):
     flags = [
         "--compress",
@@ -132,7 +132,6 @@ BAD = {
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("unwritable metrics")
 @pytest.mark.parametrize("case", BAD)
 def test_bad_input_is_one_clear_line_and_a_code_on_all_ranks(tmp_path, case):
     make, expected_code, words = BAD[case]
@@ -175,7 +174,6 @@ def names_in_memory():
     return set(Path("/dev/shm").glob("hpcai-*"))
 
 
-@pytest.mark.long_except("0-more0")
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="looks for the ranks in /proc")
 @pytest.mark.parametrize(
@@ -202,14 +200,13 @@ def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim
     assert all(resumed[name].tobytes() == whole[name].tobytes() for name in whole)
 
 
-@pytest.mark.long_except("10-flags0-85")
 @pytest.mark.parametrize(
     "number, flags, expected_code",
     [
         (signal.SIGUSR1, [], 85),
-        (signal.SIGTERM, ["--compress", "reproducible"], 85),
-        (signal.SIGHUP, ["--signals", "HUP"], 85),
-        (signal.SIGINT, [], 130),
+        pytest.param(signal.SIGTERM, ["--compress", "reproducible"], 85, marks=pytest.mark.slow),
+        pytest.param(signal.SIGHUP, ["--signals", "HUP"], 85, marks=pytest.mark.slow),
+        pytest.param(signal.SIGINT, [], 130, marks=pytest.mark.slow),
     ],
 )
 def test_a_signal_to_one_rank_makes_all_write_a_checkpoint_and_leave(
@@ -235,7 +232,6 @@ def press_ctrl_c(process):
                 os.kill(pid, signal.SIGINT)
 
 
-@pytest.mark.long_except("flags1")
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--overlap", "always", "--bucket-bytes", "2000"]])
 def test_ctrl_c_ends_the_job_without_tracebacks(tmp_path, flags):
@@ -256,7 +252,6 @@ comm.allreduce(np.ones(3))
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("sys.exit(3)-words1")
 @pytest.mark.parametrize(
     "action, words",
     [
@@ -294,7 +289,7 @@ comm.allreduce(np.ones(100_000))
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
     (tmp_path / "program.py").write_text(STALLING)
@@ -315,7 +310,6 @@ def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
         {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "4"},
     ],
 )
-@pytest.mark.long_except("variables1")
 def test_singleton_ranks_of_a_foreign_launcher_are_refused(variables):
     """Each variable set as the other launcher would set it: this process is started by nobody."""
     done = subprocess.run(

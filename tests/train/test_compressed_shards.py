@@ -16,12 +16,10 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 FLAGS = ["--hidden", "96,96", "--optimizer", "sgd", "--batch", "48", "--checkpoint-steps", "100"]
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aa", "abc", "aabb"])
 @pytest.mark.parametrize("dtype", ["f32", "bf16", "f16"])
 @pytest.mark.parametrize("zero", "0123")
-@pytest.mark.long_except("1-bf16-abc", "3-f32-aa")
 def test_a_run_follows_the_exact_one_and_resumes_bit_for_bit(tmp_path, hosts, dtype, zero):
     def parameters(run, steps, codec):
         flags = f"--zero {zero} --dtype {dtype} --compress {codec} --steps {steps} --resume auto"
@@ -38,7 +36,6 @@ def test_a_run_follows_the_exact_one_and_resumes_bit_for_bit(tmp_path, hosts, dt
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 @pytest.mark.parametrize("zero", "123")
-@pytest.mark.long_except("1-ab", "3-ab")
 def test_the_summary_counts_a_quarter_of_the_gradients_and_all_parameters(tmp_path, hosts, zero):
     flags = f"--zero {zero} --compress int8 --steps 2".split()
     report = train(hosts, options(tmp_path, *flags))["compression"]
@@ -48,7 +45,6 @@ def test_the_summary_counts_a_quarter_of_the_gradients_and_all_parameters(tmp_pa
     assert 0.25 < (report["sent_bytes"] - report["exact_bytes"]) / half_bytes < 0.3
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("zero", "12")
 def test_a_few_exact_arrays_leave_the_others_their_reduce_scatter(tmp_path, zero):

@@ -56,7 +56,6 @@ def as_groups(path, **groups):
 
 
 @pytest.mark.parametrize("layout", ["files", "a.nc", "a.zarr"])
-@pytest.mark.long_except("files", "a.nc")
 def test_a_downscaled_field_has_the_targets_grid(tmp_path, capsys, layout):
     coarse, fine = field("air", [3, 2, 1]), field("soil", np.arange(6) / 2, range(8))
     if layout == "files":
@@ -115,7 +114,6 @@ STATIONS = {
 
 
 @pytest.mark.parametrize("kind", STATIONS)
-@pytest.mark.long_except("characters", "places", "gaps")
 def test_stations_are_matched_by_any_coordinates_and_keep_them(capsys, kind):
     data, file_format = STATIONS[kind]
 
@@ -293,7 +291,6 @@ def test_forecasts_keep_their_start_their_step_and_their_valid_time(tmp_path):
 
 
 @pytest.mark.parametrize("file_format", ["NETCDF4", "NETCDF3_64BIT"])
-@pytest.mark.long_except("NETCDF3_64BIT")
 def test_members_are_joined_by_their_names(tmp_path, file_format):
     data = xr.concat([series(range(8)) + 100 * i for i in range(3)], "member")
     data = data.assign_coords(member=["a", "bb", "c"], model=("member", ["x", "x", "y"]))

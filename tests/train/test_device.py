@@ -63,7 +63,6 @@ def cupy():
     return device.library("cupy")
 
 
-@pytest.mark.long_except("reproducible", "class weights and a sum")
 @pytest.mark.parametrize("name", RUNS)
 def test_losses_are_those_of_the_cpu(tmp_path, name, monkeypatch, cupy):
     """On 2 GPUs of the stand-in, which 4 ranks share."""
@@ -102,7 +101,6 @@ NUMBERS = [("to host", 24)]
 """The loss, the norm of the gradient and the scale of the update."""
 
 
-@pytest.mark.long_except("flags2")
 @device.only_standin
 @pytest.mark.parametrize(
     "flags", [MLP, "--model cnn --channels 2 --batch 16", f"{GPT} --dropout 0.1 --optimizer sgd"]
@@ -114,7 +112,6 @@ def test_a_step_on_one_rank_copies_the_loss_and_the_norm(tmp_path, flags, copied
     assert all(step == NUMBERS for step in copied[1:]), copied
 
 
-@pytest.mark.long_except("1")
 @device.only_standin
 @pytest.mark.parametrize("reach", ["1", "0"])
 def test_gradients_leave_the_device_only_where_ranks_do_not_reach_each_other_s(
@@ -133,6 +130,7 @@ def test_gradients_leave_the_device_only_where_ranks_do_not_reach_each_other_s(
             )
 
 
+@pytest.mark.promise
 def test_a_run_resumes_on_the_device_and_back_on_the_cpu(tmp_path):
     for name, steps in (("whole", [6]), ("parts", [2, 4, 6])):
         for device_name, last in zip(["cpu", "cuda", "cpu"], steps, strict=False):
@@ -144,7 +142,6 @@ def test_a_run_resumes_on_the_device_and_back_on_the_cpu(tmp_path):
         )
 
 
-@pytest.mark.long
 @device.only_standin
 def test_auto_takes_gpus_only_where_every_rank_has_one(tmp_path, monkeypatch):
     gpu = placement.device.gpu
@@ -271,7 +268,6 @@ MACHINES = {
 }
 
 
-@pytest.mark.long
 @device.only_standin
 @pytest.mark.parametrize("machine", MACHINES)
 def test_a_machine_on_which_a_run_is_not_possible_is_one_line_and_exit_code_2(tmp_path, machine):

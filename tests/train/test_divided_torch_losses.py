@@ -33,7 +33,6 @@ def module(loss=None, net=LINEAR, **more):
     return lambda data: hpcai.torch.model(copy.deepcopy(net), loss, **more)(data)
 
 
-@pytest.mark.long
 def test_modules_of_torch_with_masks_and_class_weights(tmp_path):
     weights = torch.tensor(CLASS_WEIGHTS)
     runs = [

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.command import end, needs_mpirun, run, start, wait_for
 
-pytestmark = [pytest.mark.long, needs_mpirun, pytest.mark.usefixtures("clean_environment")]
+pytestmark = [pytest.mark.slow, needs_mpirun, pytest.mark.usefixtures("clean_environment")]
 
 LAYOUT = {"HPCAI_RANKS_PER_NODE": "4", "HPCAI_RANKS_PER_NUMA": "2"}
 FLAGS = ("--epochs", "3", "--checkpoint-steps", "8")

@@ -91,9 +91,6 @@ def test_attributes_say_what_a_dim_is(attributes, kind):
         ("x_index probe_time", 1, (10,), "probe_time", (12,)),
     ],
 )
-@pytest.mark.long_except(
-    "num_samples time-None-shape0-time-cured0", "sample x y t-1-shape8-sample,t-cured8"
-)
 def test_of_two_meanings_one_is_taken_and_the_other_is_advised(
     capsys, dims, lead, shape, cure, cured
 ):
@@ -207,7 +204,6 @@ def test_a_stored_run_keeps_a_time_that_only_its_release_recognized(monkeypatch)
     assert fit(data, run_dir="new", **options).summary["test_loss"] != expected
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("version", ["0.4", None])
 def test_snapshots_of_an_ensemble_keep_their_samples_in_a_resume(tmp_path, version):
     field = noise("member lat lon")[:4]
@@ -297,7 +293,6 @@ def dense(data):
     return nn.sequential("dense", *layers, inputs=data.shape, loss=nn.mean_squared_error())
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("mean, deviation", [(1, 0.01), (0.3, 0.1), (0, 5), (300, 5)])
 def test_no_seed_costs_an_ordinary_model_its_standardized_targets(capsys, mean, deviation):
     x = np.random.default_rng(0).normal(size=(100, 4))

@@ -46,7 +46,6 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("lead", [None, 2])
 def test_any_layout_of_the_same_data_gives_the_same_losses_and_predictions(tmp_path, capsys, lead):
     options = {"label_column": "soil", "lead": lead, "dtype": "f64"}
@@ -274,7 +273,6 @@ def like_cmip(data):
     return [orography, data.assign(time_bnds=(("time", "two"), np.zeros((30, 2))))]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("layout", [like_wrf, like_cmip])
 def test_published_layouts_give_forecasts_with_their_times(tmp_path, layout):
     folder = write(tmp_path / "data", layout(weather()))

@@ -136,7 +136,6 @@ def test_gaps_count_in_no_loss(name):
     assert fit(FILES[name][0](), impute="mean").summary["test_rmse"] < 0.2
 
 
-@pytest.mark.every_third
 @pytest.mark.filterwarnings("ignore:.*fill value")
 @pytest.mark.parametrize(
     "version, name, with_loaders",

@@ -63,7 +63,6 @@ def alone(request, base, tmp_path_factory):
     return options, fit(tmp_path_factory.mktemp("alone"), options)
 
 
-@pytest.mark.long_except("lora-llama-4-{'mesh': 'tp=2,pp=2', 'recompute': True}")
 @pytest.mark.parametrize(
     "ranks, more",
     [
@@ -87,7 +86,6 @@ def test_ranks_do_not_change_the_result(tmp_path, alone, ranks, more):
         assert run.summary[key] == pytest.approx(expected.summary[key], rel=1e-9)
 
 
-@pytest.mark.long_except("lora-llama")
 def test_a_run_resumes_on_other_ranks(tmp_path, alone):
     options = alone[0] | {"lr_schedule": "constant", "resume": "auto"}
     fit(tmp_path / "parts", options | {"steps": 2, "mesh": "tp=2"}, 2)
@@ -97,7 +95,6 @@ def test_a_run_resumes_on_other_ranks(tmp_path, alone):
     assert parts.summary["initial_test_loss"] == pytest.approx(whole.summary["initial_test_loss"])
 
 
-@pytest.mark.long_except("llama-{'optimizer': 'lamb'}", "gpt-{'balance': 'auto'}")
 @pytest.mark.parametrize(
     "more",
     [{"strategy": name} for name in ("local:2", "diloco:2", "gossip:ring", "ps:async", "ps:ssp:1")]
@@ -152,7 +149,6 @@ def test_only_the_targets_change_and_by_a_low_rank(tmp_path, base):
 @pytest.mark.parametrize(
     "more", [{}, {"strategy": "local:2"}, {"mesh": "tp=2"}, {"lora_rank": 1}], ids=str
 )
-@pytest.mark.long_except("lora-llama-{'strategy': 'local:2'}")
 def test_the_merged_model_is_the_trained_one(tmp_path, alone, more):
     options, first = alone
     second = fit(
@@ -266,7 +262,6 @@ def test_adapters_that_do_not_fit_are_refused(tmp_path, base, ranks, more, words
         fit(tmp_path, base | {"lora_rank": 2} | more, ranks)
 
 
-@pytest.mark.long_except("llama")
 def test_adapters_need_their_own_base_model(tmp_path, base):
     shutil.copytree(base["weights"], tmp_path / "base")
     options = base | SHORT | {"weights": str(tmp_path / "base"), "lora_rank": 2}
@@ -288,7 +283,6 @@ def test_adapters_need_their_own_base_model(tmp_path, base):
         restore(run.checkpoint)
 
 
-@pytest.mark.long_except("llama-{'compress': 'topk:0.1'}")
 @pytest.mark.parametrize(
     "more",
     [{"strategy": "diloco:2"}, {"strategy": "gossip:ring"}, {"compress": "topk:0.1"}],
@@ -310,7 +304,6 @@ def test_the_first_evaluation_changes_no_bit(tmp_path, base, monkeypatch, more):
     assert_close(evaluated.parameters, fit(tmp_path / "b", options, 3).parameters, 0)
 
 
-@pytest.mark.long_except("llama")
 def test_a_run_keeps_the_template_of_its_tokenizer_and_of_weights_in_its_own_folder(tmp_path, base):
     pytest.importorskip("tokenizers")
     (tmp_path / "tokenizer.json").write_bytes(bytes_tokenizer())

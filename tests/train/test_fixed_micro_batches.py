@@ -33,7 +33,6 @@ def arrays(tmp_path, run):
     return {name: array.tobytes() for name, array in final(tmp_path, run).items()}
 
 
-@pytest.mark.long_except("cnn")
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
 def test_any_number_of_ranks_gives_the_same_bits(tmp_path, setup):
@@ -110,7 +109,6 @@ def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grai
         )
 
 
-@pytest.mark.long_except("how0")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "how",

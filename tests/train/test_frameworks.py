@@ -84,7 +84,6 @@ class Jax:
         )
 
 
-@pytest.mark.long_except("Torch-{}")
 @pytest.mark.parametrize(
     "options", [{}, {"zero": 1, "micro_batches": 2, "clip": 0.5}, {"zero": 3}], ids=str
 )
@@ -103,7 +102,6 @@ def test_gradients_of_another_library_train_as_layers_do(tmp_path, library, opti
 
 
 @pytest.mark.parametrize("library", [Torch, Jax])
-@pytest.mark.long
 def test_external_gradients_work_with_compression_and_resume(tmp_path, library):
     pytest.importorskip(library.__name__.lower())
     options = {"compress": "int8", "compress_smallest": 1, "zero": 1}

@@ -85,7 +85,7 @@ def with_every_codec(folder):
                 assert waits in ([], [threading.get_ident()]), (name, calls)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @needs_mpirun
 @device.only_standin
 def test_no_codec_copies_a_gradient_to_the_host_and_all_agree_with_the_cpu(tmp_path):

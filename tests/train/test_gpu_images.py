@@ -60,7 +60,6 @@ def generic(calls):
     )
 
 
-@pytest.mark.long_except("cnn-bf16")
 @device.only_standin
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 @pytest.mark.parametrize("model", MODELS)

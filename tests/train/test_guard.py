@@ -54,7 +54,6 @@ def found(flip, ranks=4, **options):
 
 
 @pytest.mark.parametrize("kind", bench.PROMISED)
-@pytest.mark.long
 def test_random_flips_are_found_in_time_and_their_rank_is_named(clean, kind):
     rng = np.random.default_rng(40)
     for flip in (bench.draw(kind, rng) for _ in range(6)):
@@ -126,7 +125,6 @@ def test_a_small_flip_in_a_step_that_is_not_checked_is_missed_unless_all_steps_a
     [{}, {"compress": "topk:0.5", "compress_smallest": 1}, {"robust": "centered:1e9"}],
     ids=str,
 )
-@pytest.mark.long_except("{'robust': 'centered:1e9'}")
 def test_a_spike_is_repeated_and_leaves_no_trace(options):
     with planted(Flip("gradient", 1, 3, 30)):
         trained = train(**options)
@@ -161,7 +159,6 @@ def test_a_dropped_rank_that_fails_again_ends_the_run():
         assert found(Flip("weights", 2, 8, 9), guard_action="drop").ranks == (2,)
 
 
-@pytest.mark.long_except("{'dtype': 'bf16'}", "{'compress': 'randomk:0.5', 'compress_smallest': 1}")
 @pytest.mark.parametrize(
     "options",
     [
@@ -193,7 +190,6 @@ def test_with_other_options_a_clean_run_is_unchanged_and_a_fault_is_found(option
     assert found(Flip("gradient", 1, 5, 12, call=1), 3, **options).ranks == (1,)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mesh, replica", [("dp=3,tp=2", {2, 3}), ("dp=3,pp=2", {1, 4})])
 def test_on_a_mesh_the_ranks_of_the_faulty_replica_are_named(gpt, mesh, replica):
     options = gpt | {"mesh": mesh, "tied": True, "batch": 12, "micro_batches": 2, "recompute": True}
@@ -274,7 +270,6 @@ def test_other_combinations_are_refused_by_name(ranks, options, message):
         train(ranks, **options)
 
 
-@pytest.mark.long
 def test_a_replay_notices_generators_that_it_cannot_seed():
     own = [random.Random(0), np.random.default_rng(0)]
     assert replay_random.draws_unseeded(own[0].random)

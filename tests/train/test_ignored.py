@@ -197,7 +197,6 @@ def trained(data_files, folder, options):
     )[0].parameters
 
 
-@pytest.mark.long_except("label_column")
 @pytest.mark.parametrize("name", CHANGES)
 def test_another_value_gives_other_parameters(tmp_path, data_files, name):
     options, value = CHANGES[name]
@@ -210,7 +209,6 @@ def test_another_value_gives_other_parameters(tmp_path, data_files, name):
     )
 
 
-@pytest.mark.long_except("compress")
 @pytest.mark.parametrize(
     "name",
     ["compress", "delay", "dropout", "dtype", "fixed_micro_batch", "prune", "quantize", "teacher"],

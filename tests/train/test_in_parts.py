@@ -54,9 +54,7 @@ SAME = [
 ]
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
-@pytest.mark.long_except("fragments", "quantised", "random")
 @pytest.mark.parametrize("case", KEPT)
 def test_a_resumed_run_equals_an_uninterrupted_run(tmp_path, data_files, case):  # noqa: F811
     options = dict(KEPT[case])

@@ -116,7 +116,6 @@ OPTIMIZERS = {
 """Options, what they are in numpy, and the default learning rate."""
 
 
-@pytest.mark.long_except("lamb")
 @pytest.mark.parametrize("case", OPTIMIZERS)
 def test_optimizers_do_as_documented_with_their_options(tmp_path, case):
     options, update, lr, more = OPTIMIZERS[case]
@@ -172,7 +171,6 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.long_except("warm-up")
 @pytest.mark.parametrize("case", SCHEDULES)
 def test_each_step_has_the_rate_of_its_schedule(tmp_path, case):
     options, shares = SCHEDULES[case]
@@ -209,7 +207,6 @@ NO_MATTER = {
 }
 
 
-@pytest.mark.long_except("clipped-ring")
 @pytest.mark.parametrize("case", NO_MATTER)
 @pytest.mark.parametrize(
     ("options", "more"),
@@ -334,7 +331,6 @@ GPTS = {
 }
 
 
-@pytest.mark.long_except("tied")
 @pytest.mark.parametrize("case", GPTS)
 def test_a_gpt_is_what_its_options_describe(tmp_path, case):
     options = GPTS[case]

@@ -70,7 +70,6 @@ def trained(ranks, flags, folder):
     return weights.read(folder).arrays
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", RUNS)
 def test_parameters_and_test_loss_are_those_of_the_cpu(tmp_path, name):
     ranks, flags = RUNS[name]
@@ -122,7 +121,6 @@ UPLOADS_OF_PACKING = Counter({"to device": 2})
 """The spans of a batch's sequences and the number of its targets."""
 
 
-@pytest.mark.long_except("f32")
 @device.only_standin
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 def test_the_default_llama_takes_at_most_200_kernels_and_windows_and_conversations_add_none(
@@ -147,7 +145,6 @@ def test_conversations_add_no_kernel_or_wait_for_a_layer_or_a_micro_batch(model)
 
 
 @device.only_standin
-@pytest.mark.long
 def test_lora_takes_no_more_waits_and_copies_than_full_training(tmp_path):
     options = write_base(tmp_path)
     flags = f"--weights {options['weights']} --data {options['data']} --context 32 --batch 2"
@@ -166,7 +163,6 @@ def assert_same_run(actual, expected):
 LORA = {"steps": 3, "batch": 2, "optimizer": "sgd", "lr": 0.3, "lr_schedule": "constant"}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "tied", "ranks", "mesh"), [("llama", False, 2, "dp=2"), ("gpt2", True, 2, "tp=2")]
 )
@@ -179,7 +175,6 @@ def test_lora_with_token_rows_gives_the_results_of_the_cpu(tmp_path, kind, tied,
         assert np.abs(here.parameters[name] - base[name]).max() > 1e-4, name
 
 
-@pytest.mark.long
 def test_lora_resumes_between_cpu_and_gpu_and_exports_its_adapters(tmp_path):
     options = write_base(tmp_path) | LORA
     whole = fit(tmp_path / "whole", options)

@@ -115,9 +115,10 @@ def signal_each_phase():
         assert (result or phases.run(job)) == expected, (number, phase)
 
 
-@pytest.mark.long
 @needs_mpirun
-@pytest.mark.parametrize("job", JOBS)
+@pytest.mark.parametrize(
+    "job", [pytest.param("files", marks=pytest.mark.promise), "epochs", "pipeline", "conversations"]
+)
 def test_a_signal_in_any_phase_loses_no_step(tmp_path, job):
     pytest.importorskip("tokenizers")
     code = f"import os, {__name__} as t; os.chdir({str(tmp_path)!r}); t.signal_each_phase()"
@@ -148,7 +149,6 @@ def events(folder, kind):
     return [line for line in lines if line["kind"] == kind]
 
 
-@pytest.mark.long_except("sync")
 @pytest.mark.parametrize("strategy", ["sync", "local:4", "diloco:4", "gossip:ring", "ps:sync"])
 def test_eval_steps_report_the_model_of_that_step_and_change_nothing(tmp_path, strategy):
     flags = ("--hidden", "8", "--strategy", strategy)

@@ -141,7 +141,6 @@ def trained(data_files, folder, options):  # noqa: F811
 
 
 @pytest.mark.parametrize("case", LEFT_OUT)
-@pytest.mark.long_except("local")
 def test_an_omitted_option_has_its_documented_default(tmp_path, data_files, case):  # noqa: F811
     options, documented = LEFT_OUT[case]
     first, other = (
@@ -152,7 +151,6 @@ def test_an_omitted_option_has_its_documented_default(tmp_path, data_files, case
 
 
 @pytest.mark.parametrize("case", NOTHING)
-@pytest.mark.long_except("weight decay")
 def test_0_is_a_value(tmp_path, data_files, case):  # noqa: F811
     options, same = NOTHING[case]
     first, other = (
@@ -174,7 +172,6 @@ def test_0_is_a_value(tmp_path, data_files, case):  # noqa: F811
         (MLP | {"optimizer": "lamb"}, "weight_decay"),
     ],
 )
-@pytest.mark.long_except("options1-outer_momentum")
 def test_0_is_not_the_default(tmp_path, data_files, options, name):  # noqa: F811
     first, other = (
         trained(data_files, tmp_path / str(i), some)

@@ -33,7 +33,6 @@ from tests.support.train.planned import new_replica
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
@@ -65,7 +64,6 @@ def test_any_number_of_ranks_gives_the_parameters_of_one(tmp_path, flags):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["--model mlp --hidden 16,16", "--model cnn --channels 4,4"])
-@pytest.mark.long_except("--model mlp --hidden 16,16")
 def test_overlap_changes_no_bit(tmp_path, model, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")  # several nodes: auto means to overlap
     for overlap in ("never", "always", "auto"):
@@ -141,11 +139,9 @@ def test_reduction_sum_is_the_mean_times_the_batch(tmp_path):
     )
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adam", "lamb"])
 @pytest.mark.parametrize("cut", [7, 23, 30])
-@pytest.mark.long_except("7-sgd", "23-momentum", "23-adam", "7-lamb")
 def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, cut, optimizer):
     """23 steps are an epoch: a cut within the first, at its end, and within the second."""
     flags = ["--optimizer", optimizer, "--hidden", "16", "--checkpoint-steps", "10"]
@@ -178,10 +174,8 @@ COMPRESSIONS = [
 ]
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("compress", COMPRESSIONS)
-@pytest.mark.long_except("int8", "int8sum", "topk:0.02", "powersgd:2")
 def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     flags = [
         "--compress",
@@ -207,7 +201,6 @@ def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_p
         assert array.tobytes() == cut[name].tobytes()
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks_before", [2, 3])
 @pytest.mark.parametrize("codec", ["int4", "dynamiq:4"])
@@ -499,7 +492,6 @@ SPOILS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spoil", SPOILS)
-@pytest.mark.long_except("shard empty", "manifest of an older version")
 def test_a_corrupt_checkpoint_is_named(tmp_path, spoil):
     train(1, options(tmp_path, "--steps", "3"))
     path = resume.newest(tmp_path / "run")

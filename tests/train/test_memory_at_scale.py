@@ -1,6 +1,6 @@
 """The law of memory at Llama 3's proportions: a job's peak is what one rank's --dry-run has said.
 
-Python and the data count on neither side. `pytest -m "" -s` prints the ratios.
+Python and the data count on neither side. `pytest -s` prints the ratios.
 """
 
 import functools
@@ -90,7 +90,6 @@ def process_bytes(ranks, nodes, tokenizer):
     return summary["peak_memory"] - sum(summary["memory"].values())
 
 
-@pytest.mark.long_except("zb-h1")
 @pytest.mark.parametrize("name", JOBS)
 def test_the_peak_is_what_one_rank_has_predicted(folder, monkeypatch, capsys, name):
     ranks, nodes, flags = JOBS[name]
@@ -113,7 +112,6 @@ def test_the_peak_is_what_one_rank_has_predicted(folder, monkeypatch, capsys, na
     assert MIN_RATIO <= min(ratios) <= max(ratios) <= MAX_RATIO, (line[0], summary["memory"])
 
 
-@pytest.mark.long
 @device.only_standin
 @pytest.mark.parametrize("flags", ["--dtype bf16", "--recompute --batch 2 --micro-batches 2"])
 def test_a_simulated_gpu_allocates_what_is_counted(folder, monkeypatch, flags):

@@ -141,7 +141,6 @@ def test_a_model_of_few_layers_has_few_stages(tmp_path):
         train(4, options(tmp_path, "--model", "softmax", "--mesh", "pp=4"))
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize(
     "model",
     [
@@ -171,7 +170,6 @@ def test_other_models_take_pipelines_and_shards(tmp_path, model, split):
         )
 
 
-@pytest.mark.long_except("before4-after4")
 @pytest.mark.parametrize(
     "before, after",
     [
@@ -200,7 +198,6 @@ def test_a_checkpoint_fits_any_mesh(tmp_path, text, before, after):
         )
 
 
-@pytest.mark.long_except("dp=4,tp=1,pp=1 --zero 3")
 @pytest.mark.parametrize(
     "mesh",
     [
@@ -255,7 +252,6 @@ def test_memory_is_what_the_formula_says(tmp_path, text, stage, optimizer, state
 @pytest.mark.parametrize(
     "mesh, ranks", [("dp=1", 1), ("tp=2,dp=1", 2), ("dp=1,tp=2,pp=2", 4), ("dp=2 --zero 3", 2)]
 )
-@pytest.mark.long_except("dp=2 --zero 3-2")
 def test_any_mesh_writes_the_same_sample(tmp_path, text, mesh, ranks, capsys):
     train(
         ranks,
@@ -266,7 +262,6 @@ def test_any_mesh_writes_the_same_sample(tmp_path, text, mesh, ranks, capsys):
     assert written == capsys.readouterr().out.split("\n\n", 1)[1]
 
 
-@pytest.mark.long
 def test_the_timeline_is_chromes_and_idle_time_is_reported(tmp_path, text):
     pytest.importorskip("matplotlib")
     trace = tmp_path / "trace" / "t.json"
@@ -297,7 +292,6 @@ def test_text_is_reported_in_bits_per_byte(tmp_path, text):
     assert summary["memory"]["parameters"] > 0
 
 
-@pytest.mark.long_except("dp=2,pp=2-4")
 @pytest.mark.parametrize("mesh, ranks", [("dp=2,tp=2", 4), ("dp=2,pp=2", 4), ("dp=2 --zero 1", 2)])
 def test_compression_acts_on_the_data_parallel_axis(tmp_path, text, mesh, ranks):
     """int8 with feedback on a mesh stays near the uncompressed run, and sends less."""
@@ -337,7 +331,6 @@ HALVES = {
 }
 
 
-@pytest.mark.long_except("dp-f16")
 @pytest.mark.parametrize("dtype", ["bf16", "f16"])
 @pytest.mark.parametrize("split", HALVES)
 def test_16_bits_with_a_master_copy_learn_what_f32_learns_on_any_split(
@@ -360,7 +353,6 @@ def test_16_bits_with_a_master_copy_learn_what_f32_learns_on_any_split(
     )
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("split", ["alone", "zero 1", "zero 3"])
 def test_16_bits_go_on_bit_for_bit(tmp_path, text, split):
     ranks, mesh = HALVES[split]
@@ -479,7 +471,6 @@ def test_a_step_at_which_f16s_scale_grows_is_no_shorter(tmp_path, text, monkeypa
     assert growing[:2] == usual[:2]
 
 
-@pytest.mark.long
 def test_steps_of_warm_up_are_counted_on_across_checkpoints_of_a_mesh(tmp_path, text):
     flags = [
         *text,

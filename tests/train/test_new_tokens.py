@@ -67,7 +67,6 @@ def test_only_untrained_rows_in_the_data_change(alone):
             assert np.flatnonzero((run.parameters[name] != before).any(1)).tolist() == [TURN, STOP]
 
 
-@pytest.mark.long_except("('gpt2', True)-4-{'mesh': 'tp=2,pp=2', 'recompute': True}")
 @pytest.mark.parametrize(
     "ranks, more",
     [
@@ -142,7 +141,6 @@ def test_each_way_to_fill_an_unused_row_is_recognized():
     assert np.flatnonzero(untrained).tolist() == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.long_except("auto")
 @pytest.mark.parametrize("resume", ["auto", "path"])
 def test_a_run_of_an_earlier_version_goes_on_as_it_began(tmp_path, monkeypatch, resume):
     options = write_base(tmp_path) | SHORT

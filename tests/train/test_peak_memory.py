@@ -70,7 +70,7 @@ def export_peak(*arguments):
     return int(done.stdout.split()[-1])
 
 
-@pytest.mark.long
+@pytest.mark.promise
 @command.needs_mpirun
 def test_a_rank_holds_its_share_and_a_few_layers_from_start_to_end(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -97,7 +97,6 @@ def test_a_rank_holds_its_share_and_a_few_layers_from_start_to_end(tmp_path, mon
         assert peak - beside <= 1.3 * arrays * LLAMA_BYTES + 3 * LAYER_BYTES, stage
 
 
-@pytest.mark.long
 @command.needs_mpirun
 @pytest.mark.parametrize("flags", ["--zero 3", "--mesh tp=4", "--mesh pp=2 --zero 1", ""])
 def test_a_dry_run_tells_the_peak(tmp_path, monkeypatch, flags):
@@ -130,7 +129,6 @@ def test_a_recovery_holds_the_old_and_the_new_share():
     assert share < peak / RANKS < 1.1 * share + 3 * MLP_LAYER_BYTES
 
 
-@pytest.mark.long
 @device.only_standin
 @pytest.mark.parametrize("flags", ["--zero 3", "--mesh tp=2,pp=2"])
 def test_a_simulated_gpu_holds_its_share_and_a_few_layers(tmp_path, monkeypatch, flags):

@@ -116,7 +116,6 @@ BUSY = {
 }
 
 
-@pytest.mark.long_except("one rank")
 @device.only_standin
 @pytest.mark.parametrize("name", BUSY)
 def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allocated(
@@ -138,7 +137,6 @@ def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allo
         assert [call.nbytes for call in calls if call.kind == "to host"] == [24] * 2 * ranks
 
 
-@pytest.mark.long
 @device.only_standin
 @command.needs_mpirun
 @pytest.mark.parametrize("aware", [True, False])
@@ -273,7 +271,6 @@ SAME = {
 }
 
 
-@pytest.mark.long_except("muon, clipped")
 @pytest.mark.parametrize("name", SAME)
 def test_steps_epochs_and_parameters_are_those_of_the_cpu(tmp_path, name):
     ranks, flags = SAME[name]
@@ -288,7 +285,6 @@ def test_steps_epochs_and_parameters_are_those_of_the_cpu(tmp_path, name):
         )
 
 
-@pytest.mark.long_except("2---optimizer momentum --zero 1")
 @pytest.mark.parametrize(
     "ranks, flags", [(1, "--optimizer adam"), (2, "--optimizer momentum --zero 1")]
 )
@@ -401,9 +397,6 @@ FAILING = [
 ]
 
 
-@pytest.mark.long_except(
-    "1-gradient---optimizer lamb --steps 3", "1-loss---optimizer adamw --dtype f16"
-)
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("ranks, spoiled, flags", FAILING)
 def test_a_step_that_is_not_finite_changes_nothing_and_raises_the_error_of_the_cpu(

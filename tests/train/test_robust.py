@@ -31,7 +31,6 @@ def spoil(monkeypatch, ranks, factor):
     monkeypatch.setattr(loop, "load_batch", spoiled)
 
 
-@pytest.mark.long_except("clip:1e9-{'class_weights': 'balanced'}")
 @pytest.mark.parametrize(
     "options", [{}, {"class_weights": "balanced"}, {"loss_reduction": "sum", "lr": 0.01}], ids=str
 )
@@ -42,7 +41,6 @@ def test_a_rule_that_clips_nothing_gives_the_mean(rule, options):
     )
 
 
-@pytest.mark.long_except("trimmed:1-nan")
 @pytest.mark.parametrize("factor", [1e6, np.nan])
 @pytest.mark.parametrize("rule", RULES)
 def test_a_run_learns_despite_a_rank_with_wrong_samples(monkeypatch, rule, factor):
@@ -59,7 +57,6 @@ def test_too_many_wrong_ranks_end_the_run(monkeypatch, rule, ranks):
         train(robust=rule)
 
 
-@pytest.mark.long_except("centered-{'overlap': 'always', 'bucket_bytes': 64}")
 @pytest.mark.parametrize(
     "options",
     [
@@ -76,7 +73,6 @@ def test_other_ways_to_compute_give_the_same_parameters(rule, options):
     assert distance(train(**usual, **options).parameters, train(**usual).parameters) < 1e-12
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("zero", [0, 1])
 def test_a_resumed_run_has_the_same_bits(tmp_path, zero):
     train(**STATEFUL, zero=zero, steps=5, run_dir=str(tmp_path))
@@ -84,7 +80,6 @@ def test_a_resumed_run_has_the_same_bits(tmp_path, zero):
     assert distance(resumed.parameters, train(**STATEFUL, zero=zero).parameters) == 0
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize(
     "before, ranks, after", [({}, 4, STATEFUL), (STATEFUL, 4, {}), (STATEFUL, 3, STATEFUL)]
 )

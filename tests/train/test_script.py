@@ -27,7 +27,7 @@ def script(ranks, folder, **options):
     return run(ranks, *words, program=(SCRIPT,))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_result_is_the_same_on_any_number_of_ranks(tmp_path):
     losses = []
     for ranks in (1, 2, 4):
@@ -50,7 +50,7 @@ def undisturbed(tmp_path_factory):
     return folder
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("then", [2, 1, 4])
 def test_a_killed_script_resumes(tmp_path, then, undisturbed):
     """On as many ranks to the same bits."""
@@ -78,7 +78,7 @@ def test_a_killed_script_resumes(tmp_path, then, undisturbed):
     assert losses[1] == pytest.approx(losses[0], rel=1e-12 if then == 2 else 0.2)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_model_named_on_the_command_line_gives_the_same_result(tmp_path):
     own = ["--model", f"{SCRIPT}:model", "--data", f"{SCRIPT}:data"]
     flags = ["--lr", "0.01", "--epochs", "2", "--zero", "1", "--run-dir", str(tmp_path / "command")]
@@ -91,7 +91,7 @@ def test_a_model_named_on_the_command_line_gives_the_same_result(tmp_path):
 
 
 @ulfm
-@pytest.mark.long
+@pytest.mark.slow
 def test_ranks_that_are_started_later_build_the_model_too(tmp_path):
     """By the functions' names."""
     launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
@@ -198,7 +198,7 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
         raise
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("grow", [False, True])
 def test_a_script_survives_a_rank_and_code_after_fit_runs_on_the_original_ranks(tmp_path, grow):
@@ -216,7 +216,7 @@ def test_a_script_survives_a_rank_and_code_after_fit_runs_on_the_original_ranks(
     )
 
 
-@pytest.mark.long_except("False")
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("grow", [False, True])
 def test_a_script_that_is_asked_to_leave_ends_with_85(tmp_path, grow):
@@ -238,7 +238,7 @@ def ended(process, stderr):
 
 
 @ulfm
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_communicator_from_before_a_failure_names_its_successor(tmp_path):
     text = ELASTIC + "    before.allgather_object(1)\n"
     code, err = ended(*elastic_script(tmp_path, 3, "epochs=60", grow=False, text=text))
@@ -246,7 +246,7 @@ def test_the_communicator_from_before_a_failure_names_its_successor(tmp_path):
     assert "went on without this communicator: take Trained.comm, or hpcai.init()" in err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_a_failure_after_fit_is_an_error_even_after_a_recovery(tmp_path):
     text = (
@@ -259,7 +259,7 @@ def test_a_failure_after_fit_is_an_error_even_after_a_recovery(tmp_path):
     assert code == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_a_script_whose_ranks_have_all_failed_asks_to_be_started_again(tmp_path):
     code, err = ended(*elastic_script(tmp_path, 2, "epochs=150", grow=True, victims=(0, 1)))
@@ -295,7 +295,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("how", ["asked to leave", "a loss that is none"])
 def test_a_script_that_catches_how_its_run_ended_goes_on_and_has_its_own_exit_code(tmp_path, how):

@@ -170,7 +170,6 @@ def test_flat_buffers_between_nodes_begin_at_a_cache_line(tmp_path, nodes):
         assert replica.params.ctypes.data % 64 == replica.buffers.grads.ctypes.data % 64 == 0
 
 
-@pytest.mark.long_except("2---guard --guard-every 3")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",

@@ -87,7 +87,6 @@ WRITERS = {
 READING = {"impute": "mean", "columns": {"zip": "category"}}
 
 
-@pytest.mark.long_except("t.json", "t.dta")
 @pytest.mark.parametrize("name", WRITERS)
 def test_every_format_gives_the_model_and_the_predictions_of_the_frame(homes, name):
     WRITERS[name](homes, name)
@@ -328,7 +327,6 @@ def test_several_targets_are_learnt_and_predicted_in_their_units(homes):
     )
 
 
-@pytest.mark.long_except("2---mesh pp=2 --micro-batches 2-classification", "1--regression")
 @pytest.mark.parametrize("task", ["classification", "regression"])
 @pytest.mark.parametrize("ranks, more", [(1, ""), (3, ""), (2, "--mesh pp=2 --micro-batches 2")])
 def test_sample_weights_count_as_repeated_rows(tmp_path, task, ranks, more):
@@ -358,7 +356,6 @@ def test_arrays_far_from_1_are_standardized_in_training_and_in_predictions():
     assert tuned.data.encoding["scales"] == trained.data.encoding["scales"]
 
 
-@pytest.mark.long
 def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
     homes["price"] = np.random.default_rng(1).normal(size=ROWS)
     homes.to_csv("t.csv", index=False)

@@ -44,7 +44,6 @@ def cupy():
     return device.library("cupy")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "dtype"), [*((name, "bf16") for name in RUNS), ("mlp", "f16"), ("gpt", "f16")]
 )
@@ -56,7 +55,6 @@ def test_losses_follow_those_of_the_cpu(tmp_path, name, dtype):
         np.testing.assert_allclose(on_gpu[:, column], on_cpu[:, column], rtol=tolerance)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("flags", [GPT, MLP])
 def test_losses_in_bf16_still_follow_after_100_steps(tmp_path, flags):
     flags = f"{flags} --dtype bf16 --steps 100"
@@ -165,10 +163,6 @@ F32 = "a=0 b=0 c=0 compute=68"
 TF32 = "a=0 b=0 c=0 compute=77"
 
 
-@pytest.mark.long_except(
-    "--model mlp --hidden 16 --dtype f16-products2",
-    "--data text:t.txt --layers 1 --width 16 --heads 2 --context 8 --batch 8 --model llama --dtype bf16-products1",
-)
 @device.only_standin
 @pytest.mark.parametrize(
     ("flags", "products"),
@@ -207,7 +201,6 @@ def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
     assert products == [F32, F32]
 
 
-@pytest.mark.long
 @device.only_standin
 def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
     kernels = {}
@@ -231,8 +224,8 @@ def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
     ("ranks", "flags"),
     [
         (1, f"{GPT} --tied"),
-        pytest.param(2, f"{LLAMA} --mesh tp=2", marks=pytest.mark.long),
-        pytest.param(1, f"{LLAMA} --data chat:c.jsonl --context 32", marks=pytest.mark.long),
+        (2, f"{LLAMA} --mesh tp=2"),
+        (1, f"{LLAMA} --data chat:c.jsonl --context 32"),
     ],
 )
 def test_an_odd_vocabulary_gives_cublas_aligned_rows_and_the_cpus_losses(

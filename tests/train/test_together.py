@@ -115,7 +115,6 @@ def trained(tmp_path_factory):
     return trained
 
 
-@pytest.mark.long_except("rounds+alpha+compress")
 @pytest.mark.parametrize(
     ("world", "names"),
     [

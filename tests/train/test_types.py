@@ -37,7 +37,7 @@ hpcai.nothing
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_mypy_knows_the_public_names(tmp_path):
     pytest.importorskip("mypy")
     for name, text in (("right.py", RIGHT), ("wrong.py", WRONG)):

@@ -168,8 +168,6 @@ def test_the_node_works_while_messages_travel(nodes):
     assert all(overlapped[1:-1])
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except("16", "100")
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [16, 100, 1000])
 def test_large_clusters_send_a_quarter_and_code_on_all_cores(nodes):
@@ -230,7 +228,6 @@ def simulated_error(form, nodes, n=2048):
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("int8-70-0.02")
 @pytest.mark.parametrize(
     "form, nodes, limit", [("int8", 70, 0.02), ("int8", 1024, 0.02), ("int4", 1000, 0.25)]
 )

@@ -40,7 +40,7 @@ SIZES = [
     (2, 6),
     (12, 8),
     pytest.param(100, 128, marks=pytest.mark.slow),
-    pytest.param(1000, 128, marks=pytest.mark.long),
+    pytest.param(1000, 128, marks=pytest.mark.slow),
 ]
 
 

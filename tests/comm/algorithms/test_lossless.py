@@ -63,7 +63,6 @@ def on_and_off(monkeypatch, size, program):
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 @pytest.mark.parametrize(
     "algorithm, size, per_node",
@@ -181,8 +180,6 @@ def test_fewer_bytes_are_sent(size, dtype, least, monkeypatch):
     assert totals[0] == totals[1] if least == 1 else totals[0] / totals[1] > least
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except("3---zero 2", "3---dtype bf16")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "size, flags",

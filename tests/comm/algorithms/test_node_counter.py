@@ -148,7 +148,7 @@ NODES = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("g++"), reason="g++ is not installed")
 def test_the_counter_counts_what_the_kernels_do(tracer):
     for node, sizes in NODES.values():

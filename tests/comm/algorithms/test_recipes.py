@@ -83,7 +83,6 @@ def test_one_row_adds_a_wire_format_to_the_reference(tmp_path):
     assert_runs("HPCAI_KERNELS= mpirun -n 3 python check.py", tmp_path)
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_new_wire_format_runs_in_the_rebuilt_kernels(tmp_path):
     follow("Add a wire format", tmp_path)

@@ -96,7 +96,6 @@ def check_all(monkeypatch, layout, draw):
         symbolic.check(layout, call, schedules_of(layout, call, algorithm, pacing))
 
 
-@pytest.mark.long_except(*map(str, range(2, 14)), "17")
 @pytest.mark.parametrize(
     "size",
     [size if size < 9 else pytest.param(size, marks=pytest.mark.slow) for size in range(2, 65)],
@@ -136,7 +135,7 @@ def test_schedules_for_gpus_without_peer_access_give_their_results(monkeypatch, 
         symbolic.check(layout, call, schedules)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LARGER)
 def test_larger_layouts(monkeypatch, name):
     check_all(monkeypatch, LARGER[name], random.Random(name))

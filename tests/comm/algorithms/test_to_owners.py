@@ -143,7 +143,7 @@ def errors(nodes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("nodes", [70, pytest.param(1024, marks=pytest.mark.long)])
+@pytest.mark.parametrize("nodes", [70, pytest.param(1024, marks=pytest.mark.slow)])
 def test_the_error_is_far_below_a_rings(nodes):
     own, of_ring = errors(nodes)
     assert own < 2**-8 < of_ring / 2

@@ -80,7 +80,6 @@ def check_reductions(comm, name, algorithm, sizes=SIZES, make=np.copy):
     "way", ["staged", "attached", "symmetric", "ring", "halving_doubling", "hierarchical"]
 )
 @pytest.mark.parametrize("name", DTYPES | CPU_DTYPES)
-@pytest.mark.each_value
 def test_reductions_equal_numpys_with_the_same_bytes_on_all_ranks(monkeypatch, name, way):
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0" if way == "attached" else "1000000000")
     cut_finely(monkeypatch, 4000)

@@ -87,7 +87,6 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", ONE_LAST)
 @pytest.mark.parametrize("name", DTYPES)
-@pytest.mark.each_value
 def test_halving_and_doubling(name, size, monkeypatch):
     """In messages so short that the longest array is hundreds; there with one operation, unless
     HPCAI_ALL=1.

@@ -118,7 +118,6 @@ def parts_of(drawn, ranks):
 @pytest.mark.mpi
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize("per_node", [None, 1, 2])
-@pytest.mark.long_except("None", "2")
 def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
     if per_node is not None:
         monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
@@ -160,7 +159,6 @@ def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
         print(f"{counted(comm.size, 'rank')}: {ways.total()} collectives, no wrong byte: {went}")
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.slow
 def test_arrays_in_flight_are_not_written(size, monkeypatch):

@@ -250,7 +250,6 @@ print([path.read_text() for path in Path("/proc/self/task").glob("*/comm")].coun
 """
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("waits_for", ["work", "a future after backward"])
 def test_a_running_call_gets_as_many_threads_as_pytorch_once_the_program_waits(waits_for):

@@ -177,7 +177,6 @@ def test_threads_equal_numpy(monkeypatch, name, seeds):
 @pytest.mark.parametrize(
     "per_node, executor", [("", "auto"), ("1", "auto"), ("2", "auto"), ("2", "python")]
 )
-@pytest.mark.long_except("2-auto")
 def test_processes_equal_mpi4py(comm, monkeypatch, per_node, executor):
     if comm.size == 1:
         pytest.skip("MPI leaves the operands of a logical operation on one rank as they are")

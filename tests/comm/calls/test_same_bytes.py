@@ -63,7 +63,6 @@ def test_sums_have_the_bits_that_every_compiler_and_processor_gives(size, algori
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "halving_doubling", "mpi"])
-@pytest.mark.long_except("auto", "ring")
 def test_the_mode_of_one_rank_changes_no_sum(comm, algorithm):
     digests = [
         digest_of_sums(comm, algorithm, changes_mode) for changes_mode in (False, comm.rank == 0)

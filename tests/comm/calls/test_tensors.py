@@ -56,8 +56,8 @@ def is_same(x, expected):
     [
         pytest.param("2", ["f4"], id="f32"),
         pytest.param("1", [bfloat16], id="bf16 on two nodes"),
-        pytest.param("2", DTYPES, id="all", marks=pytest.mark.long),
-        pytest.param("1", DTYPES, id="all on two nodes", marks=pytest.mark.long),
+        pytest.param("2", DTYPES, id="all", marks=pytest.mark.slow),
+        pytest.param("1", DTYPES, id="all on two nodes", marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.parametrize("form", FORMATS)
@@ -275,7 +275,6 @@ def test_the_advice_for_a_tensor_that_cannot_be_written_keeps_the_result():
     threads.run(2, program)
 
 
-@pytest.mark.long_except("jax")
 @pytest.mark.slow
 @command.needs_mpirun
 @pytest.mark.parametrize("library", ["torch", "jax"])

@@ -11,7 +11,6 @@ from tests.support.command import needs_mpirun, run
 ON_THREADS = [cell for cell in misuse.CELLS if not cell.only_mpi]
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("cell", ON_THREADS, ids=lambda cell: cell.name)
@@ -25,7 +24,6 @@ def test_on_threads(cell, shared, monkeypatch):
 @pytest.mark.slow
 @needs_mpirun
 @pytest.mark.parametrize("shared", ["1", "0"])
-@pytest.mark.long_except("1")
 def test_under_mpi(shared):
     code, out, err = run(
         2, program=("-m", "tests.comm.checking.misuse"), limit=250, HPCAI_NODE=shared

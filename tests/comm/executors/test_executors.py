@@ -38,7 +38,6 @@ COUNT = int(os.environ.get("HPCAI_FUZZ", "150"))
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize(("per_node", "cyclic"), [(1, False), (2, False), (2, True), (3, True)])
-@pytest.mark.long_except("2-False", "3-True")
 def test_both_executors_give_the_same_bytes(comm, monkeypatch, per_node, cyclic):
     """Also if only some ranks have the native one, and when a call is repeated on the fast path."""
     cut_finely(monkeypatch, 4000)
@@ -58,7 +57,6 @@ def test_both_executors_give_the_same_bytes(comm, monkeypatch, per_node, cyclic)
 @needs_kernels
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("per_node", "cyclic"), [(1, False), (2, True), (3, False)])
-@pytest.mark.long_except("2-True")
 def test_both_executors_give_the_same_bytes_in_wire_formats(comm, monkeypatch, per_node, cyclic):
     cut_into_short_stages(monkeypatch)
     names = ("auto", "python", "python" if comm.rank % 2 else "auto")
@@ -129,7 +127,6 @@ def check_all_pairs(comm):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("executor", ["auto", "python"])
 @pytest.mark.parametrize("per_node", [1, 2])
-@pytest.mark.long_except("1-auto", "2-python")
 def test_any_two_different_calls_raise_on_all_ranks(comm, monkeypatch, executor, per_node):
     nodes = across_nodes(comm, monkeypatch, per_node, executor)
     for call, x in different_calls(nodes)[:15]:  # so that they take the fast path, too

@@ -223,7 +223,6 @@ def test_long_calls_keep_the_fast_path(comm, connections, monkeypatch):
 @needs_kernels
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("per_node", "cyclic"), [(1, False), (2, False), (2, True), (3, False)])
-@pytest.mark.long_except("2-False", "2-True")
 def test_every_way_gives_the_bytes_that_messages_give(comm, per_node, cyclic, monkeypatch):
     """Also when a call is repeated on the fast path. With 3 ranks a node some are on no rail."""
     plain, connected, coded = (

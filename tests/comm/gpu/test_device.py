@@ -44,9 +44,6 @@ def way(request, monkeypatch):
     return array
 
 
-@pytest.mark.long_except(
-    "symmetric arrays-1", "symmetric arrays-3", "many segments-2", "hosts in many pieces-3"
-)
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_reductions_have_the_bytes_of_the_cpu(size, way):
     """Each dtype with each operation and each length, but not all three together."""

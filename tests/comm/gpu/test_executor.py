@@ -55,15 +55,6 @@ def choose(monkeypatch, algorithm):
     monkeypatch.setattr("hpcai.comm.executors.cost_model.choose_for", lambda *arguments: algorithm)
 
 
-@pytest.mark.long_except(
-    "aware-6-2-hierarchical",
-    "aware-3-1-ring",
-    "pinned-5-3-hierarchical",
-    "pinned-5-2-short",
-    "aware without IPC-6-2-halving_doubling",
-    "aware without IPC-3-3-ring",
-    "pinned without IPC-5-3-hierarchical",
-)
 @pytest.mark.parametrize(
     "size, per_node, algorithm",
     [
@@ -91,7 +82,6 @@ def test_every_collective_has_the_bytes_of_the_cpu(size, per_node, algorithm, wa
     run_on_gpus(size, program)
 
 
-@pytest.mark.long_except("aware", "pinned without IPC")
 def test_a_mean_with_rounded_partial_sums_has_the_bytes_of_the_cpu(way, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     choose(monkeypatch, "hierarchical")
@@ -122,7 +112,6 @@ def test_communicators_whose_ranks_alternate_between_nodes_and_their_levels(way,
     run_on_gpus(4, program)
 
 
-@pytest.mark.long
 def test_rails_that_are_spread_over_numa_domains(way, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
     monkeypatch.setenv("HPCAI_RANKS_PER_NUMA", "2")
@@ -243,7 +232,6 @@ def on_two_nodes(is_aware):
             assert_stays_on_the_gpu(repeated_calls(part, 20_000))
 
 
-@pytest.mark.long_except("True")
 @needs_mpirun
 @only_standin
 @pytest.mark.parametrize("is_aware", [True, False])

@@ -87,7 +87,6 @@ FAULTS = {
 @needs_kernels
 @only_standin
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.long_except("event_lost:1", "host_register,ipc_open")
 def test_if_a_driver_refuses_arrays_go_through_the_host_with_one_warning(
     comm, fault, monkeypatch, capfd
 ):

@@ -224,7 +224,6 @@ WAYS = {
 }
 
 
-@pytest.mark.every_third
 @needs_mpirun
 @device.only_standin
 @pytest.mark.slow

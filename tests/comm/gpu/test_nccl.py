@@ -165,7 +165,6 @@ def test_gpus_run_the_calls_of_two_communicators_in_the_programs_order(monkeypat
     assert run_on_gpus(2, program) == [False, False]
 
 
-@pytest.mark.long
 def test_a_sweep_reuses_the_communicators_of_its_first_run(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCAI_ALGORITHM", "nccl")
     monkeypatch.setattr(nccl, "_idle", {})
@@ -209,7 +208,6 @@ def sweep(folder):
     assert used[3] <= used[1], (used, len(comm.family))
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_a_sweep_does_not_fill_the_gpu(tmp_path):
     program = "-c", f"from {__name__} import sweep; sweep({str(tmp_path)!r})"
@@ -260,9 +258,9 @@ def hang_on_rank_2(by_messages):
     [
         (False, {"HPCAI_ALGORITHM": "nccl"}),
         (True, {}),
-        pytest.param(False, {}, marks=pytest.mark.long),
-        pytest.param(False, {"HPCAI_RANKS_PER_NODE": "1"}, marks=pytest.mark.long),
-        pytest.param(True, {"HPCAI_RANKS_PER_NODE": "1"}, marks=pytest.mark.long),
+        (False, {}),
+        (False, {"HPCAI_RANKS_PER_NODE": "1"}),
+        (True, {"HPCAI_RANKS_PER_NODE": "1"}),
     ],
 )
 def test_a_hung_gpu_is_named(by_messages, variables):

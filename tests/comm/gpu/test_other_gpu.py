@@ -136,7 +136,6 @@ def late_gpus(monkeypatch):
     monkeypatch.setattr(machine, "LATE_S", 5.0)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("begins_on_gpu_0", [False, True])
 @pytest.mark.parametrize("is_aware", [False, True])
 @pytest.mark.parametrize("reach", ["1", "0"])
@@ -149,7 +148,6 @@ def test_on_threads(hosts, reach, is_aware, begins_on_gpu_0, monkeypatch):
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.long_except("aware,ipc_open")
 @pytest.mark.parametrize("faults", ["none", "ipc_open", "aware", "aware,ipc_open"])
 def test_on_processes(comm, faults, monkeypatch):
     monkeypatch.setenv("STANDIN_FAULTS", faults)

@@ -79,7 +79,6 @@ def test_a_repeated_mean_takes_no_python_call_for_each_array_but_sees_changes(xp
     run_on_gpus(2, program)
 
 
-@pytest.mark.long
 @needs_mpirun
 @pytest.mark.parametrize("way", gpu_nodes.WAYS)
 def test_a_step_in_fp8_on_16_gpus(way):

@@ -27,7 +27,6 @@ def run(ranks, *arguments, **variables):
     return command.run(ranks, "hpcai", *arguments, program=[saving.__file__], **variables)
 
 
-@pytest.mark.long_except("handler in a collective-1", "finally after a group's call-3")
 @pytest.mark.parametrize("ranks_per_node", ["3", "1"])
 @pytest.mark.parametrize("how", JOBS)
 def test_the_job_waits_for_a_rank_that_saves(how, ranks_per_node):
@@ -36,7 +35,6 @@ def test_the_job_waits_for_a_rank_that_saves(how, ranks_per_node):
     assert (code, out) == (expected_code, "saved\n"), err
 
 
-@pytest.mark.long_except("Ctrl-C-130-no rank is saving")
 @pytest.mark.parametrize(
     "end, expected_code, phrase",
     [("Ctrl-C", 130, "no rank is saving"), ("crash", 1, "ZeroDivisionError")],
@@ -47,7 +45,6 @@ def test_a_failure_does_not_wait_for_a_rank_that_goes_on(end, expected_code, phr
     assert phrase in err
 
 
-@pytest.mark.long
 def test_the_timeout_ends_a_save_that_hangs():
     code, out, err = run(2, "return", "all", "finally", SAVE_S="1000", HPCAI_TIMEOUT_S="5")
     assert (code, out) == (1, ""), err
@@ -99,7 +96,6 @@ def test_a_command_that_returns_to_a_script_starts_no_timeout(tmp_path):
     assert "the timeout runs" not in out
 
 
-@pytest.mark.long_except("script")
 @pytest.mark.parametrize("start", ["script", "hpcai train", "hpcai.train"])
 def test_a_command_that_is_the_whole_program_ends_within_the_timeout(tmp_path, start):
     (tmp_path / "sitecustomize.py").write_text(TELLS_AT_EXIT)

@@ -102,7 +102,6 @@ comm.barrier()
 
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("name", ENDS_WELL)
-@pytest.mark.each_value
 def test_where(name, shared):
     code, out, err = run(2, program=("-c", ENDS_WELL[name]), HPCAI_NODE=shared, PYTHONPATH="")
     assert (code, out, err) == (0, "", "")
@@ -110,7 +109,6 @@ def test_where(name, shared):
 
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("name", ENDS_WITH_WORDS)
-@pytest.mark.each_value
 def test_the_error_names_its_location(name, shared):
     program, expected_code, words = ENDS_WITH_WORDS[name]
     code, _, err = run(2, program=("-c", program), HPCAI_NODE=shared, PYTHONPATH="")

@@ -256,10 +256,9 @@ def test_under_ulfm_the_program_that_stays_is_told_and_goes_on(job, victim):
             "The job has 2 programs (rank 0: learner; rank 1: solver); for this program's ranks "
             "alone call",
         ),
-        pytest.param(
+        (
             "hpcai.init(MPI.COMM_WORLD)",
             "hpcai.init(comm) waited 6 s for the 2 ranks of the communicator",
-            marks=pytest.mark.long,
         ),
     ],
 )
@@ -379,7 +378,7 @@ def test_a_wait_of_the_whole_job_moves_the_programs_own_messages(job):
     "start",
     [
         "os.environ['HPCAI_PROGRAM'] = 'learner'",
-        pytest.param("hpcai.init(team)", marks=pytest.mark.long),
+        "hpcai.init(team)",
     ],
 )
 def test_pytorch_takes_the_programs_ranks(job, start):
@@ -400,7 +399,6 @@ def test_pytorch_takes_the_programs_ranks(job, start):
     assert sorted(out.splitlines()) == ["0 0 2 0 2.0", "1 1 2 1 2.0"]
 
 
-@pytest.mark.long
 def test_pytorch_variables_are_the_programs_before_a_group_is_made(job):
     pytest.importorskip("torch")
     split = (

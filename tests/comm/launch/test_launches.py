@@ -78,7 +78,6 @@ def check_launch(request, launcher, binding, openmp, library):
     assert found == dict.fromkeys(found, cores)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("library", ["before", "after", "openmp", "never"])
 @pytest.mark.parametrize("openmp", OPENMP)
 @pytest.mark.parametrize("binding", BINDINGS)
@@ -87,8 +86,6 @@ def test_a_rank_works_on_all_its_cores(request, launcher, binding, openmp, libra
     check_launch(request, launcher, binding, openmp, library)
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except("free-after", "spread-before", "spread-late openmp")
 @pytest.mark.parametrize(
     "openmp, library",
     [("free", "before"), ("free", "after"), ("spread", "before"), ("spread", "late openmp")],
@@ -135,8 +132,6 @@ if comm.rank == 0:
 """
 
 
-@pytest.mark.every_third
-@pytest.mark.long_except("1-0-expected0-1", "1-1-expected1-0")
 @pytest.mark.parametrize(
     "ranks, own, expected, notices", [(1, 0, (2, 2), 1), (1, 1, (1, 1), 0), (2, 2, (2, 1), 0)]
 )
@@ -168,7 +163,6 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
 """
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("rank_does, more", [("waits", {"OMP_NUM_THREADS": "2"}), ("computes", {})])
 def test_forked_workers_do_not_wait_for_threads_that_the_program_has_not_asked_for(rank_does, more):
     pytest.importorskip("torch")
@@ -269,7 +263,6 @@ def test_blas_gets_the_threads_of_a_variable_although_it_saw_one_core(variable):
     assert launched(BINDS_FIRST, OMP_PROC_BIND="spread", **{variable: "2"}).stdout == "2\n"
 
 
-@pytest.mark.long
 def test_a_worker_that_imports_pytorch_does_not_take_the_cores_of_its_rank():
     pytest.importorskip("torch")
     assert launched(IMPORTS_IN_A_WORKER).stdout == "1 2\n"

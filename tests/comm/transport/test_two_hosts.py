@@ -51,7 +51,7 @@ sys.stdout.write(f"fine {comm.rank}\\n")
 
 @pytest.mark.parametrize("speedup", ["0", "inf"], ids=["connections", "messages"])
 @pytest.mark.parametrize("per_host", [1, 2])
-@pytest.mark.long_except("1-connections", "2-messages")
+@pytest.mark.slow
 def test_every_algorithm_across_a_link(per_host, speedup, tmp_path):
     if why := refused():
         pytest.skip(why)
@@ -81,8 +81,9 @@ sys.stdout.write(f"sent {comm.layout.node_of(comm.rank)} {sent() - before}\\n")
 """
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("speedup", ["0", "inf"], ids=["connections", "messages"])
-@pytest.mark.long_except("connections")
+@pytest.mark.slow
 def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_path):
     """Headers and acknowledgments add up to 7 % if packets are cut at the interface's MTU."""
     if why := refused():
@@ -103,7 +104,7 @@ def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_p
         assert counted <= int(sent) <= 1.07 * counted
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(tmp_path):
     if why := refused():
         pytest.skip(why)
@@ -127,7 +128,7 @@ def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(
         assert all(array.tobytes() == other[name].tobytes() for name, array in first.items())
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_lossless_codec_changes_no_bit_of_a_training_across_a_link(tmp_path):
     if why := refused():
         pytest.skip(why)
@@ -170,7 +171,7 @@ def struck(tmp_path, epochs, stall_s=4, **how):
     return process.returncode, err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_link_that_comes_back_costs_the_time_it_was_away(tmp_path):
     code, err = struck(tmp_path, 20, stall_s=60, CUT_S="2")
     assert code == 0, err
@@ -184,6 +185,7 @@ def test_a_link_that_stays_cut_ends_the_job_and_names_the_missing_ranks(tmp_path
     assert "for rank 1, which did not come" in err or "for rank 0, which did not come" in err
 
 
+@pytest.mark.promise
 def test_a_lost_host_ends_the_job_and_the_run_goes_on_elsewhere(tmp_path):
     """Open MPI's launcher ends with 0 then, which is why the batch script looks whether all nodes
     are there (slurm/).
@@ -215,7 +217,7 @@ time.sleep(1000)
 
 @pytest.mark.parametrize("name", ["TERM", "INT", "HUP", "KILL"])
 @pytest.mark.parametrize("early", [True, False])
-@pytest.mark.long_except("True-INT", "False-TERM")
+@pytest.mark.slow
 def test_a_signal_at_any_time_leaves_nothing_behind(tmp_path, name, early):
     """While namespaces are made, or while ranks are at work.
 

@@ -24,7 +24,7 @@ comm.allreduce(np.ones(3))
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.open_mpi
 def test_one_frozen_host_of_8_is_named_and_no_other(prefix, tmp_path):  # noqa: F811
     program = tmp_path / "program.py"

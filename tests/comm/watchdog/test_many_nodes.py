@@ -136,7 +136,6 @@ def test_a_tenth_of_the_hosts_frozen():
     assert len(lines) == 3
 
 
-@pytest.mark.long_except("the first contact")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "rank", [640, 700, 767], ids=["the first contact", "no contact", "the second contact"]
@@ -199,7 +198,6 @@ def test_a_frozen_host_is_shown_however_many_communicators_wait():
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("layout1-frozen1")
 @pytest.mark.parametrize(
     "layout, frozen", [(BLOCKS, range(0, NODES, 10)), (BLOCKS, range(20)), (CYCLIC, [0, 1])]
 )

@@ -23,7 +23,6 @@ with hpcai.Run(sys.argv[1]) as run:
 
 @command.needs_mpirun
 @pytest.mark.slow
-@pytest.mark.long_except("12")
 @pytest.mark.parametrize("signaled", ["012", "12", "2"])
 def test_the_lowest_rank_that_got_the_signal_logs_it(signaled, tmp_path):
     code, _, err = command.run(3, tmp_path, signaled, program=("-c", RUN), HPCAI_RANKS_PER_NODE="2")

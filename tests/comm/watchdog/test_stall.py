@@ -74,7 +74,6 @@ def ended(pid):
         return True
 
 
-@pytest.mark.long_except("stopped-1", "two of four-0")
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("case", CASES)
 def test_the_report_says_what_the_missing_ranks_do_and_the_job_ends(case, shared, tmp_path):
@@ -138,7 +137,6 @@ comm.allgather_object("value" * 100)
 """
 
 
-@pytest.mark.long_except("0-1")
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_rank_that_stops_within_an_exchange_of_objects_is_named(late, shared, tmp_path):
@@ -200,7 +198,6 @@ STRIKES = {
 }
 
 
-@pytest.mark.long_except("raises-2-True", "frozen-2-False")
 @pytest.mark.parametrize("ranks, agreeing", [(2, True), (2, False), (3, False)])
 @pytest.mark.parametrize("how", STRIKES)
 def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(
@@ -256,7 +253,7 @@ if comm.rank == 0:
 """
 
 
-@pytest.mark.long_except("1")
+@pytest.mark.promise
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_a_rank_that_is_only_late_is_warned_of_once_and_waited_for(shared, tmp_path):
     (tmp_path / "program.py").write_text(COMING)
@@ -288,7 +285,6 @@ if comm.rank == 0:  # launchers mix the lines of ranks
 """
 
 
-@pytest.mark.long_except("1")
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_the_time_in_which_a_whole_job_is_suspended_is_no_waiting(shared, tmp_path):
     """As by `scontrol suspend` or Slurm's gang scheduling: it goes on as if nothing had been."""
@@ -331,6 +327,7 @@ def test_a_rank_that_does_not_come_to_the_start_ends_the_job():
     assert "[rank 0] StallError: MPI did not start on all 2 ranks within 2 s" in err
 
 
+@pytest.mark.promise
 def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
     """Not a second time while it tells the others that it ends."""
     program = tmp_path / "program.py"

@@ -15,7 +15,6 @@ def ids_of(index):
     ]
 
 
-@pytest.mark.long_except("1")
 @pytest.mark.parametrize("seed", range(3))
 def test_subsets_compose(tmp_path, seed):
     index = whole = files.alone(files.parquet(tmp_path, [200], 4)).feed.index

@@ -2,8 +2,6 @@
 
 import json
 
-import pytest
-
 from tests.data.loading import files
 from tests.support.command import needs_mpirun, run
 
@@ -30,7 +28,6 @@ if comm.rank == 0:
 """
 
 
-@pytest.mark.long
 @needs_mpirun
 def test_killed_ranks_lose_and_repeat_no_sample(tmp_path):
     source = files.parquet(tmp_path / "parts", [50, 0, 7, 44], 6)

@@ -177,7 +177,6 @@ def with_draw(sample, rng):
     return sample | {"draw": rng.random()}
 
 
-@pytest.mark.long_except("parquet")
 @pytest.mark.parametrize("name", SHARDED | FOLDERS)
 def test_samples_are_those_of_the_library_in_batches_of_1_and_64(tmp_path, name):
     expected = laws.plain(write(name, tmp_path))

@@ -15,7 +15,6 @@ HISTORIES = int(os.environ.get("HPCAI_FUZZ", 12))
 EPOCHS = 3
 
 
-@pytest.mark.long_except("4")
 @pytest.mark.parametrize("seed", range(HISTORIES))
 def test_any_history_gives_the_order_of_an_undisturbed_run(seed, tmp_path, monkeypatch):
     """Each life has its own ranks, nodes, batch and cache.

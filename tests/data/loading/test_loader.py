@@ -66,7 +66,6 @@ def test_set_epoch_keeps_a_resumed_position(source):
     assert ids(loader) == whole
 
 
-@pytest.mark.long_except("False-3-2")
 @pytest.mark.parametrize("per_node", [1, 2, 4])
 @pytest.mark.parametrize("cache, reads", [(True, 1), (False, 3)])
 def test_the_ranks_together_read_each_block_once(tmp_path, monkeypatch, per_node, cache, reads):

@@ -41,7 +41,6 @@ def epochs(loader):
     return [files.check(share) for _ in range(2) for share in loader]
 
 
-@pytest.mark.long_except("ababa-options2")
 @pytest.mark.parametrize(
     "hosts, options",
     [
@@ -94,7 +93,6 @@ def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_nod
     assert peers == {rank: set(range(rank % 3, 9, 3)) - {rank} for rank in range(9)}
 
 
-@pytest.mark.long_except("lacking2")
 @pytest.mark.parametrize("lacking", [{0}, {2, 5}, set(range(6))])
 def test_ranks_that_cannot_share_get_copies_and_one_warning(
     source, monkeypatch, capfd, shares_everything, lacking
@@ -158,7 +156,6 @@ def test_each_file_is_listed_and_scanned_once(tmp_path, monkeypatch):
     assert sorted(calls) == sorted(map(str, [tmp_path, *tmp_path.iterdir()]))
 
 
-@pytest.mark.long
 def test_a_rank_holds_no_memory_for_each_file(tmp_path, monkeypatch, shares_everything):
     count = 8000
     listing = [FoundFile(f"{tmp_path}/class-{i % 10}/{i:07d}.png", 1000) for i in range(count)]

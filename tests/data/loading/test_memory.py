@@ -73,7 +73,6 @@ def test_between_inverts_a_permutation(monkeypatch, n, table_limit, stream):
     ).tolist() == sorted(expected)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "ranks, per_node, shuffle, group, taken",
     [
@@ -127,7 +126,6 @@ def test_sizes_do_not_depend_on_the_first_row_group(tmp_path):
     assert not lists.cached
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("options", [{}, {"cache": False}, {"shuffle": False}])
 @pytest.mark.parametrize("cell", [str, lambda text: [text]])
 def test_samples_that_are_larger_than_stated_stream(tmp_path, held, options, cell):

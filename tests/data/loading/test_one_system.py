@@ -60,7 +60,6 @@ def predictions(trained, data, ranks=1, **options):
     )[-1]
 
 
-@pytest.mark.long_except("feather-True-number")
 @pytest.mark.parametrize("task", ["classes", "number"])
 @pytest.mark.parametrize("categories", [False, True])
 @pytest.mark.parametrize("suffix", ["parquet", "feather", "jsonl"])
@@ -119,7 +118,6 @@ def test_a_folder_of_csv_files_predicts_its_test_rows(tmp_path):
     assert predictions(trained, folder).rows == 110
 
 
-@pytest.mark.long_except("{}/rows.parquet")
 @pytest.mark.parametrize("name", ["data-files:{}", "{}", "{}/*.parquet", "{}/rows.parquet"])
 def test_files_without_splits_hold_out_the_rows_that_a_table_does(tmp_path, name):
     rows = table(200, 0)
@@ -266,7 +264,6 @@ LABELS = {
 }
 
 
-@pytest.mark.long_except("made")
 @pytest.mark.parametrize("kind", LABELS)
 def test_ordinary_labels_are_classes(tmp_path, kind):
     labels, transform, classes = LABELS[kind]

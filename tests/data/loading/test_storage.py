@@ -81,7 +81,6 @@ def s3(server, monkeypatch):
     s3fs.S3FileSystem.clear_instance_cache()
 
 
-@pytest.mark.long
 def test_five_per_cent_each_of_503s_cut_bodies_and_slow_answers_change_no_sample(
     server, s3, tmp_path, monkeypatch
 ):
@@ -104,7 +103,6 @@ def test_five_per_cent_each_of_503s_cut_bodies_and_slow_answers_change_no_sample
     assert all(map(int, server[0].stdout.readline().split()))
 
 
-@pytest.mark.long_except("cut")
 @pytest.mark.parametrize("fault", ["503", "cut", "slow"])
 def test_an_object_that_never_arrives_is_named_on_all_ranks_and_not_skipped(
     s3, tmp_path, monkeypatch, fault
@@ -159,7 +157,6 @@ def test_a_file_on_a_web_server(server, s3, tmp_path, query):
     assert files.check(files.whole(f"{server[1]}/web/a.parquet{query}")) == [*range(50)]
 
 
-@pytest.mark.long
 def test_an_object_that_is_written_again_is_noticed(s3):
     s3.mkdirs("again", exist_ok=True)
     s3.pipe("again/a.jsonl", b'{"a": 1}\n')

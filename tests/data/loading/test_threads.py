@@ -185,7 +185,6 @@ def test_two_threads_lose_no_sample(tmp_path, kind, readers):
     assert_all_are_read(tmp_path, kind, readers, count=12 if "zarr" in kind else 30, runs=1)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_two_threads_lose_no_sample_in_many_runs(tmp_path, kind, readers):
     assert_all_are_read(tmp_path, kind, readers, count=200, runs=50)

@@ -42,7 +42,6 @@ def folder(tmp_path):
     return tmp_path / "set"
 
 
-@pytest.mark.long_except("options4")
 @pytest.mark.parametrize(
     "options",
     [
@@ -103,7 +102,6 @@ def test_loaders_with_transforms_train_alike_on_any_ranks_and_skip_broken_images
         fit(1, lambda comm: files.alone(tmp_path / "train"), tmp_path / "c")
 
 
-@pytest.mark.long
 def test_columns_of_numbers_and_a_label_of_floats_are_regression(tmp_path):
     for side, seed in (("train", 0), ("val", 1)):
         a, b = np.random.default_rng(seed).normal(size=(2, 300))
@@ -298,7 +296,6 @@ def test_a_shard_that_parquet_refuses_leaves_no_folder(tmp_path, capsys, monkeyp
     assert [path.name for path in tmp_path.iterdir()] == ["a.jsonl"]
 
 
-@pytest.mark.long
 def test_texts_become_token_files_that_a_language_model_learns(tmp_path):
     tokenizers = pytest.importorskip("tokenizers")
     texts = [f"the number {i} is {'odd' if i % 2 else 'even'}" for i in range(400)]

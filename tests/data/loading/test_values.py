@@ -92,7 +92,6 @@ def saved(array):
     return content.getvalue()
 
 
-@pytest.mark.long_except("parquet-options1-1")
 @pytest.mark.parametrize("rows", [1, 3])
 @pytest.mark.parametrize(
     "suffix, options", [("parquet", {}), ("parquet", {"write_statistics": False}), ("arrow", {})]
@@ -153,7 +152,6 @@ def test_ids_are_not_rounded_to_the_floats_of_another_file(tmp_path):
         files.whole(tmp_path, skip_broken=True)
 
 
-@pytest.mark.long_except("matrix-1")
 @pytest.mark.parametrize("rows", [1, 3])
 @pytest.mark.parametrize("name", JSON)
 def test_json_values(tmp_path, name, rows):
@@ -291,7 +289,6 @@ def test_a_broken_mds_cell_costs_one_sample(tmp_path, encoding, size):
     check_only_sample_7_is_lost(tmp_path)
 
 
-@pytest.mark.long_except("map-arrow", "dictionary-arrow")
 @pytest.mark.parametrize("suffix", ["parquet", "arrow"])
 @pytest.mark.parametrize("form", ["plain", "dictionary", "list", "struct", "map"])
 def test_a_text_that_is_no_utf8_costs_one_sample(tmp_path, suffix, form):

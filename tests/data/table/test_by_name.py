@@ -100,7 +100,6 @@ def disguised(frame):
     return frame.iloc[:, ::-1].rename(columns=str.upper)
 
 
-@pytest.mark.long_except(".csv-0")
 @pytest.mark.parametrize("hash_bits", [0, 12])
 @pytest.mark.parametrize("suffix", WRITERS)
 def test_format_order_and_case_change_nothing(frame, tmp_path, suffix, hash_bits):
@@ -157,7 +156,6 @@ def test_a_spelling_that_the_model_lacks_is_named(frame):
     assert "no feature for LYON" in "".join(read(other, like=encoding).warnings)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("label", ["y", "q", "p,q", "code", "declared"])
 @pytest.mark.parametrize("options", [{}, {"group": "site"}, {"time": "day"}, {"hash_bits": 10}])
 def test_predictions_and_resumed_runs_find_the_rows_of_training(frame, monkeypatch, label, options):

@@ -115,7 +115,6 @@ QUANTITIES = {
 }
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("name", QUANTITIES)
 def test_a_quantity_written_as_text_is_a_number_as_feature_and_as_label(load, name):
     delimiter, write, factor = QUANTITIES[name]
@@ -234,7 +233,6 @@ DATES = [
 ]  # fmt: skip
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("form", DATES)
 def test_dates_become_numbers(load, form):
     data = load(table(when=[moment.strftime(form) for moment in MOMENTS]))
@@ -267,7 +265,6 @@ def test_the_order_of_day_and_month_is_never_guessed(load):
     assert "line 61, column 'when': expected a date, got '2024-02-30'" in message
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("mark", ["", "NA", "..", ".", "\\N", "#N/A", "None", "?", "-", "unknown"])
 @pytest.mark.parametrize("row", [0, 41])
 def test_a_missing_number_is_answered_with_imputation(load, mark, row):
@@ -364,7 +361,6 @@ AROUND = {
 }
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("name", AROUND)
 def test_what_stands_around_a_table_changes_nothing(load, monkeypatch, name):
     if "total" in name:
@@ -386,7 +382,6 @@ def test_a_last_row_of_data_is_no_total(load):
         assert len(data.x_train) + len(data.x_test) == ROWS
 
 
-@pytest.mark.long_except("in blocks-[mg/l]")
 @pytest.mark.parametrize(
     "name", ["Depth [m]", "City, state", "a=b", "[mg/l]", "two\nlines", "it's"]
 )

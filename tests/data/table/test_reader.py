@@ -644,14 +644,6 @@ FILES = {
 }
 
 
-@pytest.mark.long_except(
-    "empty",
-    "a name of 200,000 characters",
-    "UTF-16 cut off",
-    "npy",
-    "two encodings",
-    "two million cells",
-)
 @pytest.mark.parametrize("name", FILES)
 def test_files_that_are_no_table_are_refused_in_a_line(load, name):
     content, words = FILES[name]
@@ -712,7 +704,6 @@ def test_memory_for_one_hot_columns_is_checked(load, monkeypatch):
         load(csv("a,c,y", lambda i: f"{2 * i},n{i % 100},{i % 2}", 200), categorical=["c"])
 
 
-@pytest.mark.long
 def test_a_wide_table_is_read(load):
     names = ",".join(f"c{i}" for i in range(21_000))
     content = csv(

@@ -120,7 +120,6 @@ def test_a_folder_has_a_file_for_each_case(tmp_path, suffix):
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("mlp")
 @pytest.mark.parametrize("model", ["mlp", "fm"])
 def test_a_run_that_took_comments_for_rows_resumes_and_predicts(path, monkeypatch, model):
     rows = np.c_[["1", "#1", "#2", "#3"] * 10, ROWS[:, 1], ROWS[:, 2] > 1.5]
@@ -193,7 +192,6 @@ def test_densities_are_no_fill_values(path):
     assert not any("missing" in warning for warning in load(path).warnings)
 
 
-@pytest.mark.long
 def test_a_model_of_20_001_columns_predicts(path):
     rows = np.random.default_rng(0).random((10, 20_002))
     names = [*(f"x{i}" for i in range(20_001)), "y"]

@@ -32,7 +32,6 @@ def colours(folder, shape):
     return f"npz:{folder / 'images.npz'}"
 
 
-@pytest.mark.long_except("resnet-shape7-more7")
 @pytest.mark.parametrize(
     "model, shape, more",
     [
@@ -220,7 +219,6 @@ def test_models_without_such_a_form_are_refused_by_name(tmp_path, capsys):
         file.content(stored._replace(identity=stored.identity | {"model": "mine"}))
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("form", ["int8", "int4"])
 @pytest.mark.parametrize(
     "model, more",

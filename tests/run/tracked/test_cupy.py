@@ -86,7 +86,6 @@ print([x.device.id for x in history])
 """
 
 
-@pytest.mark.long
 @command.needs_mpirun
 def test_added_arrays_follow_the_rank_to_another_gpu(tmp_path):
     variables = torch_cuda.environment(devices=3)

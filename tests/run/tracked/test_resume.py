@@ -74,7 +74,7 @@ def step_spread(state, number, comm):
 
 
 @pytest.mark.parametrize(("before", "after"), RANK_PAIRS)
-@pytest.mark.long_except("one node-1-2", "nodes-4-3")
+@pytest.mark.each_value
 def test_replicated_state_ends_as_in_an_undisturbed_run(tmp_path, nodes, before, after):
     (expected,) = train(None, 1, replicated, step_replicated, 4)
     expected = comparable(expected)
@@ -83,9 +83,7 @@ def test_replicated_state_ends_as_in_an_undisturbed_run(tmp_path, nodes, before,
         assert_same(comparable(state), expected)
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize(("before", "after"), RANK_PAIRS)
-@pytest.mark.long_except("one node-1-2", "one node-4-1", "nodes-2-4", "nodes-3-3", "nodes-4-3")
 @pytest.mark.slow
 def test_sharded_and_per_rank_state_follow_their_declarations(tmp_path, nodes, before, after):
     saved = train(tmp_path, before, spread, step_spread, 2)

@@ -72,7 +72,7 @@ def loop(model, folder, steps, comm):
     ("train", "build", "names"),
     [
         (fit, closure, "features.matrix"),
-        pytest.param(fit, jitted, "loss.matrix", marks=pytest.mark.long),
+        pytest.param(fit, jitted, "loss.matrix", marks=pytest.mark.slow),
         pytest.param(fit, module, "module.matrix", marks=pytest.mark.slow),
         pytest.param(loop, module, "model.matrix, model.table", marks=pytest.mark.slow),
         pytest.param(loop, pytree, "model.scale", marks=pytest.mark.slow),

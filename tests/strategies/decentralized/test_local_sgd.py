@@ -19,7 +19,6 @@ from tests.support.train.planned import load, new_replica
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
-@pytest.mark.long_except("3-local:8 --strategy-warmup-steps 50---class-weights balanced")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, strategy, more",
@@ -39,7 +38,6 @@ def test_agreeing_after_each_step_equals_synchronous_training(tmp_path, ranks, s
     assert_alike(tmp_path, "other", "sync")
 
 
-@pytest.mark.long_except("adamw-local:8")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
@@ -58,7 +56,7 @@ def test_a_single_replica_is_its_inner_optimizer(tmp_path, strategy, optimizer):
     assert_alike(tmp_path, "other", "sync")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_replicas_split_by_tensor_and_pipeline_agree_too(tmp_path):
     text = tmp_path / "text.txt"
     text.write_bytes(b"abcd efgh\n" * 300)

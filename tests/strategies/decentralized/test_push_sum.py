@@ -132,7 +132,7 @@ def test_gossip_works_without_a_background_thread(tmp_path, monkeypatch):
     assert train(3, options(tmp_path, *flags.split()))["test_accuracy"] > 0.85
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_push_sum_learns_the_digits_as_well_as_sync(tmp_path):
     flags = [
         "--hidden",
@@ -154,7 +154,7 @@ def test_push_sum_learns_the_digits_as_well_as_sync(tmp_path):
     assert gossip["test_accuracy"] > sync["test_accuracy"] - 0.02
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_resumes_on_any_ranks_with_each_replicas_own_moments(tmp_path):
     flags = ["--hidden", "16", "--optimizer", "momentum", "--lr", "0.1", "--resume", "auto"]
     for i, (ranks, name) in enumerate(

@@ -30,7 +30,6 @@ KINDS = [
 ]
 
 
-@pytest.mark.long_except("diloco:6 --compress powersgd:2 --compress-smallest 1 --fragments 3")
 @pytest.mark.parametrize("strategy", KINDS)
 def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, strategy, monkeypatch):
     """17 steps end within a round, and with a delay while fragments are in flight.
@@ -68,7 +67,6 @@ CHAINS = [
 ]
 
 
-@pytest.mark.long_except("chain1", "chain2")
 @pytest.mark.parametrize("chain", CHAINS)
 def test_a_run_resumes_with_other_ranks_or_another_strategy(tmp_path, chain):
     for i, (ranks, strategy) in enumerate(chain, start=1):
@@ -202,7 +200,6 @@ def test_delays_are_refused_where_parts_of_a_replica_communicate():
     compatibility.check_mesh(chosen, 2, 1, 1)
 
 
-@pytest.mark.long
 def test_every_topology_trains(tmp_path):
     for name in TOPOLOGIES:
         flags = f"--hidden 16 --lr 0.01 --epochs 3 --strategy gossip:{name}".split()

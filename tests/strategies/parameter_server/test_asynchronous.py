@@ -28,9 +28,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 __all__ = ["way"]  # a fixture
 
 
-@pytest.mark.long_except(
-    "messages---optimizer adamw --class-weights balanced-3-2-ssp:1 --overlap always"
-)
 @pytest.mark.parametrize(
     "ranks, servers, mode", [(2, 1, "async"), (3, 2, "ssp:1 --overlap always")]
 )
@@ -127,7 +124,6 @@ def slowed(monkeypatch, seconds, seen=None, until=None):
     monkeypatch.setattr(training, "load_batch", load_batch)
 
 
-@pytest.mark.every_third
 @pytest.mark.parametrize("mode, bound", [("ssp:2", 2), ("async", None)])
 def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(
     tmp_path, way, monkeypatch, logs, mode, bound
@@ -168,7 +164,6 @@ def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(
     assert parts[0] < min(parts[1], parts[2])
 
 
-@pytest.mark.long_except("ps:async --compress int8 --compress-smallest 100")
 @pytest.mark.parametrize(
     "more", ["ps:async", "ps:ssp:2 --servers 2", "ps:async --compress int8 --compress-smallest 100"]
 )
@@ -240,7 +235,6 @@ def unreadable(monkeypatch):
     monkeypatch.setattr(training, "load_batch", load_batch)
 
 
-@pytest.mark.long_except("messages-unreadable-OSError-the disk is gone")
 @pytest.mark.parametrize(
     "fault, kind, words",
     [

@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 __all__ = ["clicks", "way"]  # fixtures
 
 
-@pytest.mark.long_except("messages-2-logistic")
 @pytest.mark.parametrize("ranks, model", [(2, "logistic"), (4, "fm --factors 5 --clip-norm 0.5")])
 def test_a_single_worker_is_training_on_one_rank(tmp_path, way, clicks, ranks, model):
     flags = [

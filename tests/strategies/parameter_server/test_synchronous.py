@@ -22,7 +22,6 @@ from tests.support.train.planned import load, new_replica
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
-@pytest.mark.long_except("messages-4-3---optimizer momentum --class-weights balanced")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, servers, more",
@@ -72,7 +71,6 @@ CODECS = ["int8", "topk:0.1", "randomk:0.2", "bf16 --no-error-feedback"]
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("int8")
 @pytest.mark.parametrize("compress", ["none", *CODECS])
 def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     flags = f"--hidden 16 --checkpoint-steps 10 --compress-smallest 100 --strategy ps --servers 2 --compress {compress}".split()
@@ -87,7 +85,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
         assert resumed.read_full(name, 0).tobytes() == expected.read_full(name, 0).tobytes(), name
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_run_resumes_with_other_servers_or_without(tmp_path):
     """Each run continues the one before, and all do what one rank does."""
     flags = [

@@ -75,7 +75,6 @@ def state(folder):
     ].get("ranges")
 
 
-@pytest.mark.long_except("ranks2-flags2")
 @pytest.mark.parametrize(
     "ranks, flags",
     [
@@ -93,7 +92,6 @@ def test_a_resumed_run_has_the_bits_of_an_undisturbed_run(tmp_path, ranks, flags
     assert state(tmp_path / "run") == state(tmp_path / "whole")
 
 
-@pytest.mark.long_except("int8-2-mesh2")
 @pytest.mark.parametrize(
     "form, ranks, mesh",
     [

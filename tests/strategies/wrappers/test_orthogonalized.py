@@ -44,7 +44,7 @@ def assert_alike(tmp_path, run, other="one"):
             )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_once(
     tmp_path, text, monkeypatch
 ):
@@ -69,7 +69,7 @@ def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_o
         assert_alike(tmp_path, more)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_muon_resumes_on_another_mesh(tmp_path, text):
     train(1, options(tmp_path, *text, run="one"))
     for steps, ranks, more in (

@@ -57,7 +57,6 @@ def alone(tmp_path_factory, text):
     return flags, {ranking: final(folder, ranking) for ranking in ("global", "layer")}
 
 
-@pytest.mark.long_except("2-mesh5-layer")
 @pytest.mark.parametrize("ranking", ["global", "layer"])
 @pytest.mark.parametrize(
     "ranks, mesh",
@@ -107,7 +106,6 @@ def test_arrays_that_several_ranks_have_count_once(tmp_path, text):
             )
 
 
-@pytest.mark.long_except("adamw")
 @pytest.mark.parametrize(
     "optimizer",
     [["momentum"], ["adam", "--weight-decay", "0.1"], ["adamw", "--dtype", "bf16"], ["muon"]],
@@ -353,7 +351,6 @@ def test_weights_that_gradients_drove_towards_0_go_first(tmp_path):
         )
 
 
-@pytest.mark.long_except("2-['--zero', '1']")
 @pytest.mark.parametrize(
     "ranks, mesh",
     [(2, ["--zero", "1"]), (3, ["--zero", "3"]), (4, ["--mesh", "dp=2,tp=2"])],
@@ -426,7 +423,6 @@ def test_invalid_options_are_refused(tmp_path, text, flags, words):
         train(1, options(tmp_path, *text, "--steps", "5", *flags))
 
 
-@pytest.mark.long_except("pp")
 @pytest.mark.parametrize(
     "ranks, mesh",
     [

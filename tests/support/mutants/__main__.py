@@ -60,7 +60,7 @@ def _options() -> argparse.Namespace:
     add("--seed", type=int, default=0)
     add("--only", default="", help="only faults whose text contains this")
     add("--workers", type=int, default=1)
-    stages = "make -i test structure ci-mpi ci-open-mpi ci-slow"
+    stages = "make -i test structure ci-mpi ci-open-mpi promise-test"
     add("--tests", default=stages, help="the shell command that runs the tests")
     add("--records", type=Path, help="keep that run in this folder, or reuse it for the same code")
     add("--budget", type=float, default=100, help="seconds of tests for each fault")

@@ -1,8 +1,8 @@
 """Usual set-ups of Lightning, each undisturbed, and preempted in every step.
 
-    lightning_set_ups.py FOLDER PHASES SET_UP ...
+    lightning_set_ups.py FOLDER PHASE SET_UP ...
 
-PHASES is "preempt", "resume" or "preempt,resume". Each rank appends what it trains to
+PHASE is "preempt" or "resume". Each rank appends what it trains to
 FOLDER/SET_UP/STEP/RANK.trace. STEP is that of the signal, or 0 for the undisturbed run.
 """
 
@@ -299,12 +299,12 @@ def fit(folder, signal_step=0):
 warnings.simplefilter("ignore")
 logging.disable(logging.WARNING)
 gc.freeze()
-root, phases, *names = sys.argv[1:]
+root, phase, *names = sys.argv[1:]
 for row in (Path(root, name) for name in names):
-    if "preempt" in phases:
+    if phase == "preempt":
         for step in range(1, fit(row / "0") + 1):
             fit(row / str(step), step)
-    if "resume" in phases:
+    else:
         for cell in sorted(row.iterdir()):
             if "weights" not in (cell / f"{RANK}.trace").read_text():
                 fit(cell)

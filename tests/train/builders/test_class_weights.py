@@ -85,7 +85,6 @@ def test_the_mean_is_divided_by_the_weight_of_the_global_batch(tmp_path, clip):
         (2, {"overlap": "always", "bucket_bytes": 100}),
     ],
 )
-@pytest.mark.long_except("2-options1", "2-options7")
 def test_ranks_micro_batches_shards_and_stages_change_nothing(tmp_path, ranks, options):
     common = {"model": "mlp", "hidden": [8], "class_weights": WEIGHTS, "clip_norm": 0.3, "steps": 8}
     single = trained(tmp_path, 1, run="one", **common)

@@ -81,7 +81,6 @@ def assert_same(actual, expected):
         np.testing.assert_array_equal(actual[key], expected[key], key)
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "own", "builtin"),

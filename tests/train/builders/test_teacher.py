@@ -56,7 +56,6 @@ def off(first, other):
         ("--recompute", "true"),
     ],
 )
-@pytest.mark.long_except("flags2")
 def test_any_mesh_learns_the_same(tmp_path, teacher, flags):
     common = ("--teacher", teacher, "--steps", 5, "--dtype", "f64")
     ranks = int(str(flags[-1])[-1]) if "--mesh" in flags else 1

@@ -48,7 +48,6 @@ def layers(tmp_path):
     return flat(tmp_path, "layers")
 
 
-@pytest.mark.long_except("Silent---zero 3-3")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags, ranks",
@@ -105,7 +104,6 @@ def test_sample_objects_train_like_arrays(tmp_path, layers, ranks):
     assert summary["test_accuracy"] > 0.7
 
 
-@pytest.mark.long_except("--zero 2 --redundancy 1-optimizer")
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["optimizer", "signed"])
 @pytest.mark.parametrize("flags", ["", "--zero 1", "--zero 2 --redundancy 1"])

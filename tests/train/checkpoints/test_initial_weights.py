@@ -11,7 +11,6 @@ STILL = {"lr": 1e-30, "optimizer": "sgd"}
 """Options with which a step changes nothing."""
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, options",

@@ -232,7 +232,6 @@ def test_a_run_counts_its_epochs_on_when_a_checkpoint_omits_the_first_records(
     assert (stored.omitted_epochs, [record["step"] for record in stored.history]) == (8, [27, 30])
 
 
-@pytest.mark.long_except("further1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "further",

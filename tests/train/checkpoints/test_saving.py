@@ -291,7 +291,6 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", ["write", "commit", "discard"])
-@pytest.mark.long_except("write")
 def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(
     tmp_path, slow, monkeypatch
 ):

@@ -69,7 +69,6 @@ def test_all_work_that_grows_with_the_model_has_a_heartbeat(monkeypatch):
     assert calls == {(name, True) for name in growing}
 
 
-@pytest.mark.long_except("hashing")
 @pytest.mark.parametrize("phase", ["hashing", "one-stage-reads", "one-stage-draws", "moving"])
 def test_slow_work_on_one_rank_outlasts_the_timeout(monkeypatch, phase):
     stages = STUDENT | {"mesh": "pp=2"}

@@ -64,7 +64,6 @@ part can refuse.
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", STAGES)
-@pytest.mark.long_except("buffer", "reports")
 def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monkeypatch, stage):
     folder = shutil.copytree(earlier, tmp_path / "run")
     before = contents(tmp_path)
@@ -76,7 +75,6 @@ def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monke
     assert fit(folder, weights=str(folder)).summary["steps"] == 2
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "layout", ["new folder", "linked checkpoints", "tensorboard", "first tensorboard", "private"]
@@ -121,7 +119,6 @@ def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
         ({"resume": "auto"}, "was made with --private"),
     ],
 )
-@pytest.mark.long_except("options0-give a larger epsilon", "options2-no noise multiplier")
 def test_an_early_refusal_moves_nothing(tmp_path, capsys, options, message):
     pytest.importorskip("dp_accounting")
     fit(tmp_path, private=NOISE)

@@ -22,7 +22,7 @@ assert trained.summary["guard"] == {{"checked_steps": 6, "corruptions": []}}
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_command_ends_with_85_and_one_line_that_names_the_host(tmp_path):
     code, _, err = run(
         3, "core", 1, 7, 12, *FLAGS, "--guard", "--run-dir", tmp_path, program=(FLIPPING,)
@@ -34,7 +34,7 @@ def test_the_command_ends_with_85_and_one_line_that_names_the_host(tmp_path):
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_dropout_of_a_torch_module_is_replayed(tmp_path):
     pytest.importorskip("torch")
     code, _, err = run(2, program=("-c", DROPOUT.format(tmp_path)))
@@ -43,7 +43,7 @@ def test_dropout_of_a_torch_module_is_replayed(tmp_path):
 
 @ulfm
 @pytest.mark.parametrize("flip", ["core 0 7 50", "optimizer 2 7 50"])
-@pytest.mark.long
+@pytest.mark.slow
 def test_with_elastic_a_dropped_rank_leaves(tmp_path, undisturbed, flip):
     flags = [
         *FLAGS,
@@ -69,7 +69,7 @@ def test_with_elastic_a_dropped_rank_leaves(tmp_path, undisturbed, flip):
     np.testing.assert_allclose(parameters(tmp_path), undisturbed, atol=1e-9)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("strikes", ["1 reducing 9", "0 decided 9"])
 def test_a_death_in_a_checked_step_is_no_corruption(tmp_path, undisturbed, strikes):
@@ -82,7 +82,7 @@ def test_a_death_in_a_checked_step_is_no_corruption(tmp_path, undisturbed, strik
 @pytest.mark.parametrize(
     "strikes, more", [("1 reducing 9", []), ("0 decided 9", ["--spare-ranks", 1, "--guard"])]
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_state_of_a_robust_rule_survives_a_death(tmp_path, strikes, more):
     code, err = struck(tmp_path, strikes, "--robust", "centered", "--robust-momentum", 0.5, *more)
     assert code == 0, err

@@ -21,7 +21,7 @@ from tests.support.train.loop import options, train
 from tests.train.elastic.runs import parameters, struck
 
 
-@pytest.mark.long_except("2! exchanging 15-None")
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize(
     "strikes, after", [("1 exchanging 15", 16), ("0 exchanging 23", 24), ("2! exchanging 15", None)]
@@ -52,7 +52,7 @@ def test_the_survivors_make_the_exchange_without_the_failed_replica(tmp_path, st
         ("0 exchanging 7", "diloco:8", 2, 1),
     ],
 )
-@pytest.mark.long_except("1 exchanging 9 3 recovering 9-diloco:8 --fragments 4-4-2")
+@pytest.mark.slow
 def test_no_sample_of_the_others_is_lost_or_counted_twice(tmp_path, strikes, flags, ranks, left):
     code, err = struck(tmp_path, strikes, "--strategy", *flags.split(), ranks=ranks)
     assert code == 0, err
@@ -61,7 +61,7 @@ def test_no_sample_of_the_others_is_lost_or_counted_twice(tmp_path, strikes, fla
     assert "Traceback" not in err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize(
     "strikes, elastic, left", [("1- exchanging 15", "grow", 4), ("2- agreeing 15", "shrink", 3)]
@@ -75,7 +75,7 @@ def test_a_frozen_replica_is_left_out(tmp_path, strikes, elastic, left):
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["ranks"] == left
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.timeout(400)
 def test_replicas_that_are_killed_at_random_cost_their_own_steps_alone():
@@ -103,7 +103,7 @@ def test_replicas_that_are_killed_at_random_cost_their_own_steps_alone():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
     flags = ("--strategy", "diloco:8")

@@ -45,7 +45,7 @@ def assert_undisturbed(folder):
         ("0 backward 7 2 fetching 24", "grow", STREAMED, [4, 4]),
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_failure_changes_no_sample(tmp_path, strikes, elastic, flags, ranks):
     flags = ["--data", f"data-files:{write_splits(tmp_path / 'set', SAMPLES)}", *flags.split()]
     train(1, options(tmp_path / "calm", *runs.FLAGS, *flags))
@@ -55,7 +55,7 @@ def test_a_failure_changes_no_sample(tmp_path, strikes, elastic, flags, ranks):
     assert_undisturbed(tmp_path)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_a_spare_and_a_new_rank_read_token_files(tmp_path, monkeypatch):
     folder = tmp_path / "tokens"
@@ -79,7 +79,7 @@ def test_a_spare_and_a_new_rank_read_token_files(tmp_path, monkeypatch):
     assert_undisturbed(tmp_path)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_diverged_replicas_survive_a_failure_in_a_fetch(tmp_path):
     flags = (
@@ -111,7 +111,7 @@ hpcai.fit("mlp", loaders, hidden=(8,), epochs=2, dtype="f64", elastic="grow", ru
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_a_new_rank_gets_the_loaders_and_their_transforms(tmp_path):
     folder = write_splits(tmp_path / "set")

@@ -19,7 +19,7 @@ from tests.support.command import children, environment, start, trains, ulfm, wa
 from tests.train.elastic.runs import parameters, struck
 
 
-@pytest.mark.long_except("2- decided 7---compress int8 --dtype f32 --compress-smallest 1-shrink")
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split, elastic",
@@ -47,7 +47,7 @@ def test_the_others_continue_without_a_frozen_rank(tmp_path, undisturbed, strike
 
 
 @ulfm
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_slow_rank_costs_a_step_that_is_made_again_and_nobody_is_lost(tmp_path, undisturbed):
     """As where a frozen one is thawed just then, or the whole job was stopped."""
     code, err = struck(tmp_path, "1+ backward 7", "--stall-timeout", "6")
@@ -57,7 +57,7 @@ def test_a_slow_rank_costs_a_step_that_is_made_again_and_nobody_is_lost(tmp_path
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize(
     "strikes, words, variables",
@@ -87,7 +87,7 @@ comm.barrier()
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("rank, when", [("0", "before"), ("1", "after")])
 def test_a_rank_that_is_frozen_while_a_run_starts_ends_it_with_85(rank, when):
@@ -100,7 +100,7 @@ def test_a_rank_that_is_frozen_while_a_run_starts_ends_it_with_85(rank, when):
     assert "StallError" in err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_ranks_end_with_their_launcher_frozen_ones_too(tmp_path):
     """By themselves the kernel would thaw them, and they go on alone."""
@@ -124,7 +124,7 @@ def test_ranks_end_with_their_launcher_frozen_ones_too(tmp_path):
     wait_for(lambda: not any(map(blows.state, ranks)))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("how", [("--freeze", "2", "--upon", "1"), ("--kills", "2", "--first")])

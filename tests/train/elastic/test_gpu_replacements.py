@@ -65,7 +65,6 @@ def test_a_survivor_s_replica_is_rebuilt_on_its_gpu(tmp_path, monkeypatch):
     assert threads.run(3, program) == [0, None, 2]
 
 
-@pytest.mark.long
 @ulfm
 @device.only_standin
 @pytest.mark.parametrize(("elastic", "spares"), [("shrink", 1), ("grow", 0)])

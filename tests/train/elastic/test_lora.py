@@ -10,7 +10,7 @@ from tests.support.command import ulfm
 from tests.train.elastic.runs import parameters, struck
 
 
-@pytest.mark.long_except("shrink---spare-ranks 1 --zero 1")
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("elastic, more", [("shrink", "--spare-ranks 1 --zero 1"), ("grow", "")])
 def test_ranks_that_join_read_the_base_model(tmp_path, elastic, more):

@@ -24,7 +24,7 @@ from tests.train.elastic.runs import struck
         ("3 evaluating 39", "ps:async --spare-ranks 1", 5, 4, "1"),
     ],
 )
-@pytest.mark.long_except("3 evaluating 39-ps:async --spare-ranks 1-5-4-1")
+@pytest.mark.slow
 def test_every_part_counts_once(tmp_path, strikes, strategy, ranks, left, node):
     flags = [*marks.FLAGS, "--servers", "2", "--strategy", *strategy.split()]
     code, err = struck(tmp_path, strikes, *flags, ranks=ranks, HPCAI_NODE=node)

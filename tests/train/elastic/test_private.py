@@ -30,7 +30,7 @@ sys.exit(main())
 """
 
 
-@pytest.mark.long_except("--elastic shrink --spare-ranks 1 --zero 1")
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("flags", ["--elastic shrink --spare-ranks 1 --zero 1", "--elastic grow"])
 def test_the_step_in_which_rank_0_dies_counts(tmp_path, flags):

@@ -39,7 +39,7 @@ from tests.train.elastic.runs import FLAGS, parameters, struck
         ("1 backward 7", "--micro-batches 2"),
     ],
 )
-@pytest.mark.long_except("0 backward 7-", "2 updated 7 0! deciding 7---zero 2 --bucket-bytes 4000")
+@pytest.mark.slow
 def test_a_rank_that_dies_anywhere_costs_nothing(tmp_path, undisturbed, strikes, split):
     code, err = struck(tmp_path, strikes, *split.split())
     assert code == 0, err
@@ -61,7 +61,7 @@ def test_a_rank_that_dies_anywhere_costs_nothing(tmp_path, undisturbed, strikes,
         ("1 decided 7 3 updated 14", "--zero 2 --bucket-bytes 4000 --spare-ranks 1", 1),
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_where_ranks_share_no_memory_it_costs_nothing_either(
     tmp_path, undisturbed, strikes, split, more
 ):
@@ -74,7 +74,7 @@ def test_where_ranks_share_no_memory_it_costs_nothing_either(
     assert "Traceback" not in err
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @device.only_standin
 @pytest.mark.parametrize("per_node", ["3", "2"])
@@ -91,7 +91,7 @@ def test_a_rank_dies_while_its_gpu_still_has_work(tmp_path, per_node):
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split", [("1 decided 7 2! deciding 7", ""), ("2 updated 7 3 deciding 12", "--zero 1")]
@@ -110,7 +110,7 @@ def test_the_same_weights_are_pruned(tmp_path, strikes, split):
 
 
 @ulfm
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_new_rank_0_continues_to_report(tmp_path):
     flags = [
         "--metrics-textfile",
@@ -136,7 +136,7 @@ def test_a_new_rank_0_continues_to_report(tmp_path):
     assert events[-1]["kind"] == "end"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize(
     "strikes, more",
@@ -154,7 +154,7 @@ def test_reproducible_training_comes_to_the_same_bits(tmp_path, strikes, more):
 @pytest.mark.parametrize(
     "compress", ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16", "dynamiq"]
 )
-@pytest.mark.long_except("int8")
+@pytest.mark.slow
 def test_compression_continues_with_its_residuals(tmp_path, compress):
     flags = [
         "--compress",
@@ -175,7 +175,7 @@ def test_compression_continues_with_its_residuals(tmp_path, compress):
     assert summary["test_loss"] == pytest.approx(plain["test_loss"], rel=0.03)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_the_lossless_codec_continues_with_the_same_bits(tmp_path):
     flags = ["--dtype", "f32", "--hidden", "768,512", "--steps", "10", "--zero", "1"]
@@ -192,7 +192,7 @@ def test_the_lossless_codec_continues_with_the_same_bits(tmp_path):
 
 
 @ulfm
-@pytest.mark.long
+@pytest.mark.slow
 def test_losing_both_copies_of_a_shard_ends_the_run_with_advice(tmp_path):
     code, err = struck(tmp_path, "1 backward 27 2 backward 27", "--zero", "1")
     assert code == 85
@@ -209,7 +209,7 @@ def test_losing_both_copies_of_a_shard_ends_the_run_with_advice(tmp_path):
         ("grow", ["--with-ft", "ulfm"], f"--with-ft ulfm --prtemca {RECOVERABLE} 1"),
     ],
 )
-@pytest.mark.long_except("shrink-launcher0-mpirun --with-ft ulfm")
+@pytest.mark.slow
 def test_without_the_launchers_consent_it_is_refused(tmp_path, elastic, launcher, words):
     process = start(
         2, *FLAGS, "--elastic", elastic, "--run-dir", tmp_path / "run", launcher=launcher
@@ -279,7 +279,7 @@ def test_errors_without_a_class_are_failures_only_where_ranks_may_fail(
         ("1 deciding 7", 1, "grow"),
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_parameter_server_that_dies_costs_nothing(
     tmp_path, undisturbed, strikes, servers, elastic
 ):
@@ -292,7 +292,8 @@ def test_a_parameter_server_that_dies_costs_nothing(
     assert "Traceback" not in err
 
 
-@pytest.mark.long_except("3 reducing 7")
+@pytest.mark.promise
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("strikes", ["3 reducing 7", "1 decided 7 2! deciding 7"])
 def test_a_rank_that_dies_between_nodes_costs_nothing(tmp_path, undisturbed, strikes):
@@ -301,7 +302,7 @@ def test_a_rank_that_dies_between_nodes_costs_nothing(tmp_path, undisturbed, str
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.long_except("2 reducing 7")
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("strikes", ["1 backward 7", "2 reducing 7"])
 def test_compression_by_node_goes_on_with_uneven_nodes(tmp_path, strikes):

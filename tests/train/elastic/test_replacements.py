@@ -20,7 +20,7 @@ from tests.support.project.main import MODEL, PACKAGE, add_checkout
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck
 
 
-@pytest.mark.long_except("--compress int8 --dtype f32 --compress-smallest 1")
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize(
     "split", ["", "--zero 1", "--compress int8 --dtype f32 --compress-smallest 1"]
@@ -41,7 +41,7 @@ def test_new_ranks_replace_failed_ranks(tmp_path, undisturbed, split):
         np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("phase", ["starting", "welcomed"])
 def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undisturbed, phase):
@@ -80,7 +80,7 @@ def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undis
         ("5- waiting 0", "", []),
     ],
 )
-@pytest.mark.long_except("0 decided 7 3 deciding 14---zero 1-ranks1")
+@pytest.mark.slow
 def test_spare_ranks_replace_failed_ranks(tmp_path, undisturbed, strikes, split, ranks):
     """Also when a spare one fails in that, or while it waits, or is frozen, or one whose place it
     gets is frozen and ended.
@@ -95,7 +95,7 @@ def test_spare_ranks_replace_failed_ranks(tmp_path, undisturbed, strikes, split,
         np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 @pytest.mark.parametrize("then", ["4 decided 14", "3 starting 7"])
 def test_where_spare_ranks_do_not_suffice_new_ones_are_started(tmp_path, undisturbed, then):
@@ -108,7 +108,7 @@ def test_where_spare_ranks_do_not_suffice_new_ones_are_started(tmp_path, undistu
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_spare_ranks_end_with_the_others(tmp_path):
     """By the signal to leave, which the launcher gives to all; and when all that trained were
@@ -164,7 +164,7 @@ def test_spare_ranks_end_with_the_others(tmp_path):
         ),
     ],
 )
-@pytest.mark.long_except("flags0---spare-ranks 2 of 2 ranks: 2 at least must train")
+@pytest.mark.slow
 def test_invalid_spare_ranks_are_refused(tmp_path, flags, words):
     process = start(
         2, *FLAGS, *flags, "--run-dir", tmp_path / "run", launcher=["--with-ft", "ulfm"]
@@ -211,7 +211,7 @@ def test_a_signal_to_leave_survives_a_failure_and_reaches_new_ranks(tmp_path):
     assert resume.newest(tmp_path / "run")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @ulfm
 def test_a_new_rank_of_the_script_finds_the_model_and_not_the_checkout_beside_it(
     tmp_path, monkeypatch

@@ -28,7 +28,7 @@ sys.exit(f"loaded: {new}" if (new := sorted(set(sys.modules) - before)) else 0)
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_warm_up_loads_all_that_a_replica_needs():
     for strategy in ("ps:async", "diloco:8"):
         done = subprocess.run(

@@ -74,7 +74,6 @@ def test_every_option_is_classified_by_whether_it_may_change_on_resume():
     assert set(remarks.AFFECT_COSINE) <= names
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags, line",

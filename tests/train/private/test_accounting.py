@@ -17,7 +17,6 @@ def of_the_library(steps, delta, **settings):
     return accountant.get_epsilon(delta)
 
 
-@pytest.mark.long_except("steps3")
 @pytest.mark.parametrize(
     "steps",
     [
@@ -39,7 +38,6 @@ def test_a_hopeless_run_gets_a_bound_at_once():
     assert 1e6 < accounting.epsilon({(1.0, 0.3): 10**7}, 1e-5) < 1e9
 
 
-@pytest.mark.long
 def test_the_noise_is_the_least_that_keeps_the_budget():
     before = {(0.05, 3.0): 100}
     noise = accounting.calibrate_noise(2.0, 1e-5, before, 0.05, 300)

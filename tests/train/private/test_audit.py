@@ -141,7 +141,7 @@ def mean_by_the_actual_batch(monkeypatch):
     )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_twenty_audits_find_no_more_leakage_than_epsilon(seeded):
     assert max(attack() for _ in range(20) for attack in (canary_attack, size_attack)) <= 0
 
@@ -155,7 +155,7 @@ def test_twenty_audits_find_no_more_leakage_than_epsilon(seeded):
         (mean_by_the_actual_batch, size_attack),
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_audit_finds_a_planted_bug(seeded, monkeypatch, plant, attack):
     plant(monkeypatch)
     assert attack() > 0

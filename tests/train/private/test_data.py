@@ -62,7 +62,7 @@ def test_a_text_without_a_span_is_refused(tmp_path):
         data._plan_windows(dataset, np.zeros(16, np.uint8), text.BYTES)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_private_run_with_a_tokenizer_trains_and_resumes(tmp_path, clean_environment, seeded):
     pytest.importorskip("dp_accounting")
     tokenizers = pytest.importorskip("tokenizers")

@@ -46,7 +46,6 @@ def runs(tmp_path_factory):
     return folder
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("form", FORMATS)
 def test_an_export_has_the_steps_or_warns(runs, tmp_path, capsys, form):
     pytest.importorskip("onnx" if "onnx" in form else "torch" if "torch" in form else "safetensors")
@@ -150,7 +149,6 @@ def worsening():
     return {"data": data, "private": NOISE, "batch": 500, "lr": 0.1, "keep_best": "test_loss"}
 
 
-@pytest.mark.long_except("options0-8-folder")
 @pytest.mark.parametrize("place", ["folder", "url"])
 @pytest.mark.parametrize("options, steps", [({"checkpoint_steps": 0}, 8), ({"patience": 2}, 6)])
 def test_the_best_checkpoint_states_the_guarantee_of_the_whole_run(

@@ -31,7 +31,6 @@ def test_a_model_trains_or_the_page_excepts_it(tmp_path, model):
     assert all(np.isfinite(array).all() for array in run.parameters.values())
 
 
-@pytest.mark.long_except("llama-folder-None")
 @pytest.mark.parametrize("source, context", [("base", 4), ("folder", None), ("folder", 4)])
 @pytest.mark.parametrize("model", LANGUAGE)
 def test_a_pretrained_model_trains_also_with_a_shorter_context(tmp_path, model, source, context):

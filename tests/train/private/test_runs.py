@@ -103,7 +103,6 @@ def contents(path):
     return [fields for text in texts if (fields := json.loads(text, object_hook=timeless))]
 
 
-@pytest.mark.long_except("classes")
 @pytest.mark.parametrize("kind", ["classes", "bytes", "regression", "text"])
 def test_nothing_but_the_clipped_gradients_depends_on_the_training_samples(
     tmp_path, monkeypatch, seeded, capsys, kind
@@ -198,7 +197,6 @@ def test_steps_before_the_first_checkpoint_count(tmp_path):
     ) == [20]
 
 
-@pytest.mark.long
 def test_a_killed_process_has_listed_every_step_that_it_showed(tmp_path):
     program = (
         "import os, hpcai\n"
@@ -240,7 +238,6 @@ def test_a_rollback_counts_the_steps_that_it_abandons(tmp_path, folder):
     assert run.summary["privacy"]["steps"] == 12 + 4
 
 
-@pytest.mark.long_except("run")
 @pytest.mark.parametrize("folder", ["run", "tuned"])
 def test_weights_bring_their_steps(tmp_path, folder):
     fit(tmp_path / "run", private=NOISE)
@@ -252,7 +249,6 @@ def test_weights_bring_their_steps(tmp_path, folder):
     )
 
 
-@pytest.mark.long
 def test_more_steps_need_more_budget(tmp_path):
     first = fit(tmp_path)
     assert fit(tmp_path, resume="auto").summary["privacy"] == first.summary["privacy"]
@@ -270,7 +266,6 @@ def test_more_steps_need_more_budget(tmp_path):
     assert 1.49 < longer["epsilon"] == accounting.epsilon(both, 1e-5) <= 1.5
 
 
-@pytest.mark.long_except("0-epsilon=1,delta=1e-5-11-12")
 @pytest.mark.parametrize("private, steps, counted", [(NOISE, 12, 13), (BUDGET, 11, 12)])
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_repeated_step_counts_and_has_another_batch(

@@ -32,7 +32,6 @@ def rehearse(ranks, chosen):
     threads.run(ranks, lambda comm: dry_run.run(chosen, comm))
 
 
-@pytest.mark.long_except("2---zero 1 --validation 0.1")
 @pytest.mark.parametrize(
     "ranks, flags",
     [

@@ -95,7 +95,6 @@ def test_each_node_or_gpu_has_the_frozen_model(sized, flags, sharers):
     assert frozen == pytest.approx(whole / sharers, abs=0.1)
 
 
-@pytest.mark.long_except("--mesh pp=3")
 @pytest.mark.parametrize(
     "flags", ["--mesh pp=3", "--mesh pp=3 --lora-rank 2", "--zero 3 --dtype bf16", "--zero 2"]
 )
@@ -115,7 +114,6 @@ def test_a_resume_is_sized_with_its_checkpoints_stages(sized, monkeypatch, tmp_p
     assert sized(f"{flags} --resume auto")["parameters"] > 1.8 * sized(flags)["parameters"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "node_ranks, flags",
     [
@@ -153,7 +151,6 @@ def test_a_frozen_model_that_exceeds_a_node_is_split(sized, monkeypatch, tmp_pat
     assert sum(summary["memory"].values()) - summary["memory"]["checkpoint"] < free
 
 
-@pytest.mark.long
 @command.needs_mpirun
 def test_the_advised_lora_job_runs_within_ulimit(folder, monkeypatch, tmp_path):
     monkeypatch.chdir(folder)

@@ -36,7 +36,6 @@ def plot_losses(folder, accuracies, title="digits"):
     curve.plot(metrics, history, folder / "loss.png", title)
 
 
-@pytest.mark.long
 def test_a_long_title_is_whole_and_inside_the_picture(tmp_path, saved):
     plot_losses(tmp_path, [0.5, 0.9], LONG_TITLE)
     curve.range_test([0.1, 1.0], [2.0, 1.0], [2.0, 1.0], None, tmp_path / "lr.png", LONG_TITLE)

@@ -31,7 +31,6 @@ def conversations(*lengths):
     )
 
 
-@pytest.mark.long_except("llama-one longer")
 @pytest.mark.parametrize(
     "kind, content, given, context",
     [

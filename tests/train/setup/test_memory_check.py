@@ -64,7 +64,7 @@ def test_a_model_that_is_too_large_is_refused_at_once_in_one_line(tmp_path, rank
     assert not (tmp_path / "run" / "metrics.jsonl").exists()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", ["", "tp=2", "pp=2", "tp=2,pp=2"])
 def test_a_language_model_on_any_mesh(tmp_path, text, mesh):
     flags = [

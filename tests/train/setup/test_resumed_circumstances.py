@@ -83,7 +83,6 @@ def assert_same_model(run, expected):
         )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("more", [{"lora_rank": 2}, {}, {"micro_batches": 2}], ids=str)
 def test_a_run_continues_on_more_ranks_a_month_later_in_another_folder(
     options, more, tmp_path, monkeypatch

@@ -84,7 +84,6 @@ def test_only_a_run_that_trains_replaces_the_tokens(tmp_path):
     assert stored() != first
 
 
-@pytest.mark.long
 def test_a_private_run_stores_nothing_and_has_the_same_windows_on_any_ranks(monkeypatch):
     pytest.importorskip("dp_accounting")
     private = {"data": "text:chat.jsonl", "private": "noise_multiplier=1,delta=1e-5"}

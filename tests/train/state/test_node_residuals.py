@@ -39,7 +39,6 @@ def total(arrays):
     return arrays["memories"].mean(0, np.float64) + arrays.get("owed", 0)
 
 
-@pytest.mark.long_except("aabbc-int4 --compress-layers linear1.*=topk:0.1,linear2.*=powersgd:2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "hosts, choice",
@@ -114,7 +113,6 @@ def test_a_checkpoint_of_format_4_keeps_its_residuals(tmp_path, hosts):
         np.testing.assert_array_equal(after[name], before[name])
 
 
-@pytest.mark.long_except("aabb-int4")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "before, choice", [("aabb", "int4"), ("aabbcc", "int4"), ("aaaa", "int4"), ("aabbc", MIXED)]
@@ -142,7 +140,7 @@ def test_another_layout_or_codec_keeps_the_total_residual(tmp_path, before, choi
         )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_tensor_parallel_ranks_have_residuals_of_their_own_that_another_mesh_keeps(tmp_path):
     (tmp_path / "text.txt").write_text("".join(f"{i} squared is {i * i}. " for i in range(300)))
     flags = f"--data text:{tmp_path / 'text.txt'} --layers 1 --width 16 --heads 2 --context 8 --compress int4 --steps 2".split()
@@ -171,7 +169,6 @@ def test_a_released_checkpoint_keeps_its_total_residual(tmp_path, hosts):
     )
 
 
-@pytest.mark.every_third
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", ["int4", MIXED])
 @pytest.mark.parametrize(

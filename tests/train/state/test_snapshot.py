@@ -105,7 +105,7 @@ def test_memory_that_cannot_be_pinned_works_too(xp, monkeypatch, fault):
     threads.run(1, program)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_copies_that_do_not_end_end_the_run_with_a_line(tmp_path):
     command = [
         sys.executable,

@@ -16,7 +16,6 @@ CODECS = ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16", "dynamiq"
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
 @pytest.mark.parametrize("compress", CODECS)
 @pytest.mark.parametrize("before, live, after", [(3, 2, 2), (4, 1, 1), (3, 2, 5), (3, 3, 3)])
 def test_residuals_keep_their_weight_on_another_number_of_ranks(

@@ -136,7 +136,6 @@ ROBUST = {
 @pytest.mark.parametrize(
     "factor, guarded", [(1e4, False), (np.nan, False), (np.inf, False), (1e4, True)]
 )
-@pytest.mark.long
 def test_a_wrong_rank_does_not_decide_the_ranges_of_int8(monkeypatch, factor, guarded):
     spoil_rank_1(monkeypatch, lambda x, target: (x * np.float32(factor), target))
     options = ROBUST | {"guard": guarded, "guard_every": 1}

@@ -103,7 +103,7 @@ def test_split_and_node(comm):
     assert comm.split_by_node().size == comm.size
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.big
 @pytest.mark.timeout(600)
 def test_more_than_2_to_the_31_elements(comm):

@@ -107,7 +107,6 @@ def test_random_domains_give_the_bytes_of_the_reference(seed, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("9")
 @pytest.mark.parametrize("per_domain", [20, 9, 64])
 def test_many_ranks_in_blocks_fold_in_the_order_of_their_ranks(per_domain, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NUMA", str(per_domain))
@@ -196,7 +195,6 @@ def results_on_nodes(comm, codecs=("fp8", "topk:0.1")):
     return [result if result is None else result.tobytes() for result in results]
 
 
-@pytest.mark.long_except("11-4-abbbaaabaab")
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*leave a node:UserWarning")
 @pytest.mark.parametrize(
@@ -241,7 +239,7 @@ for os.environ["HPCAI_EXECUTOR"] in ("auto", "python"):
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @needs_mpirun
 def test_both_executors_keep_their_bits_on_spread_rails():
     code, _, errors = run(8, program=("-c", ON_BOTH_EXECUTORS), HPCAI_RANKS_PER_NODE="4")
@@ -282,7 +280,6 @@ COUNTED(process_vm_writev)
 
 
 @pytest.mark.slow
-@pytest.mark.long_except("12-12")
 @pytest.mark.parametrize("ranks, per_domain", [(12, 12), (40, 40), (128, 64)])
 def test_system_calls_are_few_long_and_begin_with_different_peers(ranks, per_domain, tmp_path):
     library = tmp_path / "counting.so"

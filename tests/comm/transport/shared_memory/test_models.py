@@ -26,7 +26,7 @@ CASES = [
 ]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("spin"), reason="spin is not installed")
 @pytest.mark.parametrize("case", CASES)
 def test_a_model_holds_only_with_its_whole_protocol(case, tmp_path):

@@ -43,7 +43,6 @@ def key(tmp_path, monkeypatch):
     return tmp_path / "config" / "hpcai" / "job.key"
 
 
-@pytest.mark.long_except("2")
 @pytest.mark.parametrize("per_node", ["1", "2"])
 def test_all_calls_are_right_and_none_gives_data_to_mpi(per_node, key):
     code, out, err = run(4, "everything", program=PROGRAM, HPCAI_RANKS_PER_NODE=per_node)
@@ -51,7 +50,6 @@ def test_all_calls_are_right_and_none_gives_data_to_mpi(per_node, key):
     assert key.stat().st_mode & 0o777 == 0o600
 
 
-@pytest.mark.long_except("data verify {0}/rows.jsonl")
 @pytest.mark.parametrize(
     "command", ["data verify {0}/rows.jsonl", "recommend --steps 2 --batch 64 --run-dir {0}/run"]
 )
@@ -65,7 +63,6 @@ def test_other_commands_on_several_ranks_take_the_flag(command, tmp_path, key):
     assert (code, key.exists()) == (0, True), err
 
 
-@pytest.mark.long_except("--zero 1 --compress int8")
 @pytest.mark.parametrize(
     "flags", ["--zero 1 --compress int8", "--mesh pp=2 --hidden 16,16", "--strategy gossip:ring"]
 )
@@ -90,7 +87,6 @@ def test_training_gives_the_same_bits(flags, tmp_path):
     )
 
 
-@pytest.mark.long
 def test_the_lossless_codec_gives_the_same_bits(tmp_path):
     for setting, more in (("0", []), ("1", ["--encrypt"])):
         flags = [
@@ -109,7 +105,6 @@ def test_the_lossless_codec_gives_the_same_bits(tmp_path):
     assert parameters(tmp_path / "0").tobytes() == parameters(tmp_path / "1").tobytes()
 
 
-@pytest.mark.long_except("changed")
 @pytest.mark.parametrize("strike", STRIKES)
 def test_a_tampered_message_ends_all_ranks_with_the_names_of_both_ends(strike):
     code, out, err = run(
@@ -124,7 +119,6 @@ def test_a_tampered_message_ends_all_ranks_with_the_names_of_both_ends(strike):
     assert {*named.groups()} == {"0", "2"}
 
 
-@pytest.mark.long_except("shrink---zero 1")
 @ulfm
 @pytest.mark.parametrize(
     "elastic, flags", [("shrink", "--zero 1"), ("shrink", "--spare-ranks 1"), ("grow", "--zero 1")]
@@ -155,7 +149,6 @@ def test_ranks_recover_over_tls(elastic, flags, tmp_path):
     )
 
 
-@pytest.mark.long
 @ulfm
 def test_a_tampered_message_is_no_failure_that_ranks_survive(tmp_path):
     flags = ("--encrypt", "--elastic", "shrink", "--run-dir", tmp_path / "run")
@@ -170,7 +163,6 @@ def test_a_stall_is_reported_with_the_late_ranks_stack():
     assert re.search(r"(?s)waited 2 s in barrier.*for rank 1.*programs.py:\d+ late", err), err
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "second, message",
     [
@@ -199,7 +191,6 @@ def test_a_channel_to_solvers_is_refused():
 LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}
 
 
-@pytest.mark.long_except("gloo-request")
 @pytest.mark.parametrize("second", ["request", "import"])
 @pytest.mark.parametrize("channel", ["gloo", "rpc"])
 def test_encryption_is_refused_while_a_channel_of_pytorch_is_open(channel, second, tmp_path):
@@ -218,7 +209,6 @@ def test_pytorch_runs_over_tls_and_its_own_transports_are_refused():
     assert (code, out.count("fine")) == (0, 2), err
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("encrypts", [False, True])
 def test_a_capture_of_a_whole_run_holds_no_known_plaintext(encrypts, tmp_path, key):
     """The run without encryption shows that the capture would find each of the texts."""

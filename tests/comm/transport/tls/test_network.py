@@ -236,7 +236,7 @@ def test_the_relay_alone_harms_no_message():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strike", STRIKES)
-@pytest.mark.parametrize("count", [15, pytest.param(2500, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [15, pytest.param(2500, marks=pytest.mark.slow)])
 def test_no_tampered_record_is_delivered(strike, count):
     rng = random.Random(strike)
     outcomes = Counter(tampered(strike, rng) for _ in range(count))
