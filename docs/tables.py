@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -133,7 +134,7 @@ def prometheus_metrics(source: str) -> Table:
 def patched_names() -> Table:
     """Return the names of other libraries that hpcai replaces."""
     noticed = "what a program can notice"
-    head = ("patch", "replaces", "when", "why", noticed, "tested with", "if a name is missing")
+    head = ("patch", "replaces", "when", "why", noticed, "written for", "if a name is missing")
     return head, [_patch_row(name, patch) for name, patch in patches.PATCHES.items()]
 
 
@@ -150,12 +151,23 @@ def _patch_row(name: str, patch: patches.Patch) -> tuple[str, ...]:
     )
 
 
+def tested_with() -> Table:
+    """Return the versions with which tests have passed, from the record of the tests."""
+    sys.path.append(str(Path(__file__).parents[1]))
+    from tests.support import record
+
+    versions = record.tested_with(record.read())
+    rows = [(name, ", ".join(versions[name])) for name in sorted(versions, key=str.lower)]
+    return ("software", "versions"), rows
+
+
 TABLES: dict[str, Callable[..., Table]] = {
     "options": options,
     "entries": entries,
     "exit-codes": exit_codes,
     "metrics": prometheus_metrics,
     "patches": patched_names,
+    "tested": tested_with,
     "costs": costs.table,
     "devices": devices.table,
 }

@@ -1,10 +1,8 @@
-"""Which cases each level of the tests runs."""
+"""Which cases each kind of test has."""
 
 import re
 import subprocess
 import sys
-
-import pytest
 
 from tests.support import levels
 from tests.support.command import environment
@@ -15,51 +13,48 @@ import pytest
 def test_quick(): ...
 
 @pytest.mark.slow
-def test_slow(): ...
+def test_slow():
+    pytest.skip("no Slurm")
 
-@pytest.mark.long
-def test_long(): ...
-
-@pytest.mark.long_except("2")
-@pytest.mark.parametrize("n", [1, 2])
-def test_list(n): ...
+@pytest.mark.slow
+@pytest.mark.promise
+def test_promised():
+    pytest.skip("no Slurm")
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("n", [1, 2, 3])
 @pytest.mark.parametrize("letter", "ab")
 def test_product(n, letter): ...
-
-@pytest.mark.slow
-@pytest.mark.every_third
-@pytest.mark.parametrize("n", range(4))
-def test_alike(n): ...
 """
-QUICK = {"quick", "list[2]", "product[a-1]", "product[b-2]", "product[a-3]"}
-LONG = {"long", "list[1]", "product[b-1]", "product[a-2]", "product[b-3]", "alike[1]", "alike[2]"}
 
-
-COLLECTS = """
-import pytest, sys
-for options in (["-m", "not slow", "marked"], ["marked"], ["-m", "long", "marked"], ["unknown"]):
-    path = f"{sys.argv[1]}/test_{options.pop()}.py"
-    code = pytest.main(["-c", "pyproject.toml", "-p", "tests.conftest", "--co", "-q", *options, path])
-    print(f"== {code:d}")
+WITHOUT_ITS_PACKAGE = """
+import pytest
+pytest.importorskip("no_such_package")
+pytestmark = pytest.mark.promise
 """
 
 
-@pytest.mark.slow
-def test_a_level_has_its_cases_and_an_unknown_case_is_refused(tmp_path):
+def outcomes(folder, selection, **variables):
+    """Return what pytest reports of each test in a folder."""
+    options = ["-c", "pyproject.toml", "-p", "tests.conftest", "--continue-on-collection-errors"]
+    words = [sys.executable, "-m", "pytest", *options, "-rA", "-m", selection, folder]
+    how = {"cwd": levels.TESTS.parent, "env": environment(**variables), "text": True}
+    printed = subprocess.run(words, capture_output=True, **how).stdout
+    found = re.findall(r"^(PASSED|FAILED|ERROR) \S*test_(\S+)", printed, re.MULTILINE)
+    return {name: outcome for outcome, name in found}
+
+
+def test_a_few_cases_of_a_product_are_quick(tmp_path):
     (tmp_path / "test_marked.py").write_text(MARKED)
-    (tmp_path / "test_unknown.py").write_text(MARKED.replace('except("2")', 'except("3")'))
-    how = {"cwd": levels.TESTS.parent, "env": environment(), "text": True}
-    printed = subprocess.check_output([sys.executable, "-c", COLLECTS, tmp_path], **how)
-    *cases, refusal = printed.split("== 0\n")
-    assert [set(re.findall(r"::test_(\S+)", text)) for text in cases] == [
-        QUICK,
-        QUICK | {"slow", "alike[0]", "alike[3]"},
-        LONG,
-    ]
-    assert "long_except expected some of ['1', '2'], got ['3']" in refusal
+    quick = {"quick", "product[a-1]", "product[b-2]", "product[a-3]"}
+    assert outcomes(tmp_path, "not slow").keys() == quick
+
+
+def test_the_gate_fails_where_it_would_skip_a_promise(tmp_path):
+    (tmp_path / "test_marked.py").write_text(MARKED)
+    (tmp_path / "test_file.py").write_text(WITHOUT_ITS_PACKAGE)
+    found = outcomes(tmp_path, "promise or slow", PROMISES="required")
+    assert {name for name in found if found[name] != "PASSED"} == {"promised", "file.py"}
 
 
 def test_each_tool_has_a_quick_test():

@@ -3,46 +3,50 @@
 from __future__ import annotations
 
 import functools
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 Launch = Callable[[int, Path, tuple[str, ...]], None]
-"""Runs set-ups on some ranks, each into the subfolder with its name."""
+"""Runs set-ups on some ranks, each into the subfolder with its name, and asserts that they ended."""
 
 
 def folder_of_case(request: pytest.FixtureRequest, launch: Launch) -> Path:
     """Return the results of a case with the parameters `name` and `ranks`, for a fixture.
 
     The launch serves all selected cases of this file that have that fixture and those ranks. If it
-    fails, each set-up gets a launch of its own, so that the report names all that fail and no others.
+    fails, each set-up gets a launch of its own, so that the report names those that fail.
     """
-    own = request.node.callspec.params
+    name, ranks = (request.node.callspec.params[key] for key in ("name", "ranks"))
     cases = [
         item.callspec.params
         for item in request.session.items
         if item.path == request.path and request.fixturename in item.fixturenames
     ]
-    names = tuple(dict.fromkeys(case["name"] for case in cases if case["ranks"] == own["ranks"]))
-    folders = request.getfixturevalue("tmp_path_factory")
+    names = tuple(dict.fromkeys(case["name"] for case in cases if case["ranks"] == ranks))
+    below = request.getfixturevalue("tmp_path_factory").getbasetemp()
+    launched = functools.partial(_launched, launch, ranks, below)
 
-    folder, error = _launched(launch, own["ranks"], names, folders)
-    if error is None:
-        return folder / own["name"]
-    folder, own_error = _launched(launch, own["ranks"], (own["name"],), folders)
-    if own_error is not None:
-        raise own_error
-    return folder / own["name"]
+    together = launched(names)
+    folder = together if isinstance(together, Path) else launched((name,))
+    if isinstance(folder, AssertionError):
+        raise folder
+    if isinstance(together, AssertionError) and name == names[-1]:
+        alone = [launched((other,)) for other in names]
+        if all(isinstance(result, Path) for result in alone):  # or the failure would be lost
+            raise together
+    return folder / name
 
 
 @functools.cache
 def _launched(
-    launch: Launch, ranks: int, names: tuple[str, ...], folders: pytest.TempPathFactory
-) -> tuple[Path, Exception | None]:
-    folder = folders.mktemp("set-ups")
+    launch: Launch, ranks: int, below: Path, names: tuple[str, ...]
+) -> Path | AssertionError:
+    folder = Path(tempfile.mkdtemp(prefix="set-ups-", dir=below))
     try:
         launch(ranks, folder, names)
     except AssertionError as error:
-        return folder, error
-    return folder, None
+        return error
+    return folder
