@@ -8,6 +8,7 @@ EXTRAS ?= dev
 RANKS ?= 2
 JOBS ?= 3
 MPI_RANKS ?= 4
+MPI_TESTS ?= not slow or promise
 MINUTES ?= 30
 LOCK ?= constraints.txt
 # The variables also reach the environment in which pip builds the kernels. Python compiles a module at its first import.
@@ -50,7 +51,7 @@ OPEN_MPI = $(MAKE) MPI=openmpi VENV=.venv-openmpi EXTRAS=test,serve,encrypt
 PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
 .PHONY: train doctor test check test-all ci-install uv-install compile-torch compile-tests \
-    ci-mpi ci-open-mpi core-test bridge-test open-mpi-promises rest lint format types structure promise-test mpi-test torch-test cupy-test cupy-wheel \
+    ci-mpi ci-open-mpi bridge-test open-mpi-promises rest lint format types structure promise-test mpi-test torch-test cupy-test cupy-wheel \
     openmpi-install docs slurm-scripts figures bench bench-mpis gpu-check gpu-wheels lock clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
@@ -79,10 +80,10 @@ rest: $(VENV)/frameworks openmpi-install  ## all other tests in turn, for MINUTE
 
 # One process runs a whole file, since the tests of many files share a costly launch.
 promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as root
-	PROMISES=required $(PYTEST) --dist loadfile -m "promise and slow and not open_mpi"
+	PROMISES=required $(PYTEST) --dist loadfile -m "promise and slow and not mpi and not open_mpi"
 
 mpi-test: $(VENV)/dev-$(MPI)
-	for n in $(MPI_RANKS); do mpirun -n $$n pytest -q || exit 1; done
+	for n in $(MPI_RANKS); do mpirun -n $$n pytest -q -m "$(MPI_TESTS)" || exit 1; done
 
 torch-test: $(VENV)/frameworks  ## the tests of the backend for PyTorch (installs torch and JAX)
 	$(PYTEST) tests/torch
@@ -122,20 +123,16 @@ openmpi-install: $(VENV)/run-$(MPI)
 # On two nodes, only the files of PyTorch's backend whose calls take other paths there; `make mpi-layouts` runs all.
 ci-mpi: $(VENV)/frameworks
 	$(MAKE) mpi-test
-	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,like_gloo group hooks buckets split_samples horovod background)
+	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,like_gloo group hooks buckets horovod) -m promise
 
 # Side by side, since ranks that recover from a failure mostly wait.
 ci-open-mpi: $(VENV)/frameworks openmpi-install
-	+$(OPEN_MPI) -j 2 -O core-test bridge-test open-mpi-promises
-
-core-test:
-	mpirun -n 4 pytest -q -m "not slow"
+	+$(OPEN_MPI) MPI_TESTS='not slow' -j 2 -O bridge-test mpi-test open-mpi-promises
 
 # PyTorch's calls against Gloo's, DDP and FSDP2, and README's programs as they are launched.
-bridge-test: export PROMISES := required
 bridge-test:
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,group collectives like_gloo training)
-	pytest -q tests/test_pages.py::test_readme_runs
+	PROMISES=required pytest -q tests/test_pages.py::test_readme_runs
 
 open-mpi-promises:
 	PROMISES=required $(PYTEST) -n 2 -m "promise and open_mpi"

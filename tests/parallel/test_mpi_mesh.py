@@ -46,6 +46,7 @@ def folder(comm):
         shutil.rmtree(path)
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 @pytest.mark.parametrize("case", range(5))
 def test_a_mesh_of_processes_trains_the_model_of_one(folder, comm, case):

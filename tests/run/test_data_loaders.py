@@ -41,6 +41,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.promise
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("kind", LOADERS)
 def test_each_sample_comes_once_an_epoch_on_any_ranks(comm, tmp_path, kind):
@@ -370,6 +371,7 @@ def test_own_data_name_the_batches_that_they_lose(tmp_path, capsys):
     assert "different numbers of batches" in uneven
 
 
+@pytest.mark.promise
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("kind", LOADERS)
 def test_the_plan_is_true_and_an_evaluation_counts_each_sample_once(comm, capsys, kind):
@@ -419,6 +421,7 @@ def test_the_index_within_an_epoch_survives_a_resume(tmp_path):
     assert made == [(0, True), (1, False), (2, False)] * 2
 
 
+@pytest.mark.promise
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("offset", [0, 1])
 def test_equal_noise_on_all_ranks_gets_a_warning(comm, capsys, offset):
@@ -440,6 +443,7 @@ def test_data_stay_shared_or_own_within_a_run(tmp_path):
         start(tmp_path, functools.partial(body, whose="shared"))
 
 
+@pytest.mark.promise
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("kind", LOADERS)
 def test_epochs_have_the_batches_of_one_flat_loop_wherever_they_resume(comm, mpi_tmp_path, kind):

@@ -53,18 +53,19 @@ build/release-%/site: | $(VENV)/frameworks
 
 # The MPI tests on other numbers of ranks, and on two nodes.
 mpi-layouts: $(VENV)/frameworks
-	$(MAKE) MPI_RANKS="2 3" mpi-test
+	$(MAKE) MPI_RANKS="2 3" MPI_TESTS="not big" mpi-test
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q tests/torch
 
 # The tests that depend most on MPI and its launcher (MPI=openmpi).
 LAUNCHING := tests/comm/jobs/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
-launches: mpi-test
+launches: $(VENV)/dev-$(MPI)
+	mpirun -n 4 pytest -q
 	$(PYTEST) $(LAUNCHING) tests/train/test_script.py tests/submit tests/stage tests/doctor tests/coupling tests/comm/transport/tls
 
 # Intel MPI, in an environment of its own.
 intel-test:
 ifeq ($(MPI),intel)
-	$(MAKE) MPI_RANKS="2 4" mpi-test
+	$(MAKE) MPI_RANKS="2 4" MPI_TESTS="not big" mpi-test
 	$(PYTEST) tests/comm/jobs/test_shared_jobs.py
 	pytest -q tests/submit/test_pbs.py -k after_the_warning
 else

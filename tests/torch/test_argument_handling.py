@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 dist = torch.distributed
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.promise, pytest.mark.mpi]
 
 import hpcai.torch  # noqa: E402
 

@@ -7,7 +7,7 @@ import pytest
 torch = pytest.importorskip("torch")
 dist = torch.distributed
 nn = torch.nn
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.promise, pytest.mark.mpi]
 
 
 @pytest.fixture(params=["pytorch", "horovod"])

@@ -22,7 +22,7 @@ from hpcai.comm.transport.shared_memory import mapping  # noqa: E402
 from hpcai.core import patches  # noqa: E402
 from hpcai.torch.gradients import by_default, hooks, symmetric  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.promise, pytest.mark.mpi]
 
 
 @pytest.fixture

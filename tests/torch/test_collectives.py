@@ -9,7 +9,11 @@ import pytest
 
 torch = pytest.importorskip("torch")
 dist = torch.distributed
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.filterwarnings("ignore::FutureWarning")]
+pytestmark = [
+    pytest.mark.promise,
+    pytest.mark.mpi(min_size=2),
+    pytest.mark.filterwarnings("ignore::FutureWarning"),
+]
 
 from hpcai.errors import RankMismatch, UsageError  # noqa: E402
 from hpcai.ops import native  # noqa: E402

@@ -9,7 +9,11 @@ import pytest
 torch = pytest.importorskip("torch")
 dist = torch.distributed
 # names that 2.13 has others for
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore::FutureWarning")]
+pytestmark = [
+    pytest.mark.promise,
+    pytest.mark.mpi,
+    pytest.mark.filterwarnings("ignore::FutureWarning"),
+]
 
 DTYPES = (
     torch.float32,

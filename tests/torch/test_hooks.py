@@ -46,6 +46,7 @@ def started(world, how, **options):
     )
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 @pytest.mark.parametrize("how", CODECS)
 def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
@@ -85,6 +86,7 @@ def test_a_gradient_that_overflows_on_one_rank_leaves_nothing_in_later_steps(how
     assert threads.run(ranks, program, True) == threads.run(ranks, program, False)
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 def test_compressed_runs_come_near_the_exact_one(world):
     exact = train(data_parallel(world), optimizer=None)
@@ -95,6 +97,7 @@ def test_compressed_runs_come_near_the_exact_one(world):
     )
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 def test_buckets_move_into_memory_that_ranks_share(world):
     net, _, optimizer = started(world, "none")
@@ -107,12 +110,14 @@ def test_buckets_move_into_memory_that_ranks_share(world):
     )
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 def test_a_hook_compresses_alike_over_another_backend(world, gloo):
     ours, theirs = (train(started(group, "int8")[0]) for group in (world, gloo))
     assert torch.allclose(ours, theirs, atol=1e-6)
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 def test_a_hook_refuses_invalid_arguments(world):
     with pytest.raises(UsageError, match="one of none"):
@@ -214,6 +219,7 @@ def test_the_total_residual_survives_another_layout(before, after, name, was_own
     np.testing.assert_allclose(residual, left_out + also_left_out, atol=1e-5)
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 def test_ranks_may_run_out_of_data(world):
     net = data_parallel(world, gradient_as_bucket_view=True)
@@ -224,6 +230,7 @@ def test_ranks_may_run_out_of_data(world):
     assert all(parameter.grad.isfinite().all() for parameter in net.parameters())
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 @pytest.mark.slow
 def test_gradients_of_each_dtype_become_the_mean_of_the_ranks(world):
@@ -248,6 +255,7 @@ class Sums(torch.nn.Module):
         return sum((factor * weight).real.sum() for weight in list(self.weights)[first:])
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 @pytest.mark.parametrize("uses_thread", [False, True])
 @pytest.mark.parametrize("how", [None, "int8"])
@@ -271,6 +279,7 @@ def test_unusual_buckets_get_their_means(world, how, uses_thread, monkeypatch):
                 assert (weight.grad - dist.get_world_size()).abs().max() < 0.02, options
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 def test_the_residuals_of_another_shape_are_refused(world):
     short, long = (
@@ -363,6 +372,7 @@ def sharded_gradient(compress, dtype=torch.float32, divisor=None):
     return gradient, step()
 
 
+@pytest.mark.promise
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("options", [{}, {"dtype": torch.bfloat16}, {"divisor": 8.0}])
 def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, options, monkeypatch):
@@ -379,6 +389,7 @@ def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, optio
         sharded_gradient("topk:0.1")
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 def test_a_dtensor_is_refused(world, comm):
     from torch.distributed.fsdp import fully_shard
@@ -389,6 +400,7 @@ def test_a_dtensor_is_refused(world, comm):
             call(x)
 
 
+@pytest.mark.promise
 @pytest.mark.mpi(min_size=2)
 def test_dcp_loads_residuals_as_its_warning_advises(world, comm, tmp_path, capsys):
     dcp = pytest.importorskip("torch.distributed.checkpoint")

@@ -6,7 +6,7 @@ import random
 import pytest
 
 torch = pytest.importorskip("torch")
-pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
+pytestmark = [pytest.mark.promise, pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
 
 import hpcai.torch.horovod as hvd  # noqa: E402
 from hpcai.comm.communicator import Communicator  # noqa: E402

@@ -8,7 +8,7 @@ import io
 import pytest
 
 torch = pytest.importorskip("torch")
-pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
+pytestmark = [pytest.mark.promise, pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
 
 import hpcai.torch.horovod as hvd  # noqa: E402
 from tests.support.pytorch.horovod_training import (  # noqa: E402

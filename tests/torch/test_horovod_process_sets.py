@@ -3,7 +3,7 @@
 import pytest
 
 torch = pytest.importorskip("torch")
-pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
+pytestmark = [pytest.mark.promise, pytest.mark.mpi, pytest.mark.usefixtures("horovod")]
 
 import hpcai.torch.horovod as hvd  # noqa: E402
 

@@ -18,6 +18,7 @@ import pytest
 torch = pytest.importorskip("torch")
 dist = torch.distributed
 pytestmark = [
+    pytest.mark.promise,
     pytest.mark.mpi,
     pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning"),
 ]

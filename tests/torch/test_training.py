@@ -5,7 +5,11 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # names that 2.13 has others for
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore::FutureWarning")]
+pytestmark = [
+    pytest.mark.promise,
+    pytest.mark.mpi,
+    pytest.mark.filterwarnings("ignore::FutureWarning"),
+]
 
 from torch.distributed.device_mesh import DeviceMesh  # noqa: E402
 from torch.distributed.fsdp import fully_shard  # noqa: E402

@@ -142,6 +142,7 @@ def test_changes_of_a_chunk_reach_allgather_or_there_is_a_warning():
         threads.run(2, lambda comm: comm.reduce_scatter(torch.tensor(1.0)))
 
 
+@pytest.mark.promise
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.slow
 @pytest.mark.skipif(not native.is_native(), reason="needs the kernels")

@@ -20,6 +20,7 @@ from tests.support.device import only_standin
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.promise
 @pytest.mark.mpi
 @needs_kernels
 def test_processes_address_each_other_s_gpus(comm, monkeypatch):
