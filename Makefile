@@ -76,7 +76,7 @@ test-all: test lint types structure mpi-test  ## also lint, types, and MPI on 4 
 rest: export HPCAI_KERNELS := required
 rest: export HPCAI_CUPY := required
 rest: $(VENV)/frameworks openmpi-install  ## all other tests in turn, for MINUTES; writes tests/record.tsv (ROWS="tests/run asan")
-	@trap : INT; python -m tests.support.rest --minutes $(MINUTES) --jobs $(JOBS) $(ROWS); status=$$?; python docs/tables.py; exit $$status
+	@python -m tests.support.rest --minutes $(MINUTES) --jobs $(JOBS) $(ROWS)
 
 # One process runs a whole file, since the tests of many files share a costly launch.
 promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as root

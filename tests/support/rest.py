@@ -210,7 +210,9 @@ def main() -> int:
 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    return run(due, 60 * options.minutes, options.jobs)
+    code = run(due, 60 * options.minutes, options.jobs)
+    subprocess.run([sys.executable, ROOT / "docs/tables.py"], check=True)  # the tested versions
+    return code
 
 
 if __name__ == "__main__":
