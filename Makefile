@@ -60,7 +60,7 @@ train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 doctor: $(VENV)/run-$(MPI)  ## check MPI, the launcher and memory on this machine
 	mpirun -n $(RANKS) python -m hpcai.doctor
 
-test: $(VENV)/test-$(MPI)  ## the core and training in depth, and each tool once; 3 minutes
+test: $(VENV)/test-$(MPI)  ## the core and training in depth, and each tool once; 5 minutes
 	pytest -q -n 2 --dist worksteal -m "not slow" $(END_HANGS)
 	mpirun -n 2 pytest -q -m "not slow"
 
@@ -122,7 +122,7 @@ openmpi-install: $(VENV)/run-$(MPI)
 
 # On two nodes, only the files of PyTorch's backend whose calls take other paths there; `make mpi-layouts` runs all.
 ci-mpi: $(VENV)/frameworks
-	$(MAKE) mpi-test
+	PROMISES=required $(MAKE) mpi-test
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q $(patsubst %,tests/torch/test_%.py,like_gloo group hooks buckets horovod) -m promise
 
 # Side by side, since ranks that recover from a failure mostly wait.

@@ -116,8 +116,9 @@ def pytest_sessionfinish(session):
     if LAUNCHED.rank == 0:
         reports = session.config.pluginmanager.getplugin("terminalreporter").stats
         summary = {outcome: len(reports.get(outcome, ())) for outcome in ("passed", "skipped")}
+        files = {session.config.rootpath / report.fspath for report in reports.get("passed", ())}
         with open(SUMMARIES, "a") as file:
-            print(json.dumps(summary | {"versions": record.versions_in_use()}), file=file)
+            print(json.dumps(summary | {"versions": record.versions_in_use(files)}), file=file)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -31,8 +31,7 @@ README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [No
 
 PROMISED = {
     *("first-run", "tables", "images", "language-models", "fields", "parallelism"),
-    *("failures", "encryption", "solvers", "predict", "serve", "export", "registry"),
-    *("jax_gradients", "torch_horovod"),
+    *("failures", "encryption", "solvers", "torch_horovod"),
 }
 """The pages and examples that show what README promises."""
 

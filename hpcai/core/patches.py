@@ -603,7 +603,7 @@ def report_missing(name: str, missing: str) -> None:
     Raises: LaunchError if the row refuses.
     """
     patch = PATCHES[name]
-    advice = f"hpcai is tested with {patch.tested.versions}: {patch.tested.advice}"
+    advice = f"hpcai is written for {patch.tested.versions}: {patch.tested.advice}"
     if patch.refuses:
         raise LaunchError(
             f"expected {missing}, got a version without it, so {patch.without}. {advice}"

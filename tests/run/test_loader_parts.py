@@ -251,6 +251,7 @@ def test_a_plain_dataloader_warns_if_it_replaces_a_schedule(capsys):
         assert ("Scheduled.set_epoch()" in capsys.readouterr().err) == is_warned
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     ("release", "epochs"), [("42cc7e9b", [30, 31, 32]), ("55a0848f", [0, 1, 32])]
 )

@@ -385,6 +385,7 @@ def broken_off(server, strike):
     return responses
 
 
+@pytest.mark.promise
 def test_a_killed_rank_ends_the_job_and_open_requests(tmp_path):
     """The launcher may end rank 0 before it can say why."""
     with serving(tmp_path, 2, "--mesh", "tp=2") as server:

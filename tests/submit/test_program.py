@@ -144,6 +144,7 @@ with hpcai.Run("runs/mine", MPI.COMM_WORLD) as run:
 """
 
 
+@pytest.mark.promise
 @needs_mpirun
 def test_a_loop_in_a_run_is_requeued_and_goes_on_in_the_folder_of_its_log(monkeypatch, tmp_path):
     (tmp_path / "mine.py").write_text(OWN_LOOP)

@@ -155,6 +155,7 @@ def test_each_run_of_a_sweep_is_checked_with_its_own_options(capsys, tmp_path):
         assert "smaller than the number of ranks" in err
 
 
+@pytest.mark.promise
 def test_a_sweep_finds_the_folders_that_an_earlier_version_named(tmp_path):
     (tmp_path / "clip=0.5,lr=0.1,schedule=cosine").mkdir()
     for flags in (

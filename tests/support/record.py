@@ -21,8 +21,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 RECORD = "tests/record.tsv"
 
-PACKAGES = ("mpi4py", "numpy", "numba", "torch", "lightning", "transformers", "jax")
-"""Those whose versions are recorded, beside Python's and MPI's."""
+PACKAGES = ("mpi4py", "numpy", "numba")
+FRAMEWORKS = ("torch", "lightning", "transformers", "jax")
 
 PRINT_MPI = """
 import mpi4py
@@ -98,11 +98,12 @@ def write(row: Row, root: Path = ROOT) -> None:
     draft.replace(root / RECORD)
 
 
-def versions_in_use() -> list[str]:
-    """Return the versions of Python, MPI and PACKAGES that this process would import."""
+def versions_in_use(test_files: Iterable[Path] = ()) -> list[str]:
+    """Return this process's versions of Python, MPI, PACKAGES and the FRAMEWORKS that tests name."""
+    text = "".join(path.read_text() for path in test_files)
     mpi = subprocess.run([sys.executable, "-c", PRINT_MPI], capture_output=True, text=True)
     versions = [f"Python {platform.python_version()}", *mpi.stdout.splitlines()]
-    for package in PACKAGES:
+    for package in (*PACKAGES, *(name for name in FRAMEWORKS if name in text)):
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             versions.append(f"{package} {importlib.metadata.version(package).partition('+')[0]}")
     return versions

@@ -203,7 +203,7 @@ def main() -> int:
     for name in options.names or ["."]:
         found = {row.name for row in rows if Path(row.name).is_relative_to(name)}
         if not found:
-            parser.error(f"expected a row of {record.RECORD} or its folder, got {name}")
+            parser.error(f"expected a test file, its folder, or a part of release.mk, got {name}")
         chosen |= found
     due = [row for row in in_order(rows, ROOT) if row.name in chosen]
     print(f"{len(due)} of {len(chosen)} rows have not passed on these files", flush=True)

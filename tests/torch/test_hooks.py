@@ -336,6 +336,7 @@ def test_the_stripes_of_a_residual_are_stored_without_the_zeros_between():
     assert np.array_equal(compressed._untrimmed(residual, stored), residual)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("hosts", ["aaa", "aab", "abab"])
 def test_a_released_state_with_owners_of_chunks_loses_nothing(hosts):
     def state(rank):

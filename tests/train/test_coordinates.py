@@ -380,6 +380,7 @@ def test_a_plot_has_the_targets_coordinates(tmp_path, monkeypatch):
     assert (axes.get_ylabel(), axes.get_ylim()) == ("lat", (9, 17))
 
 
+@pytest.mark.promise
 def test_a_run_of_an_earlier_release_keeps_its_cells(monkeypatch, tmp_path):
     monkeypatch.setattr("hpcai.data.loading.formats.sample_dims.RULE", 2)
     data = stations(id=range(6))

@@ -129,6 +129,7 @@ def test_an_ensemble_on_a_projected_grid_is_learned():
     assert fit(data, label_column="soil", epochs=20).summary["test_r2"] > 0.9
 
 
+@pytest.mark.promise
 def test_a_run_of_0_6_keeps_whole_members_on_a_projected_grid(monkeypatch):
     data = xr.Dataset({"a": noise("member time y x"), "b": 2 * noise("member time y x")})
     options = {"label_column": "b", "lr_schedule": "constant"}
@@ -190,6 +191,7 @@ def test_snapshots_whose_first_dim_resembles_a_level_get_advice(tmp_path, capsys
     assert sample_shape(folder, sample_dim="file") == (12, 10, 9)
 
 
+@pytest.mark.promise
 def test_a_stored_run_keeps_a_time_that_only_its_release_recognized(monkeypatch):
     values = np.random.default_rng(0).normal(size=(30, 4))
     dims = "probe_time", "cell"
@@ -239,6 +241,7 @@ def with_rule_of_0_5():
     return lambda *arguments: _axes(*arguments) | {"rule": 2}
 
 
+@pytest.mark.promise
 def test_a_stored_fcn_keeps_its_layout_and_its_grid(monkeypatch):
     field = noise("time lat half_level lon")
     data = xr.Dataset({"x": field, "y": 2 * field})

@@ -136,6 +136,7 @@ def test_gaps_count_in_no_loss(name):
     assert fit(FILES[name][0](), impute="mean").summary["test_rmse"] < 0.2
 
 
+@pytest.mark.promise
 @pytest.mark.filterwarnings("ignore:.*fill value")
 @pytest.mark.parametrize(
     "version, name, with_loaders",
@@ -178,6 +179,7 @@ def in_steps(run, epochs):
     return (batch for _, batch in zip(run.steps(epochs), batches.endless(), strict=False))
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("loop", [in_batches, in_epochs, in_steps])
 @pytest.mark.parametrize("version, is_masked", [("0.4", True), ("0.5", False)])
 def test_the_loaders_of_a_stored_loop_keep_its_releases_rule(capsys, loop, version, is_masked):

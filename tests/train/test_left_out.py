@@ -119,6 +119,7 @@ DEFAULTS = {
 """All options but those that are nothing, 0 or off."""
 
 
+@pytest.mark.promise
 def test_defaults_are_those_of_released_versions():
     """Programs rely on what they leave out."""
     defaults = {field.name: field.default for field in dataclasses.fields(Options)}

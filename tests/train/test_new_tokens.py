@@ -141,6 +141,7 @@ def test_each_way_to_fill_an_unused_row_is_recognized():
     assert np.flatnonzero(untrained).tolist() == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("resume", ["auto", "path"])
 def test_a_run_of_an_earlier_version_goes_on_as_it_began(tmp_path, monkeypatch, resume):
     options = write_base(tmp_path) | SHORT

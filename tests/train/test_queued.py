@@ -139,7 +139,7 @@ def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allo
 
 @device.only_standin
 @command.needs_mpirun
-@pytest.mark.parametrize("aware", [True, False])
+@pytest.mark.parametrize("aware", [pytest.param(True, marks=pytest.mark.promise), False])
 def test_processes_on_two_nodes_wait_once_and_allocate_nothing(tmp_path, aware):
     flags = f"{MLP} --zero 1 --bucket-bytes 300 --clip-norm 0.1 --steps 6"
     mpi = {"HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"} if aware else {"HPCAI_GPU_MPI": "0"}

@@ -138,6 +138,7 @@ def test_each_epoch_has_other_windows_and_another_order_within_them():
     assert len({window.stream for window in first + second}) == 8
 
 
+@pytest.mark.promise
 def test_the_orders_of_stored_states_stay_as_they_are():
     assert order.permutation(10**10, 1, 2)(np.arange(2)).tolist() == [5840863119, 7579002673]
     assert [

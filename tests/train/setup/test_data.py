@@ -156,6 +156,7 @@ def test_a_path_without_its_kind_is_given_it_whatever_its_ending_if_there_is_suc
         read_options([*flags.split(), "--data", f"{tmp_path}/other"])
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monkeypatch):
     rng = np.random.default_rng(0)

@@ -104,6 +104,7 @@ def test_a_new_run_needs_a_sample_for_each_rank(options):
         fit(options | {"batch": 1}, 1, ranks=2)
 
 
+@pytest.mark.promise
 def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_path, monkeypatch):
     """That version learned the answers in a prompt, and stored no date."""
     reading = data._Reading

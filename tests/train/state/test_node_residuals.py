@@ -99,6 +99,7 @@ def test_a_manifest_of_format_4_that_lacks_a_node_s_residual_or_a_part_of_it_is_
         rank_shards.check(fields)
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aabbcc", "abab", "aaa"])
 def test_a_checkpoint_of_format_4_keeps_its_residuals(tmp_path, hosts):
@@ -156,6 +157,7 @@ def test_tensor_parallel_ranks_have_residuals_of_their_own_that_another_mesh_kee
     np.testing.assert_allclose(total(other), total(before), atol=1e-8)
 
 
+@pytest.mark.promise
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aabb", "abcabca"])
 def test_a_released_checkpoint_keeps_its_total_residual(tmp_path, hosts):
