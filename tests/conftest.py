@@ -109,13 +109,9 @@ def pytest_collection_modifyitems(config, items):
 
 
 def pytest_sessionfinish(session):
-    if not SUMMARIES:
-        return
-    if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:  # another launch runs this file's
-        session.exitstatus = pytest.ExitCode.OK
-    if LAUNCHED.rank == 0:
+    if SUMMARIES and LAUNCHED.rank == 0:
         reports = session.config.pluginmanager.getplugin("terminalreporter").stats
-        summary = {outcome: len(reports.get(outcome, ())) for outcome in ("passed", "skipped")}
+        summary = {kind: len(reports.get(kind, ())) for kind in ("passed", "skipped", "failed")}
         files = {session.config.rootpath / report.fspath for report in reports.get("passed", ())}
         with open(SUMMARIES, "a") as file:
             print(json.dumps(summary | {"versions": record.versions_in_use(files)}), file=file)

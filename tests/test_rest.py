@@ -87,8 +87,9 @@ def test_what_has_changed_comes_first_and_then_what_passed_longest_ago(project):
     project.edit({"hpcai/c/new.py": ""})
     assert project.order() == [C, "good", B, A]
     project.commit({})
-    project.commit({"notes": "3"})
-    assert project.order() == [C, "good", B, A]
+    project.note(Row(A, project.commit({"notes": "3"})))
+    project.commit({"hpcai/a/new.py": ""})
+    assert project.order() == [A, C, "good", B]
 
 
 def test_a_change_also_brings_forward_what_has_never_passed(project):
@@ -110,7 +111,9 @@ def test_the_queue_goes_on_after_a_failure_which_keeps_the_last_green_commit(pro
     assert bad == Row("bad", "0123abcd", 7, failed=project.first)
     assert (good.commit, good.failed) == (project.first, "")
     assert f"Python {platform.python_version()}" in good.versions
-    assert capsys.readouterr().out.endswith("1 passed, 1 failed, 0 left for later\nFAILED bad\n")
+    assert capsys.readouterr().out.endswith(
+        "1 passed, 0 skipped, 1 failed, 0 left for later\nFAILED bad\n"
+    )
 
 
 def test_a_run_on_files_that_are_not_committed_is_not_recorded(project, capsys):
@@ -118,6 +121,11 @@ def test_a_run_on_files_that_are_not_committed_is_not_recorded(project, capsys):
     assert project.run("good") == 0
     assert project.rows()["good"] == Row("good")
     assert f"not recorded: {A} differs" in capsys.readouterr().out
+
+
+def test_no_option_of_the_caller_lets_a_row_pass(project, monkeypatch):
+    monkeypatch.setenv("MAKEFLAGS", "--ignore-errors")
+    assert project.run("bad") == 1
 
 
 def test_a_row_that_is_longer_than_the_budget_leaves_its_turn_to_others(project):
@@ -170,6 +178,12 @@ def test_a_file_runs_alone_and_on_ranks_and_its_tests_are_counted(project, monke
     assert (b.was_skipped, b.versions) == (True, "")
     assert (c.commit, c.failed) == ("", commit)
 
+    interrupts = f"import os, time\ndef test_b(): os.kill({os.getpid()}, 2); time.sleep(600)"
+    commit = project.commit({A: "", B: f"def test_a(): 1 / 0\n{interrupts}"})
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    assert (project.run(A), project.run(B)) == (1, 130)
+    assert project.rows()[A].failed == project.rows()[B].failed == commit
+
 
 def test_the_check_names_what_has_not_passed_since_the_release(project, capsys):
     later = project.commit({"notes": ""})
@@ -197,9 +211,12 @@ def test_only_versions_with_passed_tests_count_as_tested():
     assert record.tested_with(rows) == {"Open MPI": ["5.0.1"], "torch": ["2.6.0", "2.13.0"]}
 
 
-def test_a_line_that_is_no_row_is_named(project):
-    project.edit({record.RECORD: "head\n<<<<<<< HEAD\n"})
-    with pytest.raises(SystemExit, match=":2: expected a row, got '<<<<<<< HEAD'"):
+@pytest.mark.parametrize(
+    "lines, words", [("<<<<<<< HEAD", ":2: expected a row"), ("a\t\t0\t0\t0\t\t\n" * 2, "got two")]
+)
+def test_what_a_merge_has_left_is_named(project, lines, words):
+    project.edit({record.RECORD: f"head\n{lines}"})
+    with pytest.raises(SystemExit, match=words):
         project.rows()
 
 

@@ -8,8 +8,8 @@ It is a state, and git has its history. `make rest` writes it.
 from __future__ import annotations
 
 import contextlib
-import csv
 import dataclasses
+import fcntl
 import importlib.metadata
 import platform
 import re
@@ -78,6 +78,8 @@ def read(root: Path = ROOT) -> list[Row]:
             counts = int(seconds), int(passed), int(skipped)
         except ValueError:
             sys.exit(f"{RECORD}:{number}: expected a row, got {line!r}. Delete that line.")
+        if name in stored:
+            sys.exit(f"{RECORD}:{number}: expected one row of {name}, got two. Delete one.")
         stored[name] = Row(name, commit, *counts, versions, failed)
 
     files = sorted(str(path.relative_to(root)) for path in root.glob("tests/**/test_*.py"))
@@ -88,14 +90,15 @@ def read(root: Path = ROOT) -> list[Row]:
 
 def write(row: Row, root: Path = ROOT) -> None:
     """Replace one row. An interruption leaves the old record or the new one."""
-    rows = [row if old.name == row.name else old for old in read(root)]
     draft = root / "build/record.tsv"
     draft.parent.mkdir(exist_ok=True)
-    with draft.open("w") as file:
-        table = csv.writer(file, delimiter="\t", lineterminator="\n")
-        table.writerow(field.name for field in dataclasses.fields(Row))
-        table.writerows(map(dataclasses.astuple, rows))
-    draft.replace(root / RECORD)
+    with draft.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # against a second queue
+        rows = [row if old.name == row.name else old for old in read(root)]
+        head = [field.name for field in dataclasses.fields(Row)]
+        lines = ["\t".join(map(str, cells)) for cells in (head, *map(dataclasses.astuple, rows))]
+        draft.write_text("\n".join(lines) + "\n")
+        draft.replace(root / RECORD)
 
 
 def versions_in_use(test_files: Iterable[Path] = ()) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import subprocess
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -31,9 +32,9 @@ def folder_of_case(request: pytest.FixtureRequest, launch: Launch) -> Path:
 
     together = launched(names)
     folder = together if isinstance(together, Path) else launched((name,))
-    if isinstance(folder, AssertionError):
+    if isinstance(folder, Exception):
         raise folder
-    if isinstance(together, AssertionError) and name == names[-1]:
+    if isinstance(together, Exception) and name == names[-1]:
         alone = [launched((other,)) for other in names]
         if all(isinstance(result, Path) for result in alone):  # or the failure would be lost
             raise together
@@ -41,12 +42,10 @@ def folder_of_case(request: pytest.FixtureRequest, launch: Launch) -> Path:
 
 
 @functools.cache
-def _launched(
-    launch: Launch, ranks: int, below: Path, names: tuple[str, ...]
-) -> Path | AssertionError:
+def _launched(launch: Launch, ranks: int, below: Path, names: tuple[str, ...]) -> Path | Exception:
     folder = Path(tempfile.mkdtemp(prefix="set-ups-", dir=below))
     try:
         launch(ranks, folder, names)
-    except AssertionError as error:
+    except (AssertionError, subprocess.TimeoutExpired) as error:
         return error
     return folder
