@@ -21,6 +21,7 @@ from multiprocessing import process
 from typing import Any
 
 from hpcai.core import patches
+from hpcai.core.importing import after_import
 from hpcai.errors import Preempted
 
 Handler = Callable[[int, Any], object]
@@ -173,7 +174,10 @@ class _ChildFilter:
 
     def __setstate__(self, arguments: tuple[list[int], int, str]) -> None:
         _filter(*arguments)
-        _keep_filter_in_loaders()
+        if "torch.utils.data" in sys.modules:
+            _keep_filter_in_loaders()
+        else:  # a program that imports it within a function; the worker does so only after this
+            after_import("torch.utils.data", _keep_filter_in_loaders)
 
 
 def _filter(numbers: list[int], parent: int, table: str) -> None:

@@ -46,7 +46,9 @@ def under_flux(folder, *arguments):
 
 
 @pytest.mark.parametrize("kind", ["process", "loader"])
-@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+@pytest.mark.parametrize(
+    "method", ["fork", pytest.param("spawn", marks=pytest.mark.promise), "forkserver"]
+)
 def test_children_serve_the_step_in_which_the_job_is_signaled(tmp_path, method, kind):
     if kind == "loader":
         pytest.importorskip("torch")
