@@ -107,6 +107,7 @@ ENDS = {
 }
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("case", ENDS)
 def test_the_exit_code_decides_on_requeueing(monkeypatch, tmp_path, case):
     does, more, code, requeued = ENDS[case]

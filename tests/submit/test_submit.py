@@ -68,6 +68,7 @@ def test_scripts_are_bash(tmp_path):
     ]
 
 
+@pytest.mark.promise
 def test_the_directives_for_slurm(capsys, tmp_path):
     flags = [
         "--nodes",
