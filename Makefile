@@ -51,7 +51,7 @@ OPEN_MPI = $(MAKE) MPI=openmpi VENV=.venv-openmpi EXTRAS=test,serve,encrypt
 PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
 .PHONY: train doctor test check test-all ci-install uv-install compile-torch compile-tests \
-    ci-mpi ci-open-mpi bridge-test open-mpi-promises rest lint format types structure promise-test mpi-test torch-test cupy-test cupy-wheel \
+    ci-mpi ci-open-mpi bridge-test open-mpi-promises rest lint format types structure promise-test mpi-test cupy-test cupy-wheel \
     openmpi-install docs slurm-scripts figures bench bench-mpis gpu-check gpu-wheels lock clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
@@ -84,10 +84,6 @@ promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as roo
 
 mpi-test: $(VENV)/dev-$(MPI)
 	for n in $(MPI_RANKS); do mpirun -n $$n pytest -q -m "$(MPI_TESTS)" || exit 1; done
-
-torch-test: $(VENV)/frameworks  ## the tests of the backend for PyTorch (installs torch and JAX)
-	$(PYTEST) tests/torch
-	mpirun -n 2 pytest -q tests/torch
 
 cupy-test: export HPCAI_CUPY := required
 cupy-test: $(VENV)/dev-$(MPI)  ## all GPU tests, with cupy on the simulated GPU

@@ -13,7 +13,7 @@ from tests.support import command, pages
 from tests.support.command import ulfm
 from tests.support.tied import tied
 
-pytest.importorskip("torch", reason="needs PyTorch, which `make torch-test` installs")
+pytest.importorskip("torch")
 PROGRAM = pages.ROOT / "examples" / "torch_elastic.py"
 pytestmark = command.needs_mpirun
 
