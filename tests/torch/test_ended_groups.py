@@ -42,7 +42,7 @@ def test_a_destroyed_group_refuses_calls(world):
 
 
 @command.needs_mpirun
-@pytest.mark.slow
+@pytest.mark.timeout(1500)
 @pytest.mark.parametrize("ranks_per_node", ["2", "1"])
 @pytest.mark.parametrize("calls, groups", [(1000, 80), (1_000_000, 3000)])
 def test_calls_and_destroyed_groups_leave_nothing(calls, groups, ranks_per_node):

@@ -55,6 +55,35 @@ def test_the_job_waits_for_a_rank_that_saves(how, ranks_per_node):
     assert (code, out) == (expected_code, "saved\n"), err
 
 
+EXITS_WITH_A_MESSAGE = """
+import os, threading, numpy, torch, torch.distributed as dist, hpcai
+from mpi4py import MPI
+dist.init_process_group("gloo")
+other = 1 - dist.get_rank()
+dist.irecv(torch.ones(1), other)
+comm = hpcai.init()
+comm.send(numpy.ones(1 << 20), other)
+comm.barrier()
+comm.recv(numpy.ones(1 << 20), other)
+
+def count_threads(*_):
+    print(sum(thread.name.endswith("messages") for thread in threading.enumerate()), flush=True)
+
+count_threads()
+MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=count_threads), True)  # in MPI_Finalize
+dist.barrier()
+os._exit(0)
+"""
+
+
+@command.needs_mpirun
+def test_no_thread_moves_messages_while_an_immediate_exit_ends_mpi(tmp_path):
+    (tmp_path / "program.py").write_text(EXITS_WITH_A_MESSAGE)
+    program = ("-m", "hpcai.torch", tmp_path / "program.py")
+    code, out, err = command.run(2, program=program, HPCAI_RANKS_PER_NODE="1")
+    assert (code, sorted(out.split())) == (0, ["0", "0", "2", "2"]), err
+
+
 SAVES_IN_A_CALLBACK = """
 import sys, time, torch, torch.distributed as dist
 dist.init_process_group("gloo")

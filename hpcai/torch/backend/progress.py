@@ -6,11 +6,12 @@ polls the messages in flight. It also ends those whose handles the program has d
 
 from __future__ import annotations
 
-import atexit
 import functools
 import threading
 import time
 from typing import Any, Protocol
+
+from hpcai.comm import library
 
 POLL_S = 0.002
 """The time between polls. Each poll takes the GIL from the program for some microseconds."""
@@ -72,7 +73,7 @@ def _start_thread(MPI: Any) -> bool:
         thread.join()
 
     thread.start()
-    atexit.register(end)  # runs before MPI ends
+    library.end_before_finalize(end)
     return True
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import atexit
 import functools
 import os
 import re
 import sys
 import time
 import warnings
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from hpcai.comm.launch import launcher, mismatch, pmi
@@ -149,6 +151,22 @@ def _refuse(message: str) -> NoReturn:
         raise LaunchError(message)
     time.sleep(mismatch.head_start_s(launched))
     raise SystemExit(1)
+
+
+_thread_enders: list[Callable[[], None]] = []
+
+
+def end_before_finalize(end: Callable[[], None]) -> None:
+    """Have a thread that calls MPI ended by this function, at exit or in `finalize_now`."""
+    _thread_enders.append(end)
+    atexit.register(end)
+
+
+def finalize_now() -> None:
+    """End MPI in a process that runs no exit functions."""
+    for end in _thread_enders:
+        end()
+    load().Finalize()
 
 
 def _finalize_at_exit(pid: int) -> None:

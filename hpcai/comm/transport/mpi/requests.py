@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import os
@@ -13,7 +12,7 @@ from typing import Any, Protocol
 
 from hpcai.comm.base.protocols import Pending, Transport, start_expected
 from hpcai.comm.launch import placement
-from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.watchdog import background, stacks, streams, timeouts
 from hpcai.errors import RankFailed
 
@@ -70,7 +69,7 @@ def _progress_queue(MPI: Any) -> queue.SimpleQueue[Any]:
 
     thread = threading.Thread(target=body, daemon=True, name="hpcai watch messages")
     thread.start()
-    atexit.register(end)
+    library.end_before_finalize(end)
     return requests
 
 
