@@ -13,6 +13,7 @@ from tests.support import command, torch_cuda
 
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
 
+ROOT = Path(__file__).parents[2]
 PROGRAM = Path(__file__).with_name("programs") / "gpu_resumes/__main__.py"
 LIBRARIES = {"run": "torch", "lightning": "lightning", "trainer": "accelerate"}
 FIRST = "--starts whole preempted"
@@ -23,7 +24,7 @@ STEPS_BEFORE = 3
 def launch(framework, folder, options, ranks=2, devices=2, **variables):
     if importlib.util.find_spec(LIBRARIES[framework]) is None:
         pytest.skip(f"not installed: {LIBRARIES[framework]}")
-    variables |= torch_cuda.environment(devices) if devices else {}
+    variables |= torch_cuda.environment(devices) if devices else {"PYTHONPATH": str(ROOT)}
     program = ("-m", "hpcai.torch", str(PROGRAM), framework)
     code, _, err = command.run(
         ranks, folder, *options.split(), program=program, limit=600, **variables
