@@ -15,7 +15,7 @@ from tests.support import command
 LIBRARIES = ("torch", "accelerate", "transformers", "lightning", "pytorch_lightning")
 MISSING = [name for name in LIBRARIES if importlib.util.find_spec(name) is None]
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.timeout(1500),  # the first test of a fixture waits for all its scenarios
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}"),
 ]
 

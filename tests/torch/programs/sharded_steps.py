@@ -403,6 +403,8 @@ def drawn(seed):
         chosen["penalty"] = ""
     if chosen["hook"] == "clears":  # PyTorch cannot clip no gradients
         chosen["clips"] = False
+    if chosen["mesh"] == "flat" and chosen["reshard"] == 2:  # PyTorch cannot gather such columns
+        chosen["shards_columns"] = False
     return chosen
 
 
