@@ -91,9 +91,8 @@ def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
 
 def test_the_table_is_what_python_gives(tmp_path):
     line = [sys.executable, SPAWNING, tmp_path]
-    done = subprocess.run(
-        line, env=command.environment(**VARIABLES), capture_output=True, text=True, timeout=600
-    )
+    variables = command.environment(**VARIABLES, PYTHONPATH="")  # its exit closes the logs
+    done = subprocess.run(line, env=variables, capture_output=True, text=True, timeout=600)
     assert done.returncode == 3, done.stderr
     assert json.loads(done.stdout)["seen"] == UNDER_PYTHON
 
