@@ -181,7 +181,7 @@ def test_rank_failures_are_distinguished_from_other_errors(monkeypatch, failed):
 
 def test_a_thread_advances_messages_in_turn_until_the_program_ends(monkeypatch, did):
     at_exit = []
-    monkeypatch.setattr(requests, "atexit", SimpleNamespace(register=at_exit.append))
+    monkeypatch.setattr(requests.library, "end_before_finalize", at_exit.append)
     MPI = Mock(Exception=Failure, THREAD_MULTIPLE=3, Query_thread=Mock(side_effect=[2, 3, 3]))
     statuses = [Mock(), Mock(side_effect=[False, False, True]), Mock(return_value=False)]
     before = set(threading.enumerate())
