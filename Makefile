@@ -80,6 +80,7 @@ rest: $(VENV)/frameworks openmpi-install  ## all other tests in turn, for MINUTE
 
 # One process runs a whole file, since the tests of many files share a costly launch.
 promise-test: $(VENV)/frameworks  ## the slow tests of README's promises; as root
+	$(MAKE) zoo-install ZOO=schnetpack
 	PROMISES=required $(PYTEST) --dist loadfile -m "promise and slow and not mpi and not open_mpi"
 
 mpi-test: $(VENV)/dev-$(MPI)

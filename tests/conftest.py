@@ -113,8 +113,11 @@ def pytest_sessionfinish(session):
         reports = session.config.pluginmanager.getplugin("terminalreporter").stats
         summary = {kind: len(reports.get(kind, ())) for kind in ("passed", "skipped", "failed")}
         files = {session.config.rootpath / report.fspath for report in reports.get("passed", ())}
+        versions = record.versions_in_use(files)
+        for report in reports.get("passed", ()):  # of what a test ran in another environment
+            versions += [value for key, value in report.user_properties if key == "version"]
         with open(SUMMARIES, "a") as file:
-            print(json.dumps(summary | {"versions": record.versions_in_use(files)}), file=file)
+            print(json.dumps(summary | {"versions": versions}), file=file)
 
 
 @pytest.hookimpl(tryfirst=True)

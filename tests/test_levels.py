@@ -60,5 +60,5 @@ def test_the_gate_fails_where_it_would_skip_a_promise(tmp_path):
 def test_each_tool_has_a_quick_test():
     for folder in levels.TESTS.iterdir():
         tools_files = [path for path in folder.rglob("test_*.py") if not levels.is_in_depth(path)]
-        if tools_files and folder.name != "torch":  # `make test` does not install PyTorch
+        if tools_files and folder.name not in ("torch", "zoo"):  # `make test` has no PyTorch
             assert any("mark.smoke" in path.read_text() for path in tools_files), folder

@@ -264,6 +264,7 @@ def test_every_module_has_its_mirror_or_is_tested_through_one():
             "cuda",
             "released",
             "scale",
+            "zoo",
         ):  # cuda mirrors kernels/cuda
             assert (PACKAGE / folder.name).is_dir(), folder
 

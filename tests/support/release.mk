@@ -15,7 +15,7 @@ RELEASES ?= 6dc55cda $(LAST_RELEASES)
 # Each is a row of tests/record.tsv.
 PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test \
     compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test torch-versions older-frameworks \
-    stock-programs fsdp-packages torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
+    stock-programs fsdp-packages zoo torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
     with-openmpi-launches with-openmpi-many-hosts with-openmpi-torture with-openmpi-serve-torture
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
@@ -25,7 +25,7 @@ SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
 
 .PHONY: release-check last-release $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts torture serve-torture \
-    coverage mutants mutants-kernels mutants-cuda
+    zoo-install coverage mutants mutants-kernels mutants-cuda
 
 release-check:  ## what has not passed since the last release, by tests/record.tsv
 	@$(PYTHON) -m tests.support.record $(lastword $(LAST_RELEASES))
@@ -181,6 +181,14 @@ stock-programs: $(VENV)/frameworks
 fsdp-packages: $(VENV)/frameworks
 	$(INTO) build/fsdp-packages monai==1.6.2 trl==1.21.0 datasets==5.2.0 dill multiprocess
 	PYTHONPATH=$(abspath build/fsdp-packages) pytest -q -k monai tests/torch/test_sharded.py
+
+# Public packages, started by their own commands, against torchrun (ZOO="nequip monai").
+zoo: zoo-install
+	ZOO="$(ZOO)" pytest -q -rfEP tests/zoo
+
+zoo-install: $(VENV)/frameworks
+	test -x $(VENV)/bin/uv || $(INSTALL) uv
+	python -m tests.zoo.install $(ZOO)
 
 # PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch).
 torch-suite: $(VENV)/dev-$(MPI)

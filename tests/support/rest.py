@@ -24,12 +24,12 @@ from pathlib import Path
 from tests.support import command, record, touched
 from tests.support.record import ROOT, Row, git
 
-OWN_FILES = {record.RECORD, "docs/limits.md"}
+OWN_FILES = {record.RECORD, "docs/limits.md", "docs/bridges/packages.md"}
 """`make rest` writes them, so they are no change to what it tests."""
 
 NARROWING = {
     *("MAKEFLAGS", "PYTEST_ADDOPTS", "MPI_RANKS", "MPI_TESTS", "RELEASES", "LAST_RELEASES", "TREE"),
-    *("PROGRAMS", "MEMBERS", "ONLY", "TORCH", "COMPILERS", "FUZZ", "FUZZ_MINUTES", "KILLS"),
+    *("PROGRAMS", "MEMBERS", "ONLY", "TORCH", "COMPILERS", "FUZZ", "FUZZ_MINUTES", "KILLS", "ZOO"),
 }
 """With these variables a row could pass without running all that it stands for."""
 

@@ -1,0 +1,90 @@
+"""Public packages train the same weights under `hpcai torch` as under torchrun.
+
+`make zoo` sets ZOO to the packages that must run, or to "" for all. Without ZOO only the gate's case
+runs, so that `make rest` does not run the zoo twice.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from collections.abc import Callable
+
+import pytest
+
+from tests.zoo import install
+from tests.zoo.launch import Launches
+from tests.zoo.package import Weights, names
+
+torch = pytest.importorskip("torch")
+
+ZOO = os.environ.get("ZOO")
+
+ROUNDING = 1e-6
+"""The largest difference of a weight; relative for those above 1."""
+
+if ZOO is None:
+    CASES = [pytest.param("schnetpack", 1, marks=pytest.mark.promise)]
+else:
+    CASES = [(name, nodes) for name in ZOO.split() or names() for nodes in (1, 2)]
+
+
+def largest_difference(weights: Weights, expected: Weights) -> float:
+    assert weights.keys() == expected.keys()
+    differences = [
+        ((weights[name] - tensor).abs() / tensor.abs().clamp(min=1)).flatten()
+        for name, tensor in expected.items()
+        if torch.is_tensor(tensor) and (tensor.is_floating_point() or tensor.is_complex())
+    ]
+    return torch.cat(differences).max().item()
+
+
+def oracle_weights(launches: Launches) -> Weights:
+    package = launches.package
+    outcome = launches.without_hpcai()
+    if package.cuda_error:
+        assert outcome.code != 0, "it trains on CPUs now; delete its cuda_error"
+        assert package.cuda_error in outcome.log
+        outcome = launches.over_gloo()
+        assert "hpcai is used" not in outcome.log
+    early, final = package.read_weights(outcome.checked().folder)
+    assert largest_difference(early, final) > 1000 * ROUNDING, "it has hardly trained"
+    return final
+
+
+@pytest.fixture(scope="module")
+def prepare(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[Launches, Weights]]:
+    """The cases of a package share its input and its oracle."""
+
+    @functools.cache
+    def prepared(name: str) -> tuple[Launches, Weights]:
+        launches = Launches(name, tmp_path_factory.mktemp(name))
+        return launches, oracle_weights(launches)
+
+    return prepared
+
+
+@pytest.mark.parametrize("name, nodes", CASES)
+def test_a_package_trains_the_weights_of_its_oracle(
+    name: str,
+    nodes: int,
+    prepare: Callable[[str], tuple[Launches, Weights]],
+    record_property: Callable[[str, object], None],
+) -> None:
+    if not install.is_installed(name):
+        (pytest.skip if ZOO is None else pytest.fail)(f"run make zoo-install ZOO={name}")
+    launches, expected = prepare(name)
+    package = launches.package
+
+    outcome = launches.over_hpcai(nodes).checked()
+    assert f"{package.ranks} ranks on {nodes} node" in outcome.log
+    assert "runs over Gloo" not in outcome.log
+    # Losses and hpcai's own votes take less than a KiB.
+    assert re.search(r"allreduce \(\w+\) of [\d.]+ [KM]iB", outcome.log), "no gradients were summed"
+
+    _, weights = package.read_weights(outcome.folder)
+    difference = largest_difference(weights, expected)
+    print(f"largest difference: {difference:.1e}")
+    assert difference <= ROUNDING
+    record_property("version", f"{package.title} {install.version(name)}")
