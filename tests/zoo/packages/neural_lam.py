@@ -87,4 +87,6 @@ PACKAGE = Package(
         "--ar_steps_eval 1 --val_steps_to_log 1 --logger_run_name region"
     ),
     read_weights=read_weights,
+    # It leaves the number of devices to Lightning, which takes one CPU on each node.
+    oracle_nodes=2,
 )
