@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 
 from tests.support import command
+from tests.support.ports import free_ports
 from tests.support.record import ROOT
 from tests.support.tied import tied
 from tests.zoo.install import ENVIRONMENTS
@@ -18,7 +19,6 @@ from tests.zoo.package import named
 HANG_S = 240
 
 OFFLINE = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
-RENDEZVOUS = ("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1")
 
 
 @dataclasses.dataclass
@@ -44,14 +44,17 @@ class Launches:
         self._run(folder / "input", ["python", "-c", code], PYTHONPATH=str(ROOT)).checked()
 
     def without_hpcai(self) -> Outcome:
-        words = shlex.split(self.package.command_on(nodes=1))
+        folder = self._copy("without-hpcai")
+        nodes = self.package.oracle_nodes
+        words = shlex.split(self.package.command_on(nodes))
         needs_python = words[0] == "-m" or words[0].endswith(".py")
         if self.package.spawns:
-            launcher = ["python"] if needs_python else []
-        else:
-            launcher = ["torchrun", f"--nproc-per-node={self.package.ranks}", *RENDEZVOUS]
-            launcher += [] if needs_python else ["--no-python"]
-        return self._run(self._copy("without-hpcai"), [*launcher, *words])
+            return self._run(folder, ["python", *words] if needs_python else words)
+        (port,) = free_ports(1)
+        torchrun = ["torchrun", "--master-addr=127.0.0.1", f"--master-port={port}"]
+        torchrun += [f"--nnodes={nodes}", f"--nproc-per-node={self.package.ranks // nodes}"]
+        torchrun += [] if needs_python else ["--no-python"]
+        return self._run(folder, *([*torchrun, f"--node-rank={i}", *words] for i in range(nodes)))
 
     def over_gloo(self) -> Outcome:
         return self._run(self._copy("gloo"), self._mpirun(1, "--backend", "gloo"))
@@ -70,15 +73,20 @@ class Launches:
     def _copy(self, name: str) -> Path:
         return shutil.copytree(self.folder / "input", self.folder / name)
 
-    def _run(self, folder: Path, words: list[str], **more: str) -> Outcome:
+    def _run(self, folder: Path, *lines: list[str], **more: str) -> Outcome:
+        """Run command lines side by side."""
         shell = {"PATH": f"{ENVIRONMENTS / self.name}/bin:{os.environ['PATH']}", "PWD": str(folder)}
         variables = command.environment() | shell | OFFLINE | dict(self.package.variables) | more
         log = folder.with_suffix(".log")
         with log.open("w") as file:
             streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-            process = subprocess.Popen(tied(words), cwd=folder, env=variables, **streams)
+            processes = [
+                subprocess.Popen(tied(line), cwd=folder, env=variables, **streams) for line in lines
+            ]
         try:
-            process.wait(HANG_S)
-        except subprocess.TimeoutExpired:
-            command.end(process)
-        return Outcome(folder, process.returncode, log.read_text(errors="replace"))
+            codes = [process.wait(HANG_S) for process in processes]
+        finally:
+            for process in processes:
+                if process.poll() is None:
+                    command.end(process)
+        return Outcome(folder, max(codes, key=abs), log.read_text(errors="replace"))

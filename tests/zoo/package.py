@@ -34,6 +34,7 @@ class Package:
         read_weights: returns the weights of an early checkpoint and the final ones, from the
             directory of a run. It runs without the package; see `load`.
         ranks: an even number.
+        oracle_nodes: the number of torchruns that share the ranks, each as one node.
         spawns: it starts its own workers, so the oracle is the command without a launcher.
         cuda_error: what it prints under torchrun if it cannot train on CPUs. It then runs with
             `--cuda-as-cpu`, and the oracle adds `--backend gloo`.
@@ -49,6 +50,7 @@ class Package:
     variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
     read_weights: Callable[[Path], tuple[Weights, Weights]]
     ranks: int = 2
+    oracle_nodes: int = 1
     spawns: bool = False
     cuda_error: str = ""
 
@@ -56,6 +58,13 @@ class Package:
     def options(self) -> list[str]:
         """The options that `hpcai torch` needs."""
         return ["--cuda-as-cpu"] if self.cuda_error else []
+
+    @property
+    def oracle(self) -> str:
+        """The manual's name for the run that it must equal."""
+        if self.cuda_error:
+            return "Gloo"
+        return "its own launch" if self.spawns else "torchrun"
 
     def command_on(self, nodes: int) -> str:
         ranks = self.ranks
