@@ -152,13 +152,33 @@ def _patch_row(name: str, patch: patches.Patch) -> tuple[str, ...]:
 
 
 def tested_with() -> Table:
-    """Return the versions with which tests have passed, from the record of the tests."""
+    """Return the versions with which tests have passed, except those of the zoo's packages."""
     sys.path.append(str(Path(__file__).parents[1]))
     from tests.support import record
+    from tests.zoo.package import named, names
 
     versions = record.tested_with(record.read())
-    rows = [(name, ", ".join(versions[name])) for name in sorted(versions, key=str.lower)]
+    software = versions.keys() - {named(name).title for name in names()}
+    rows = [(name, ", ".join(versions[name])) for name in sorted(software, key=str.lower)]
     return ("software", "versions"), rows
+
+
+def zoo() -> Table:
+    """Return the packages of the zoo, and the versions with which it last passed."""
+    sys.path.append(str(Path(__file__).parents[1]))
+    from tests.support import record
+    from tests.zoo.package import named, names
+
+    (part,) = (row for row in record.read() if row.name == "zoo")
+    versions = record.tested_with([part])
+    untested = "the last run failed" if part.failed else "not yet run"
+    rows = []
+    for package in map(named, names()):
+        command = package.command_on(package.oracle_nodes)
+        words = [f"mpirun -n {package.ranks} hpcai torch", *package.options, command]
+        version = ", ".join(versions.get(package.title, [untested]))
+        rows.append((package.title, f"`{' '.join(words)}`", package.oracle, version))
+    return ("package", "command line", "equals", "tested version"), rows
 
 
 TABLES: dict[str, Callable[..., Table]] = {
@@ -168,6 +188,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "metrics": prometheus_metrics,
     "patches": patched_names,
     "tested": tested_with,
+    "zoo": zoo,
     "costs": costs.table,
     "devices": devices.table,
 }

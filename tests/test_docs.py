@@ -190,7 +190,8 @@ def test_pages_name_no_option_that_there_is_not():
     for path in pages.pages():
         if "notes" in path.parts:
             continue
-        for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", path.read_text())):
+        text = re.sub(r"<!-- table: zoo -->\n(\|.*\n)*", "", path.read_text())  # its commands run
+        for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", text)):
             assert name in known, (
                 f"{path.name}: "
                 f"--{name}{' has another name now' if name.replace('-', '_') in RENAMED else ''}"
