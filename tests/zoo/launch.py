@@ -20,6 +20,9 @@ HANG_S = 240
 
 OFFLINE = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "disabled"}
 
+ONE_THREAD = {"OMP_NUM_THREADS": "1"}
+"""The launchers choose different numbers of threads, which changes the rounding of sums."""
+
 
 @dataclasses.dataclass
 class Outcome:
@@ -43,9 +46,8 @@ class Launches:
         code = f"from tests.zoo.package import named; named({name!r}).write_input()"
         self._run(folder / "input", ["python", "-c", code], PYTHONPATH=str(ROOT)).checked()
 
-    def without_hpcai(self) -> Outcome:
-        folder = self._copy("without-hpcai")
-        nodes = self.package.oracle_nodes
+    def without_hpcai(self, nodes: int) -> Outcome:
+        folder = self._copy(f"without-hpcai-{nodes}")
         words = shlex.split(self.package.command_on(nodes))
         needs_python = words[0] == "-m" or words[0].endswith(".py")
         if self.package.spawns:
@@ -76,7 +78,8 @@ class Launches:
     def _run(self, folder: Path, *lines: list[str], **more: str) -> Outcome:
         """Run command lines side by side."""
         shell = {"PATH": f"{ENVIRONMENTS / self.name}/bin:{os.environ['PATH']}", "PWD": str(folder)}
-        variables = command.environment() | shell | OFFLINE | dict(self.package.variables) | more
+        variables = command.environment() | shell | OFFLINE | ONE_THREAD
+        variables |= dict(self.package.variables) | more
         log = folder.with_suffix(".log")
         with log.open("w") as file:
             streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}

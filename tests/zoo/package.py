@@ -34,7 +34,8 @@ class Package:
         read_weights: returns the weights of an early checkpoint and the final ones, from the
             directory of a run. It runs without the package; see `load`.
         ranks: an even number.
-        oracle_nodes: the number of torchruns that share the ranks, each as one node.
+        oracle_nodes: the number of torchruns that share the ranks, each as one node. On fewer
+            nodes each rank trains alone, as under torchrun, and hpcai must warn.
         spawns: it starts its own workers, so the oracle is the command without a launcher.
         cuda_error: what it prints under torchrun if it cannot train on CPUs. It then runs with
             `--cuda-as-cpu`, and the oracle adds `--backend gloo`.

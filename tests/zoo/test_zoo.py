@@ -40,9 +40,10 @@ def largest_difference(weights: Weights, expected: Weights) -> float:
     return torch.cat(differences).max().item()
 
 
-def oracle_weights(launches: Launches) -> Weights:
+@functools.cache
+def oracle_weights(launches: Launches, nodes: int) -> Weights:
     package = launches.package
-    outcome = launches.without_hpcai()
+    outcome = launches.without_hpcai(nodes)
     if package.cuda_error:
         assert outcome.code != 0, "it trains on CPUs now; delete its cuda_error"
         assert package.cuda_error in outcome.log
@@ -54,34 +55,32 @@ def oracle_weights(launches: Launches) -> Weights:
 
 
 @pytest.fixture(scope="module")
-def prepare(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[Launches, Weights]]:
-    """The cases of a package share its input and its oracle."""
-
-    @functools.cache
-    def prepared(name: str) -> tuple[Launches, Weights]:
-        launches = Launches(name, tmp_path_factory.mktemp(name))
-        return launches, oracle_weights(launches)
-
-    return prepared
+def prepare(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Launches]:
+    """The cases of a package share its input."""
+    return functools.cache(lambda name: Launches(name, tmp_path_factory.mktemp(name)))
 
 
 @pytest.mark.parametrize("name, nodes", CASES)
 def test_a_package_trains_the_weights_of_its_oracle(
     name: str,
     nodes: int,
-    prepare: Callable[[str], tuple[Launches, Weights]],
+    prepare: Callable[[str], Launches],
     record_property: Callable[[str, object], None],
 ) -> None:
     if not install.is_installed(name):
         (pytest.skip if ZOO is None else pytest.fail)(f"run make zoo-install ZOO={name}")
-    launches, expected = prepare(name)
+    launches = prepare(name)
     package = launches.package
+    expected = oracle_weights(launches, min(nodes, package.oracle_nodes))
 
     outcome = launches.over_hpcai(nodes).checked()
     assert f"{package.ranks} ranks on {nodes} node" in outcome.log
     assert "runs over Gloo" not in outcome.log
-    # Losses and hpcai's own votes take less than a KiB.
-    assert re.search(r"allreduce \(\w+\) of [\d.]+ [KM]iB", outcome.log), "no gradients were summed"
+    if nodes < package.oracle_nodes:
+        assert "Each rank trains alone" in outcome.log
+    else:
+        # Losses and hpcai's own votes take less than a KiB.
+        assert re.search(r"allreduce \(\w+\) of [\d.]+ [KM]iB", outcome.log), "no gradients summed"
 
     _, weights = package.read_weights(outcome.folder)
     difference = largest_difference(weights, expected)
