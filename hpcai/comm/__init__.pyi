@@ -27,6 +27,7 @@ from hpcai.comm.executors.cost_model import efficient_bytes as efficient_bytes
 from hpcai.comm.gpu import memory as _gpu_memory
 from hpcai.comm.gpu import pinned as pinned
 from hpcai.comm.gpu.device import device_of as device_of
+from hpcai.comm.jobs import ase_warning as ase_warning
 from hpcai.comm.jobs import farewell as farewell
 from hpcai.comm.jobs import guest as guest
 from hpcai.comm.jobs import job as job
@@ -49,6 +50,7 @@ from hpcai.comm.transport.mpi.requests import NAP_S as NAP_S
 from hpcai.comm.transport.shared_memory import mapping as mapping
 from hpcai.comm.watchdog import background as background
 from hpcai.comm.watchdog import ended_peers as ended_peers
+from hpcai.comm.watchdog import foreign_waits as foreign_waits
 from hpcai.comm.watchdog import heartbeat as heartbeat
 from hpcai.comm.watchdog import liveness as liveness
 from hpcai.comm.watchdog import signal_log as signal_log

@@ -137,6 +137,7 @@ class Communicator:
         self.dispatch.log_transports()
         self.guard: CallGuard = self.dispatch.guard
         self.messages: list[message.Message] = []
+        self.newly_sent_bytes = 0  # see `unreceived.count`
         self.mailbox: Any = None  # until the first message; see `message.mailbox`
         self._sent = message.SendRequest(self)
         self.gpu_messages = GpuMessages(transport, self.layout)
@@ -894,7 +895,9 @@ class Communicator:
     def send(self, x: Any, to: int, lane: int = 0) -> Pending:
         """Send a copy of `x` to rank `to`, and return at once.
 
-        `x` may be changed afterwards, and all ranks may send before they receive.
+        `x` may be changed afterwards, and all ranks may send before they receive. Each copy stays
+        until it is received, and above 128 MiB of them the rank warns. `isend(x, to).wait()` waits
+        for a slower receiver instead.
 
         Args:
             as for `isend`; `to` may be this rank.

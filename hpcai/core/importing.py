@@ -81,13 +81,14 @@ class ListedFolder(machinery.FileFinder):
 class _AfterImport:
     """An import finder that lets the others find a module, and calls a function once it has run."""
 
-    def __init__(self, name: str, callback: Callable[[], object]):
+    def __init__(self, name: str, callback: Callable[[], object], pid: int | None):
+        """pid: the only process that calls; None lets forked children call too."""
         self._name = name
         self._callback = callback
-        self._pid = os.getpid()
+        self._pid = pid
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> machinery.ModuleSpec | None:
-        if name != self._name or os.getpid() != self._pid:
+        if name != self._name or self._pid not in (None, os.getpid()):
             return None
         finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
         later = (finder for finder in finders if hasattr(finder, "find_spec"))
@@ -109,7 +110,15 @@ class _AfterImport:
 
 def after_import(name: str, callback: Callable[[], object]) -> None:
     """Call a function once this process, and not a forked child, has imported the module."""
-    sys.meta_path.insert(0, _AfterImport(name, callback))
+    sys.meta_path.insert(0, _AfterImport(name, callback, os.getpid()))
+
+
+def once_imported(name: str, callback: Callable[[], object]) -> None:
+    """Call a function now if the module is imported, else after that, also in a forked child."""
+    if name in sys.modules:
+        callback()
+    else:
+        sys.meta_path.insert(0, _AfterImport(name, callback, None))
 
 
 def launcher_rank(environment: Mapping[str, str] = os.environ) -> str | None:

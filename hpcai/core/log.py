@@ -112,6 +112,11 @@ def is_on(program: str = ROOT, speaks: bool | None = None) -> bool:
         return False
 
 
+def is_silent() -> bool:
+    """Return whether HPCAI_LOG turns warnings off."""
+    return _level_of_variable() > WARNING
+
+
 def _rank() -> str:
     return (importing.launcher_rank() or "0") if mpi_rank is None else str(mpi_rank)
 
@@ -173,7 +178,7 @@ def _log(message: str, program: str, line: str) -> None:
     """Pass `message` to the logger `program`; if no handler takes it, write `line` to stderr."""
     # stderr may be closed, and the program's handlers and filters may raise.
     with contextlib.suppress(Exception):
-        if _level_of_variable() <= WARNING and not _offer_to_logging(message, program):
+        if not is_silent() and not _offer_to_logging(message, program):
             output.write_stderr(line)
 
 

@@ -119,6 +119,19 @@ def _lightning_cli(package: str) -> Patch:
     )
 
 
+def _lightning_nodes(package: str) -> Patch:
+    """Return the row for a Trainer of one device in one of the two packages."""
+    return Patch(
+        targets=(f"{package}.trainer.trainer:Trainer.__init__",),
+        when=f"the import of `{package}` under {COMMAND}, on several nodes without GPUs",
+        reason="`Trainer(devices=1)` must not get the number of nodes that `hpcai torch` sets",
+        noticed="With one rank on each node it still gets all nodes, unless an earlier Trainer had "
+        "other arguments for them. Pass `num_nodes=1` for one device",
+        tested=LIGHTNING,
+        without="a Trainer for one rank needs num_nodes=1",
+    )
+
+
 PATCHES = {
     "signals of spawned workers": Patch(
         targets=(
@@ -155,10 +168,48 @@ PATCHES = {
         targets=("mpi4py.MPI:Init", "mpi4py.MPI:Init_thread", "mpi4py.MPI:Finalize"),
         when=COMMAND,
         reason="They do nothing while the program runs, since MPI runs before and after it",
-        noticed="mpi4py is imported, and `COMM_WORLD` has all ranks, where torchrun gives each "
-        "process a world of one. `Is_finalized()` stays false",
+        noticed="`Is_initialized()` is true from the start, and `Is_finalized()` stays false",
         tested=MPI4PY,
         without="a program that starts or finalizes MPI itself fails",
+    ),
+    "hidden mpi4py": Patch(
+        targets=("sys:modules",),
+        when=f"{COMMAND}; not with `--mpi-world all`",
+        reason="mpi4py is absent until the program imports it. Libraries take its presence as the "
+        "order to work in parallel",
+        noticed="After its own import `COMM_WORLD` has all ranks, where torchrun gives each "
+        "process a world of one",
+        tested=PYTHON,
+        without="libraries may work in parallel, since they find mpi4py imported",
+    ),
+    "world of one": Patch(
+        targets=("mpi4py:MPI",),
+        when="`hpcai torch --mpi-world self`",
+        reason="The program gets a copy of the module, whose `COMM_WORLD` is `COMM_SELF`",
+        noticed="Code in C or Fortran still finds all ranks in `MPI_COMM_WORLD`",
+        tested=MPI4PY,
+        without="--mpi-world self cannot work",
+        refuses=True,
+    ),
+    "serial ASE": Patch(
+        targets=("ase.parallel:_get_comm",),
+        when=f"the import of ASE under {COMMAND}; not with `--mpi-world all`",
+        reason="Each rank reads and writes its own files, even if another library imports mpi4py. "
+        "`ASE_PARALLEL_WORLD_HOOK` stays free for the program, and older versions lack it",
+        noticed="Nothing: under torchrun ASE's world has one rank too",
+        tested=Tested("ASE 3.30", "pip install 'ase==3.30.*', or give --mpi-world self"),
+        without="ASE may give rank 0's samples to every rank",
+        needs=("ase.parallel:DummyMPI",),
+    ),
+    "hosts of DeePMD-kit": Patch(
+        targets=("deepmd.utils.hostlist:get_host_names",),
+        when=f"the import of DeePMD-kit under {COMMAND}; not with `--mpi-world all`",
+        reason="It would gather the hosts of all ranks, but only one rank of a node calls it",
+        noticed="Nothing: under torchrun it returns the rank's own host too",
+        tested=Tested(
+            "DeePMD-kit 3.2", "pip install 'deepmd-kit==3.2.*', or give --mpi-world self"
+        ),
+        without="DeePMD-kit may hang at its start",
     ),
     "exit functions": Patch(
         targets=("atexit:register",),
@@ -207,7 +258,7 @@ PATCHES = {
         "and `get_backend()` still returns the program's name",
         noticed="Groups are of hpcai's class, and sums may round differently. A meta or fake "
         "tensor, and a call under `torch.func.functionalize`, raise an error. See "
-        "[the other differences](../bridges/torch.md#differences-from-gloo-and-torchrun)",
+        "[the other differences](../bridges/torch-differences.md#other-differences)",
         tested=TORCH,
         without='only groups that ask for the backend "hpcai" use it',
         needs=(f"{C10D}:_world.pg_map",),
@@ -371,6 +422,8 @@ PATCHES = {
     "preemption of pytorch_lightning": _lightning("pytorch_lightning"),
     "CLI of lightning.pytorch": _lightning_cli("lightning.pytorch"),
     "CLI of pytorch_lightning": _lightning_cli("pytorch_lightning"),
+    "nodes of lightning.pytorch": _lightning_nodes("lightning.pytorch"),
+    "nodes of pytorch_lightning": _lightning_nodes("pytorch_lightning"),
     "preemption of transformers": Patch(
         targets=("transformers.trainer:DEFAULT_CALLBACKS", "transformers.trainer:Trainer.train"),
         when=f"the import of transformers' Trainer, with {BRIDGE} under a launcher",

@@ -183,6 +183,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
             "the job is queued"
         )
     job = _job(args, command, folder, None, sweep.program_flags(args.sweep))
+    notes += checks.check_torch_program(command, job.site)
     job, gpu_notes = _with_cores(*_with_gpus(job, []))
     text = script.program(job)
     checks.check_program(folder, args.time, args.signal_seconds)

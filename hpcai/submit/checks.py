@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai import released
-from hpcai.comm import rank_failure
+from hpcai.comm import asks_help, rank_failure
+from hpcai.core import program_files, torch_options
 from hpcai.core.commands import COMMANDS, module_of
 from hpcai.core.text import did_you_mean
 from hpcai.core.version import PACKAGE_DIR
@@ -170,6 +171,39 @@ def program_name(command: Sequence[str]) -> str:
             "executable in this folder"
         )
     return module or Path(first_word).stem
+
+
+def check_torch_program(command: Sequence[str], site: str) -> list[str]:
+    """Check what follows `hpcai torch` or `hpcai torch.horovod`, and return warnings.
+
+    Raises: UsageError if the job would fail. A file may be missing here, since it may lie on the
+        nodes or come from an earlier job; and so may a command, if the site's settings can add it.
+    """
+    module, words = module_of(command)
+    prefers_command = False
+    if module not in ("hpcai.torch", "hpcai.torch.horovod") or asks_help(words):
+        return []
+    if module == "hpcai.torch":
+        options = torch_options.parse(words, None, prints_help=False)
+        words = [] if options.is_module else options.program
+        prefers_command = options.no_python
+    if not words or words[0] == "-m":
+        return []
+    name = words[0]
+    try:
+        program_files.find(name, prefers_command)
+    except UsageError as error:
+        is_file = os.sep in name or name.endswith((".py", ".pyc", ".pyz", ".zip"))
+        if os.path.isfile(name) or not (is_file or _has_commands(site)):
+            raise
+        return [f"warning: the job will fail unless its nodes have the program: {error}"]
+    return []
+
+
+def _has_commands(site: str) -> bool:
+    """Return whether the site's settings have more than comments."""
+    path = Path(os.environ.get("HPCAI_SITE") or site)
+    return path.is_file() and bool(re.search(rb"(?m)^\s*[^#\s]", path.read_bytes()))
 
 
 def program_warnings(command: Sequence[str], ranks: int) -> list[str]:

@@ -2,25 +2,24 @@
 
 mpirun -n 4 hpcai torch train.py --epochs 3
 mpirun -n 4 hpcai torch --compress int8 -m package.train
+mpirun -n 4 hpcai torch nequip-train -cn config.yaml   # an installed command
 mpirun -n 4 hpcai torch --compare gloo      # is it faster on these nodes?
 """
 
 from __future__ import annotations
 
-import argparse
 import functools
 import os
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 
-from hpcai.comm import Communicator, job, run_command, votes
+from hpcai.comm import Communicator, ase_warning, job, run_command, votes
+from hpcai.comm.launch import without_mpi
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import commands
-from hpcai.core.arguments import Parser, integer
-from hpcai.core.options import option, positional
+from hpcai.core import commands, torch_options
 from hpcai.core.text import one_line
+from hpcai.core.torch_options import TorchOptions
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.reduce import has_made_reducer
 from hpcai.torch import sharded
@@ -28,70 +27,12 @@ from hpcai.torch.backend import backends, encryption, start, versions
 from hpcai.torch.frameworks import preemption
 from hpcai.torch.gradients import by_default, every_model
 from hpcai.torch.gradients.compressed import by_name
-from hpcai.torch.launcher import compare, cuda_as_cpu, ending, program, spawn, threads
+from hpcai.torch.launcher import compare, cuda_as_cpu, ending, mpi_world, program, spawn, threads
 from hpcai.torch.launcher.program import UserProgram
 
 NAME = "hpcai.torch"
 RANK_0_PRINT_S = 1.0
 """How long the other ranks stay after an error at start-up, so that rank 0 can print it."""
-MAX_THREADS = 4096
-TORCHRUN_OPTIONS = ("--nproc", "--nnodes", "--standalone", "--rdzv", "--master", "--node-rank")
-
-
-@dataclass(frozen=True, kw_only=True)
-class TorchOptions:
-    """The options of hpcai.torch."""
-
-    is_module: bool = option(False, "the program is a module, as for python -m", flags=["-m"])
-    compress: str | None = option(
-        None,
-        "compress the gradients of every DDP and FSDP2 model: auto, bf16, int8, topk:0.01 ...",
-        metavar="NAME",
-    )
-    symmetric: bool = option(
-        False,
-        "make DDP's gradients views of its buckets in shared memory, which saves a copy; the "
-        "program must not use a gradient after the next backward pass, or in a forked child",
-    )
-    private_buckets: bool = option(
-        False, "keep DDP's buckets out of the memory that a node's ranks share"
-    )
-    fsdp_prefetch: bool = option(
-        False,
-        "gather FSDP2's next block while one computes a forward pass. The program promises that it "
-        "changes no weights during that pass, and that all ranks define and call the same blocks "
-        "in the same order",
-    )
-    threads: int | None = option(
-        None,
-        "threads of each rank (default: OMP_NUM_THREADS, or the rank's cores)",
-        integer(1, MAX_THREADS),
-        metavar="N",
-    )
-    pass_local_rank: bool = option(
-        False, "pass --local_rank=N to the program, as torch.distributed.launch did"
-    )
-    no_local_rank: bool = option(
-        False, "leave the program's option --local_rank at its default, as torchrun does"
-    )
-    cuda_as_cpu: bool = option(False, 'run a program that names "cuda" and "nccl" on CPUs')
-    backend: str = option(
-        "hpcai", "gloo runs the program over Gloo, to compare with", choices=("hpcai", "gloo")
-    )
-    compare: str | None = option(
-        None,
-        "run no program; time all-reduces and a DDP step over both backends",
-        choices=("gloo",),
-    )
-    words: Sequence[str] = positional(argparse.SUPPRESS, nargs=argparse.REMAINDER)
-
-    @property
-    def program(self) -> UserProgram | None:
-        """The program to run, with its arguments; None with --compare."""
-        words = list(self.words)
-        if words[:1] == ["--"]:
-            del words[0]
-        return UserProgram(words[0], self.is_module, words[1:]) if words else None
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -100,10 +41,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     The program's own exceptions and exits pass through.
     """
     try:
-        options = _parse(sys.argv[1:] if arguments is None else arguments)
+        words = sys.argv[1:] if arguments is None else arguments
+        options = torch_options.parse(words, __doc__, prints_help=launch().rank == 0)
         _refuse_torchrun()
         if options.threads:
             threads.ask_for(options.threads)
+        ase_warning.is_wanted = False
         world = start.all_ranks()
     except HpcaiError as error:
         if job.is_part():
@@ -116,12 +59,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{NAME}: error: {one_line(error)}", file=sys.stderr, flush=True)
         return error.exit_code
     try:
+        user_program = world.on_all(lambda: UserProgram.of(options)) if options.program else None
         _prepare(world, options)
     except HpcaiError as error:
         return run_command(NAME, functools.partial(_raise, error))
-    if options.program is None:
+    if user_program is None:
         return run_command(NAME, lambda: compare.run(world))
-    _run(world, options.program, options)
+    _run(world, user_program, options)
     return 0
 
 
@@ -130,37 +74,9 @@ def _raise(error: HpcaiError) -> None:
     raise error
 
 
-def _parse(arguments: Sequence[str]) -> TorchOptions:
-    """Return the options. With --help, rank 0 prints the help. Raises: UsageError."""
-    parser = Parser(NAME, __doc__, TorchOptions)
-    parser.usage = f"{parser.prog} [OPTIONS] (PROGRAM.py | -m MODULE) [ARGUMENTS]"
-    if launch().rank:  # only rank 0 prints the help
-        parser.print_help = lambda file=None: None  # type: ignore[method-assign]
-    parsed, unknown = parser.parse_known_args(arguments)
-    if unknown and unknown[0].replace("_", "-").startswith(TORCHRUN_OPTIONS):
-        parser.error(
-            f"{unknown[0]} is an option of torchrun: omit it, and give the number of ranks to "
-            "mpirun -n"
-        )
-    if unknown:
-        parser.error(f"unrecognized argument: {unknown[0]}{parser.suggest_option(unknown[0])}")
-    options = parser.to_options(parsed)
-    if bool(options.program) == bool(options.compare):
-        parser.error("expected either a program or --compare gloo")
-    if (options.compress or options.symmetric) and (options.compare or options.backend != "hpcai"):
-        parser.error("--compress and --symmetric need a program that runs over hpcai")
-    if options.fsdp_prefetch and (options.compare or options.backend != "hpcai"):
-        parser.error("--fsdp-prefetch needs a program that runs over hpcai")
-    if options.private_buckets and (options.compress or options.symmetric):
-        parser.error("--compress and --symmetric share DDP's buckets: omit --private-buckets")
-    if options.pass_local_rank and options.no_local_rank:
-        parser.error("expected either --pass-local-rank or --no-local-rank")
-    return options
-
-
 def _refuse_torchrun() -> None:
     """Raise LaunchError under torchrun, before its processes try to start MPI."""
-    if "TORCHELASTIC_RUN_ID" in os.environ:
+    if without_mpi.is_torchrun_worker():
         ranks = os.environ.get("WORLD_SIZE", "1")
         raise LaunchError(
             "torchrun started this process, but hpcai needs an MPI launcher. Run: "
@@ -173,8 +89,6 @@ def _prepare(world: Communicator, options: TorchOptions) -> None:
 
     Raises: HpcaiError, on all ranks.
     """
-    if options.program:
-        world.on_all(options.program.check)
     if options.compress is not None:
         # Called only to raise UsageError for an unknown name, before the program starts.
         by_name(options.compress, world.size)
@@ -226,6 +140,7 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     preemption.install()
     preemption.hold_signal(world)
     with ending.supervised(may_go_on=commands.is_called_by_script()):
+        mpi_world.arrange(options.mpi_world)
         spawn.install(world)
         user_program.run()
     if not (backends.has_made_group() or has_made_reducer()):

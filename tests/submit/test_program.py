@@ -275,3 +275,24 @@ def test_ranks_that_would_train_alone_or_miss_the_signal_get_a_warning(
     code, _, err = run(capsys, "--dry-run", "--nodes=2", "--", *words)
     assert (code, "trains alone" in err, "not requeued" in err) == (0, is_alone, is_unanswered)
     assert err.count("-- hpcai torch ") == is_alone + is_unanswered
+
+
+@pytest.mark.parametrize(
+    "words, site, code, phrase",
+    [
+        ("torch --compress int8 --no-python pytest -x", "", 0, ""),
+        ("torch -m only_on_the_nodes", "", 0, ""),
+        ("torch no-such-train", "# a comment", 2, "not on PATH"),
+        ("torch.horovod no-such-train", "", 2, "not on PATH"),
+        ("torch no-such-train", "module load mine", 0, "warning: the job will fail unless"),
+        ("torch on_the_nodes.py", "", 0, "warning: the job will fail unless"),
+        ("torch bash run.sh", "", 2, "expected a program in Python"),
+        ("torch torchrun mine.py", "", 2, "got the launcher"),
+        ("torch --nproc-per-node=2 mine.py", "", 2, "an option of torchrun"),
+    ],
+)
+def test_the_program_of_hpcai_torch_is_checked(capsys, tmp_path, words, site, code, phrase):
+    (tmp_path / "site.sh").write_text(site)
+    result, _, err = run(capsys, "--dry-run", "--site=site.sh", "--", "hpcai", *words.split())
+    assert (result, bool(err)) == (code, bool(phrase))
+    assert phrase in err

@@ -323,27 +323,31 @@ def test_torchrun_by_habit_is_one_line(monkeypatch, capsys):
     )
 
 
+def program_of(*words):
+    return UserProgram.of(runner.torch_options.parse(words, None, prints_help=False))
+
+
 @pytest.mark.parametrize(
-    "program, phrase",
+    "words, phrase",
     [
-        (UserProgram("torchrun", False, ()), "got the launcher torchrun"),
-        (UserProgram("torch.distributed.launch", True, ()), "got the launcher"),
-        (UserProgram("none.py", False, ()), "which is not a file"),
-        (UserProgram("none.train", True, ()), "which Python does not find"),
-        (UserProgram(__file__, False, ("--local_rank=0",)), "put --pass-local-rank before"),
+        (["torchrun"], "got the launcher torchrun"),
+        (["-m", "torch.distributed.launch"], "got the launcher"),
+        (["none.py"], "which is not a file"),
+        (["-m", "none.train"], "which Python does not find"),
+        (["--no-python", "-m", "pytest"], "either --no-python or -m"),
+        (["/usr/bin/python3.12", "train.py"], "this command starts Python itself"),
+        ([__file__, "--local_rank=0"], "put --pass-local-rank before"),
     ],
 )
-def test_wrong_programs_are_refused(program, phrase):
+def test_wrong_programs_are_refused(words, phrase):
     with pytest.raises(runner.HpcaiError, match=phrase):
-        program.check()
+        program_of(*words)
 
 
-def test_python_itself_and_an_unreadable_file_are_no_programs(monkeypatch):
-    with pytest.raises(runner.HpcaiError, match="this command starts Python itself"):
-        UserProgram("/usr/bin/python3.12", False, ("train.py",)).check()
+def test_an_unreadable_file_is_no_program(monkeypatch):
     monkeypatch.setattr("os.access", lambda *arguments: False)
     with pytest.raises(runner.HpcaiError, match="which you may not read"):
-        UserProgram(__file__, False, ()).check()
+        program_of(__file__)
 
 
 def test_the_comparison_needs_two_ranks():

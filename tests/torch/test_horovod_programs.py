@@ -94,7 +94,7 @@ def test_a_program_runs_with_its_import_as_it_was(comm, monkeypatch, capfd, tmp_
                 del sys.modules[name]
     assert capfd.readouterr().out.split() == ["--epochs", "3", "__main__", "found", str(comm.size)]
     monkeypatch.setattr(sys, "argv", ["", "nothing.py"])
-    with pytest.raises(UsageError, match=r"PROGRAM.py ARGUMENTS; got nothing.py"):
+    with pytest.raises(UsageError, match=r"got 'nothing.py', which is not a file"):
         command.main()
     hvd.shutdown()
 

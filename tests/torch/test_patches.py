@@ -12,7 +12,7 @@ import pytest
 from hpcai.core import patches
 from tests.support import command
 
-LIBRARIES = ("torch", "accelerate", "transformers", "lightning", "pytorch_lightning")
+LIBRARIES = ("torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "ase")
 MISSING = [name for name in LIBRARIES if importlib.util.find_spec(name) is None]
 pytestmark = [
     pytest.mark.timeout(1500),  # the first test of a fixture waits for all its scenarios
@@ -106,14 +106,17 @@ LONG_SCENARIOS = {
     "fit": Scenario(FITS, ["program"]),
 }
 
-BETWEEN_NODES = {"gradients of FSDP2"}
-"""The rows that no job of one rank applies. test_sharded.py has jobs that do."""
+ELSEWHERE = {
+    *("gradients of FSDP2", "nodes of lightning.pytorch", "nodes of pytorch_lightning"),
+    *("world of one", "hosts of DeePMD-kit"),
+}
+"""The rows that no scenario applies. test_sharded.py and test_mpi_world.py have jobs that do."""
 
 NAMES = [
     (row, path)
     for row, patch in patches.PATCHES.items()
     for path in patch.targets + patch.needs
-    if row not in BETWEEN_NODES
+    if row not in ELSEWHERE
 ]
 IN_EVERY_RUN = [
     ("SyncBatchNorm", f"{patches.DDP}._passing_sync_batchnorm_handle"),
@@ -223,7 +226,7 @@ def test_planted_patches_are_found(outcomes):
 def test_every_row_is_applied_somewhere(outcomes):
     applied = {row for scenario in SCENARIOS for row in outcomes[scenario].report["applied"]}
     of_other_versions = {row for row, patch in patches.PATCHES.items() if not patch.targets}
-    assert applied | of_other_versions | BETWEEN_NODES == set(patches.PATCHES)
+    assert applied | of_other_versions | ELSEWHERE == set(patches.PATCHES)
 
 
 def test_the_command_keeps_no_guards_in_a_job_that_does_not_encrypt(outcomes):

@@ -24,7 +24,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpcai.comm.base.protocols import Pending, Transport, start_channel, start_expected
-from hpcai.comm.calls import operands
+from hpcai.comm.calls import operands, unreceived
 from hpcai.comm.calls.borrowed import BorrowedRequest, BufferedReceive
 from hpcai.comm.checking import checks
 from hpcai.comm.executors import native as native_executor
@@ -503,7 +503,9 @@ def send(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
         sent = _send_from_host(comm, x.copy("A"), int(to), int(lane))
     else:  # a short array is copied into its header's message
         sent = _send_from_host(comm, x, int(to), int(lane))
-    sent.move()
+    if not sent.advance():
+        sent.move()
+        unreceived.count(comm, sent, int(to), x.nbytes)
     return sent
 
 

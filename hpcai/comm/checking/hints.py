@@ -31,7 +31,7 @@ MPI4PY_NAMES = {
     "Allgatherv": "comm.allgatherv(x), which finds the counts itself",
     "Alltoall": "comm.alltoall(x) in place, or comm.alltoall(send, out=recv)",
     "Alltoallv": "comm.alltoallv(x, counts), which finds the received counts itself",
-    "Send": "comm.send(x, to)",
+    "Send": "comm.isend(x, to).wait(), or comm.send(x, to), which keeps a copy",
     "Recv": "comm.recv(x, source)",
     "Isend": "comm.isend(x, to)",
     "Irecv": "comm.irecv(x, source)",

@@ -1,6 +1,6 @@
-"""Deadlines for ranks to reach `hpcai.init` once MPI runs, with advice on why some may be missing.
+"""Deadlines for ranks to reach `hpcai.init`, with advice on why some may be missing.
 
-MPI_Init has returned, so the other ranks' processes exist (job.py has the deadline for MPI_Init).
+Once MPI_Init has returned, the other ranks' processes exist (job.py has its deadline).
 They cannot be queried: their program might mistake the query for one of its own messages.
 """
 
@@ -30,6 +30,19 @@ STAGGERED_RANKS = 5
 """This many ranks after the first each get their own second in which to print."""
 
 SIZES_ADVICE = "set HPCAI_PROGRAM_SIZES to the number of ranks of each program, such as 1,10"
+
+
+def of_mpi() -> contextlib.AbstractContextManager[None]:
+    """Return a context for MPI_Init that warns of a long wait. Either of two ranks may be late."""
+    launched = launch()
+    if launched.size == 1 or launched.rank not in (0, launched.size - 1) or log.is_silent():
+        return contextlib.nullcontext()
+    warning = (
+        f"hpcai: rank {launched.rank} has waited {timeouts.WARNING_S:g} s for MPI to start on all "
+        "ranks. Some may still import their packages, which hpcai stage speeds up, or be frozen, "
+        "or run a program without MPI.\n"
+    )
+    return deadlines.warning_after(timeouts.WARNING_S, warning)
 
 
 def of_job(MPI: Any) -> contextlib.AbstractContextManager[None]:

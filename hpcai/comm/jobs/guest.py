@@ -2,27 +2,27 @@
 
 hpcai works on a duplicate, so that its messages never meet the host's. MPI keeps the result as an
 attribute of the host's communicator until the host frees that. The host decides when its ranks end,
-so no rank waits for other ranks at its end: it only tells its neighbors' watchdogs
+so at its end a rank waits only for the receivers of its sends. It tells its neighbors' watchdogs
 (watchdog/watch.py), which end a wait for it early.
 """
 
 from __future__ import annotations
 
-import atexit
+import contextlib
 import functools
 import operator
-import os
 import secrets
 import weakref
 from typing import Any
 
 from hpcai.comm.base import rank_lists
+from hpcai.comm.calls import unreceived
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
 from hpcai.comm.transport.mpi.transport import first_transport
 from hpcai.comm.watchdog import timeouts, watch
-from hpcai.errors import RankFailed
+from hpcai.errors import HpcaiError, RankFailed
 
 ENDED = "after MPI_Finalize or the end of this rank's program: call it earlier"
 """The reason for refusing calls after the host has ended."""
@@ -89,22 +89,19 @@ def _keyval() -> int:
 
     The first call also registers `_end` for the start of MPI_Finalize and for Python's exit.
     """
-    MPI = library.load()
-    pid = os.getpid()
-    # MPI_Finalize begins by deleting the attributes of MPI_COMM_SELF, which calls `delete_fn`.
-    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _end(pid)), True)
-    atexit.register(_end, pid)
-    return MPI.Comm.Create_keyval()
+    library.end_before_finalize(_end)
+    return library.load().Comm.Create_keyval()
 
 
-def _end(pid: int) -> None:
-    """Refuse further calls, and tell the neighbors that this rank has ended.
-
-    A forked child is not a rank and does neither.
-    """
-    if os.getpid() != pid:
-        return
-    for family in _families:
-        for comm in list(family() or ()):
-            comm.guard.shut(ENDED)
+def _end() -> None:
+    """Refuse further calls, tell the neighbors that this rank has ended, and finish its sends."""
+    comms = [comm for family in _families for comm in list(family() or ())]
+    for comm in comms:
+        comm.guard.shut(ENDED)
+    for watcher in watch.guests:
+        watcher.tell_end()
+    for comm in comms:
+        if comm.size > 1 and (own := watch.of(comm.transport)) is not None:
+            with contextlib.suppress(HpcaiError):  # the receiver has failed
+                unreceived.wait(comm, ended_ranks=own.left)
     watch.end_guests()

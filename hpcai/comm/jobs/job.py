@@ -9,7 +9,6 @@ those of one program among several (transport/mpi/programs.py), or of a host pro
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import io
 import os
@@ -23,13 +22,13 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from hpcai import ops
 from hpcai.comm.algorithms.table import ALGORITHM_NAMES
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.jobs import arrival, guest
+from hpcai.comm.jobs import arrival, ase_warning, guest
 from hpcai.comm.jobs.farewell import INTERRUPTED, Farewell, is_early_end
-from hpcai.comm.launch import host, identity, launcher, mismatch, placement
+from hpcai.comm.launch import host, identity, launcher, mismatch, placement, without_mpi
 from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
-from hpcai.comm.watchdog import ended_peers, guard, signal_log, timeouts
+from hpcai.comm.watchdog import ended_peers, foreign_waits, guard, signal_log, timeouts
 from hpcai.core import at_end, environment, log
 from hpcai.core.output import flush, ignoring_write_errors
 from hpcai.core.text import one_line
@@ -55,7 +54,8 @@ If a rank fails meanwhile, Open MPI may wait and print forever.
 
 ENDED = (
     "after this rank has told the others that its program ends, as in a function that atexit got "
-    "before hpcai.init(), or in __del__ of an object that lives until the end: call it earlier"
+    "before hpcai.init(), after MPI.Finalize(), or in __del__ of an object that lives until the "
+    "end: call it earlier"
 )
 """The reason for refusing calls after the program has ended."""
 
@@ -156,6 +156,8 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
             f"hpcai.init(program={program!r}) after {earlier}; a process has one program: name it "
             "in the first call"
         )
+    if not _job.aborts:  # a world of one; PyTorch may have made its group since the last call
+        without_mpi.warn()
     return _job.world
 
 
@@ -248,7 +250,7 @@ def _start_mpi() -> Any:
         _job.loading_s = host.age_s()
     try:
         _check_environment()
-        with _start_deadline():
+        with _start_deadline(), arrival.of_mpi():
             MPI = library.load()
         _adopt_world(MPI)
     except HpcaiError:
@@ -260,6 +262,7 @@ def _start_mpi() -> Any:
 
 def _adopt_world(MPI: Any) -> None:
     _refuse_singletons(MPI)
+    foreign_waits.MPI = MPI
     launcher.adopt_world(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
 
 
@@ -369,11 +372,13 @@ def _start_guest(mpi_comm: Any) -> Communicator:
     if not _job.aborts and max(comm.size, MPI.COMM_WORLD.size) > 1:
         _install_guest_hooks(comm.rank, MPI)
     _prepare_process(comm)
+    if mpi_comm != MPI.COMM_SELF:
+        without_mpi.warn()
     return comm
 
 
 def _prepare_process(comm: Communicator) -> None:
-    """Once per process, warn of idle cores, missing kernels and unknown variables, on rank 0."""
+    """Once per process, warn of idle cores, missing kernels, unknown variables and ASE."""
     is_first = not _job.prepared
     _job.prepared = True
     if not is_first or comm.rank != 0:
@@ -385,6 +390,8 @@ def _prepare_process(comm: Communicator) -> None:
             f"the native kernels are not built; numpy folds instead, slower ({ops.remedy()})"
         )
     environment.warn_unknown("hpcai")
+    if launch().size > 1:
+        ase_warning.install()
 
 
 def _check_environment() -> None:
@@ -555,11 +562,11 @@ def _install_hooks(world: Communicator) -> None:
     threading.excepthook = abort_on_thread
 
     def leave() -> None:
-        """At exit, wait until all ranks have ended their programs."""
+        """At exit or in MPI_Finalize, wait until all ranks have ended their programs."""
         if ending.is_set():  # MPI_Abort may return before the launcher ends this process
             time.sleep(deadlines.LAUNCHER_GRACE_S)
             return
-        if library.load().Is_finalized():  # by the program, on all ranks
+        if ended_peers.state.has_ended:  # by os._exit
             return
         try:
             wait_for_others()
@@ -572,12 +579,11 @@ def _install_hooks(world: Communicator) -> None:
 
     def forked() -> None:
         """Remove the hooks in a forked child, whose end concerns no other process."""
-        atexit.unregister(leave)
         _job.farewell = None
         sys.excepthook = sys.__excepthook__
         threading.excepthook = threading.__excepthook__
 
-    atexit.register(leave)
+    library.end_before_finalize(leave)
     os.register_at_fork(after_in_child=forked)
 
 
@@ -681,6 +687,8 @@ def _report(
 def _abort(code: int) -> None:
     """Abort the job with this exit code."""
     signal_log.wait_for_lines()
+    if library.load().Is_finalized():
+        deadlines.quit(code)
     if _job.has_other_programs:
         _abort_among_others(code)
     deadlines.kill_launcher_later()

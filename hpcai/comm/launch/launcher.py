@@ -178,12 +178,18 @@ Daemons beyond them are outer ones.
 UNKNOWN = "an unknown launcher"
 """The name of a launcher that is not in the table, once MPI has shown several ranks."""
 
-RANK_VARIABLES = (
+CONNECTION_VARIABLES = ("PMI_FD", "PMI_PORT", "PMIX_NAMESPACE", "PMIX_SERVER_URI")
+"""Prefixes of the variables by which MPI reaches the launcher. Without them it starts alone."""
+
+MPI_VARIABLES = (
     *("PMI_FD", "PMI_PORT", "PMI_ID", "PMI_JOBID", "PMI_RANK", "PMI_SIZE", "PMI_LOCAL_", "PMIX_"),
-    *("PMI_CONTROL_", "PMI_SHARED_", "PMI_UNIVERSE_", "PMI_HOSTNAME", "SLURM_STEP"),
+    *("PMI_CONTROL_", "PMI_SHARED_", "PMI_UNIVERSE_", "PMI_HOSTNAME"),
     *("MPI_LOCAL", "HYDI_", "HYDRA_BSTRAP_", "I_MPI_INFO_", "I_MPI_PIN_INFO", "I_MPI_PIN_MAPPING"),
     *("OMPI_COMM_", "OMPI_UNIVERSE_", "OMPI_FIRST_", "OMPI_APP_", "OMPI_NUM_", "PRTE_LAUNCHED"),
 )
+"""Prefixes of the variables by which a program can tell that it is a rank of MPI."""
+
+RANK_VARIABLES = (*MPI_VARIABLES, "SLURM_STEP")
 """Prefixes of the variables that tie a process to its launcher."""
 
 JOB_VARIABLES = (
@@ -250,12 +256,19 @@ def without(prefixes: tuple[str, ...], variables: Variables) -> dict[str, str]:
     }
 
 
+def unset(prefixes: tuple[str, ...]) -> None:
+    """Remove the launcher's variables that have these prefixes. `launch` keeps its result."""
+    known = launch()
+    for name in os.environ.keys() - without(prefixes, os.environ).keys():
+        del os.environ[name]
+    _by_mpi[_from_variables(os.environ)] = known
+
+
 def leave_shell_step() -> None:
     """In the shell of `srun --pty`, hide the step from MPI, which would wait for its tasks."""
     is_cray = "PALS_APID" in os.environ  # whose MPI may not start outside a step
     if not launch().name and _is_typed() and not is_cray:
-        for name in os.environ.keys() - without(RANK_VARIABLES, os.environ).keys():
-            del os.environ[name]
+        unset(RANK_VARIABLES)
 
 
 def _is_typed() -> bool:

@@ -21,6 +21,13 @@ from collections.abc import Iterator
 from hpcai.comm.launch.launcher import srun_pmi2
 from hpcai.errors import LaunchError
 
+NO_RANK = (
+    "a rank started this process, not mpirun, so it is not a rank. If that was torchrun, put hpcai "
+    "torch in its place. Otherwise have the process do without hpcai.init(), as with the program's "
+    'calls below if __name__ == "__main__":, or start it without the launcher\'s variables, '
+    "such as PMI_FD, PMI_RANK and PMI_SIZE"
+)
+
 
 def require_launcher() -> None:
     """Raise LaunchError in a rank's child, which has its environment but no PMI connection."""
@@ -30,12 +37,7 @@ def require_launcher() -> None:
     try:
         os.fstat(int(fd_text))
     except OSError:
-        raise LaunchError(
-            "a rank started this process, not mpirun, so it is not a rank: have it do without "
-            "hpcai.init(), as with the program's calls below "
-            'if __name__ == "__main__":, or start it without the variables PMI_FD, PMI_RANK and '
-            "PMI_SIZE"
-        ) from None
+        raise LaunchError(NO_RANK) from None
 
 
 def hydra_connection() -> int:

@@ -28,16 +28,27 @@ GPU_BEHIND = "behind"
 
 
 def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
-    """Return the world ranks of this communicator that were asked and do not wait in it."""
+    """Return the world ranks of this communicator that were asked and wait in no collective."""
     path = list(comm.path)
     members = set(comm.transport.ranks)
     late_ranks = []
     for rank, answer in sorted(answers.items()):
         if rank not in members or answer.state == UNASKED:
             continue
-        if not any(call["path"] == path for call in waits(answer)):
+        if not any(call["path"] == path and "peer" not in call for call in waits(answer)):
             late_ranks.append(rank)
     return late_ranks
+
+
+def behind_peer(answers: Mapping[int, RankAnswer], peer: int) -> int:
+    """Return the rank at the end of the messages for which `peer` waits; `peer` in a cycle."""
+    rank = peer
+    for _ in answers:
+        peers = [call["peer"] for call in waits(answers[rank]) if call.get("peer") in answers]
+        if not peers:
+            return rank
+        rank = peers[0]
+    return peer
 
 
 def is_silent(answer: RankAnswer) -> bool:
@@ -63,8 +74,10 @@ def descriptions(answers: Mapping[int, RankAnswer], late: Sequence[int]) -> list
     return lines
 
 
-def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: float) -> list[str]:
-    """Return the `descriptions`, and lines that advise the user."""
+def report(
+    answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: float, deadlock: str = ""
+) -> list[str]:
+    """Return the `descriptions`, and lines that advise the user. deadlock: the verdict, if any."""
     late = list(late)
     lines = descriptions(answers, late)
     if _is_cut_off(answers):
@@ -73,7 +86,9 @@ def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: fl
             "between the nodes"
         )
     alive = [rank for rank in late if answers[rank].snapshot is not None]
-    if alive:
+    if deadlock:
+        lines.append(deadlock)
+    elif alive:
         they_are = "they are" if len(alive) > 1 else "it is"
         lines.append(
             f"{rank_ranges(alive)} answered, so {they_are} alive; if only slow, wait longer than "
@@ -198,6 +213,9 @@ def _describe(answer: RankAnswer, short: bool) -> str:
     calls = waits(answer)
     if calls:
         return f"waiting {{waited}} in {_name_call(calls[0])}"
+    foreign = detail(answer, "foreign")
+    if short and foreign:
+        return f"waiting in {foreign}"
     if short and snapshot["calls"]:
         return f"alive, in {_name_call(snapshot['calls'][0])}"
     if short:
@@ -208,6 +226,8 @@ def _describe(answer: RankAnswer, short: bool) -> str:
     if in_torch := detail(answer, "collectives"):
         made = sum(in_torch.values())
     text = f"alive and at work (collectives called so far: {made:,})"
+    if foreign:
+        text = f"waiting in {foreign}"
     for thread, lines in snapshot["stacks"]:
         text += f"\n  in {thread}: " + "\n    called by ".join(lines)
     return text

@@ -19,8 +19,10 @@ from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple, TypeVar
 
+from hpcai.comm.base.levels import is_level
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
+from hpcai.core import environment
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.core.xp import namespace
 
@@ -30,7 +32,7 @@ COMM = os.path.join(PACKAGE_DIR, "comm") + os.sep
 _WITHIN_CALL = (COMM, os.path.join(PACKAGE_DIR, "released.py"))
 """The files whose frames belong to a call. released.py wraps functions with renamed keywords."""
 
-_OF_TORCH = ("hpcai.torch.", "torch.distributed.")
+_OF_TORCH = ("hpcai.torch.", "torch.distributed.", "contextlib")
 """The modules between a PyTorch program and the communicator."""
 
 _LAUNCHERS = ("hpcai/torch/__main__.py", "hpcai/torch/launcher/program.py")
@@ -76,6 +78,15 @@ Their frames do not count as a call of a communicator.
 _BLOCKING = {"threading", "queue", "concurrent", "selectors", "asyncio"}
 """Modules of the standard library in which a thread waits for other threads."""
 
+_AWAITING = (
+    *("hpcai.comm.watchdog.background", "hpcai.torch.backend.", "hpcai.torch.horovod."),
+    *("torch.autograd", "torch.distributed.", "torch.futures", "torch.nn.parallel."),
+)
+"""Modules in which the main thread waits for a collective that runs in the background."""
+
+MAX_COUNTED = 128
+"""For how many communicators an answer has the number of calls. Its length is limited."""
+
 THREADS = 4
 """How many threads are reported; threads in collectives come first."""
 
@@ -101,6 +112,7 @@ class ActiveCall(NamedTuple):
         text, location: the call as the program made it.
         comm, transport: where the call is now, since a collective may consist of other collectives.
         peer: the other rank of a message.
+        number: of a collective, how many `comm` has begun.
     """
 
     text: str
@@ -108,6 +120,7 @@ class ActiveCall(NamedTuple):
     comm: Any
     transport: Any
     peer: int | None = None
+    number: int | None = None
 
 
 def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
@@ -135,24 +148,39 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
             else:
                 peer = getattr(request, "peer", None)
         frame = frame.f_back
-    frame = _outside_torch(frame)
+    place = location(outside_torch(frame))
     if outermost_call_frame is not None:
-        return ActiveCall(
-            _describe_call(outermost_call_frame, comm), location(frame), comm, comm.transport
-        )
-    if transport is None:
+        text = _describe_call(outermost_call_frame, comm)
+        call = ActiveCall(text, place, comm, comm.transport, number=comm.calls)
+    elif transport is None:
         return None
-    comm = next((member for member in family if member.transport is transport), None)
-    if peer is not None:
-        direction = "to" if "send" in message else "from"
-        message += f" {direction} rank {transport.ranks[peer]}"
-    return ActiveCall(message, location(frame), comm, transport, peer)
+    else:
+        comm = next((member for member in family if member.transport is transport), None)
+        if peer is not None:
+            direction = "to" if "send" in message else "from"
+            message += f" {direction} rank {transport.ranks[peer]}"
+        call = ActiveCall(message, place, comm, transport, peer)
+    return call._replace(text=group_maker(frame) or call.text)
 
 
-def _outside_torch(frame: FrameType | None) -> FrameType | None:
+def _is_in(frame: FrameType, modules: tuple[str, ...]) -> bool:
+    """Return whether the name of the frame's module has one of these prefixes."""
+    return frame.f_globals.get("__name__", "").startswith(modules)
+
+
+def group_maker(frame: FrameType | None) -> str:
+    """Return the function of torch.distributed in which this frame makes a group; else ""."""
+    while frame is not None and _is_in(frame, _OF_TORCH):
+        if frame.f_code.co_name in ("init_process_group", "new_group"):
+            return frame.f_code.co_name
+        frame = frame.f_back
+    return ""
+
+
+def outside_torch(frame: FrameType | None) -> FrameType | None:
     """Return the frame that has called torch.distributed, or this one if there is none."""
     caller = frame
-    while caller is not None and caller.f_globals.get("__name__", "").startswith(_OF_TORCH):
+    while caller is not None and _is_in(caller, _OF_TORCH):
         caller = caller.f_back
     is_program = caller is not None and not caller.f_code.co_filename.startswith(COMM)
     return caller if is_program else frame
@@ -265,7 +293,8 @@ details: dict[str, Callable[[], Any]] = {}
 """What a snapshot tells besides calls and stacks. Any thread may call these functions.
 
 "gpu" is set by streams.py, "signals" by signal_log.py, and "program" and "exit_code" by
-ended_peers.py. "step" and "collectives" are described in step_warnings.py.
+ended_peers.py. "step" and "collectives" are described in step_warnings.py, and "foreign" in
+foreign_waits.py.
 """
 
 
@@ -304,7 +333,7 @@ def _is_any_thread_in_method() -> bool:
 def _present_state(family: list[Any]) -> dict[str, Any]:
     """Return this rank's calls in progress and its threads' stacks, for a stall report."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
-    calls = []
+    calls = {}
     stacks = []
     for ident, frame in of_all_threads().items():
         name = names.get(ident, "a thread")
@@ -313,23 +342,57 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
         call = current(frame, family)
         timed_out_at, timed_out_call = timed_out.get(ident, (0.0, None))
         if timed_out_call is not None and time.monotonic() - timed_out_at < REPORT_TIMEOUT_FOR_S:
-            calls.append(timed_out_call)
+            calls[ident] = dict(timed_out_call)
         elif call is not None:
-            calls.append(_as_json(call, _waited_s(call)))
+            calls[ident] = _as_json(call, _waited_s(call))
         # Threads in a call sort first, then the main thread.
         stacks.append((call is None, name != "MainThread", name, lines(frame)))
+    told = {name: read() for name, read in list(details.items())}
+    if blocking := _blocking_call(calls):  # for deadlock.py
+        blocking["blocks"] = True
+        # Without nodes and rails, so that the ranks of a node give the same answer.
+        counts = sorted((list(comm.path), comm.calls) for comm in family if not is_level(comm))
+        told["begun"] = {str(path): count for path, count in counts[:MAX_COUNTED]}
     return {
-        "calls": calls,
+        "calls": list(calls.values()),
         "stacks": [[name, lines] for _, _, name, lines in sorted(stacks)[:THREADS]],
         "made": sum(comm.calls for comm in family),
-        "details": {name: read() for name, read in list(details.items())},
+        "details": told,
     }
+
+
+def settled_s(timeout_s: float) -> float:
+    """Return how long a wait must have lasted to count in a deadlock: ranks answer one by one."""
+    of_job_s = float(environment.value_of("TIMEOUT_S") or math.inf)  # which warnings follow
+    return min(5.0, timeout_s / 20, of_job_s / 20)
+
+
+def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
+    """Return the long wait without which the program cannot go on. calls: by thread.
+
+    A call in the background gets the place at which the main thread waits for it.
+    """
+    main = threading.main_thread()
+    call = calls.get(main.ident or 0)
+    if call is None and len(calls) == 1:
+        frames = list(itertools.filterfalse(_is_in_blocking_module, _frames(main)))
+        if frames and _is_in(frames[0], _AWAITING):
+            (call,) = calls.values()
+            outside = (frame for frame in frames if not _is_in(frame, ("hpcai.", "torch.")))
+            call["place"] = location(next(outside, None)) or call["place"]
+    if call is None or call["path"] is None:
+        return None
+    for thread in threading.enumerate():
+        is_idle = is_blocked(thread) and not isinstance(thread, threading.Timer)
+        if not (thread is main or thread.daemon or is_idle):
+            return None  # it may yet make the awaited call
+    return call if call["waited_s"] >= settled_s(call["timeout_s"]) else None
 
 
 def _as_json(call: ActiveCall, waited_s: float) -> dict[str, Any]:
     """Return a call as JSON values, for an answer."""
     path = None if call.comm is None else list(call.comm.path)
-    return {
+    values = {
         "text": call.text,
         "place": call.location,
         "path": path,
@@ -337,6 +400,11 @@ def _as_json(call: ActiveCall, waited_s: float) -> dict[str, Any]:
         "waited_s": waited_s,
         "timeout_s": getattr(call.transport, "timeout_s", math.inf),
     }
+    if call.peer is not None:
+        values["peer"] = int(call.transport.ranks[call.peer])
+    if call.number is not None:
+        values["number"] = call.number
+    return values
 
 
 def _waited_s(call: ActiveCall) -> float:

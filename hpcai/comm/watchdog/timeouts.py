@@ -18,8 +18,17 @@ import numpy as np
 
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
-from hpcai.comm.watchdog import election, ended_peers, findings, stacks, watch
+from hpcai.comm.watchdog import (
+    deadlock,
+    election,
+    ended_peers,
+    findings,
+    foreign_waits,
+    stacks,
+    watch,
+)
 from hpcai.comm.watchdog.answers import detail
+from hpcai.comm.watchdog.foreign_warnings import ForeignWarnings
 from hpcai.comm.watchdog.step_warnings import StepWarnings
 from hpcai.core import environment, log
 from hpcai.errors import RankFailed, StallError, UsageError
@@ -219,7 +228,7 @@ def _report(
     if is_reporter and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
         time.sleep(PATIENCE_S)  # that rank may have reported, and the job may be about to end
     if call.peer is not None:
-        late = [transport.ranks[call.peer]]
+        late = [findings.behind_peer(answers, transport.ranks[call.peer])]
     elif not late:  # no shared memory, or all ranks arrived and one has stopped since
         late = findings.late(answers, call.comm)
     if not any(_listens(answer) for rank, answer in answers.items() if rank != watcher.rank):
@@ -227,7 +236,10 @@ def _report(
     headline = _headline(transport, "", call, late)
     if late and findings.has_other_hosts(answers.values()):
         headline += f", on {findings.name_hosts(answers, late)}"
-    lines = [headline, *findings.report(answers, late, transport.timeout_s)]
+    if late and (foreign := detail(answers[late[0]], "foreign")):
+        headline += f"; rank {late[0]} waits in {foreign}"
+    verdict = deadlock.verdict(answers)
+    lines = [headline, *findings.report(answers, late, transport.timeout_s, verdict)]
     if watcher.job_ranks:
         lines.append(
             "These ranks count from 0 in their communicator; in the job they are "
@@ -362,6 +374,8 @@ class _Warnings:
         self.warned = set[tuple[Any, ...]]()
         self._polled = time.monotonic()
         self._steps = StepWarnings(watcher)
+        self._foreign = ForeignWarnings(watcher)
+        stacks.details["foreign"] = lambda: foreign_waits.describe(stacks.settled_s(timeout_s()))
 
     def look(self) -> float:
         """Warn of waits that take too long, and return the seconds until the next check."""
@@ -373,6 +387,7 @@ class _Warnings:
             return pause_s  # the waits do not know yet that they were suspended
         is_extended = communicator_timeout_s() > timeout_s()
         self._steps.look(self._polled - previous_poll, timeout_s(), is_extended)
+        self._foreign.look(limit_s)
         for comm in list(self.watcher.family):
             since = comm.waiting_since
             call_id = (comm.path, comm.calls)
@@ -395,8 +410,12 @@ class _Warnings:
 
     def _warn(self, comm: Any) -> None:
         """Warn of the ranks that this one waits for, unless a lower rank does so."""
+        if (call := self._call(comm)) is None:
+            return
         late = _missing_in_memory(comm)
-        if _lower_rank_arrived(self.watcher, comm, late):
+        if call.peer is not None:
+            late = [comm.transport.ranks[call.peer]]
+        elif _lower_rank_arrived(self.watcher, comm, late):
             return
         if not election.is_lowest(self.watcher, partial(_would_warn, comm)):
             return
@@ -404,9 +423,14 @@ class _Warnings:
         if late is None:
             late = [rank for rank in findings.late(answers, comm) if _listens(answers[rank])]
         shown = {rank: answers[rank] for rank in late}
-        if any(map(findings.waits, shown.values())):
+        verdict = ""
+        if any(findings.waits(answer) or detail(answer, "foreign") for answer in shown.values()):
             # they wait for the cause, which may be outside this communicator
             everyone = self.watcher.ask(range(self.watcher.size))
+            verdict = deadlock.verdict(everyone)
+            if call.peer is not None:
+                late = [findings.behind_peer(everyone, late[0])]
+                shown = {rank: everyone[rank] for rank in late}
             for rank, answer in everyone.items():
                 if findings.is_silent(answer) and _listens(answer):
                     shown[rank] = answer
@@ -419,6 +443,8 @@ class _Warnings:
         details = "; ".join(
             f"{findings.name(shown, ranks, by_host)}: {text}" for text, ranks in groups
         )
+        if verdict:
+            details += f". {verdict}"
         waited_s = time.monotonic() - since
         outcome = "It counts as failed" if policy.is_rank_failure else "The job ends"
         log.notice(

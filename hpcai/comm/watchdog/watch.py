@@ -448,17 +448,11 @@ def start_guest(world: Any) -> Watch:
     return guests[-1]
 
 
-def end_guests(tell: bool = True) -> None:
-    """Close the watches of the host's communicators.
-
-    tell: whether they first tell their neighbors of this rank's end.
-    """
+def end_guests() -> None:
+    """Close the watches of the host's communicators."""
     while guests:
-        guest = guests.pop()
-        if tell:
-            guest.tell_end()
-        guest.close()
+        guests.pop().close()
 
 
 os.register_at_fork(after_in_child=stop)  # a forked child must not keep the rank's port
-os.register_at_fork(after_in_child=lambda: end_guests(tell=False))
+os.register_at_fork(after_in_child=end_guests)

@@ -13,6 +13,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any
 
 from hpcai.comm import Communicator, WorkGroup, job, same_values
+from hpcai.comm.launch import without_mpi
 from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import counted, format_bytes, parse_bytes, short_repr
 from hpcai.core.xp import Array
@@ -196,15 +197,13 @@ def _ranks_of(comm: Any) -> WorkGroup:
     """
     if isinstance(comm, WorkGroup):
         return comm
-    communicator = job.default(comm)
-    world_size = os.environ.get("WORLD_SIZE", "1")
-    is_torchrun_job = "RANK" in os.environ and world_size.isdecimal() and int(world_size) > 1
-    if comm is None and communicator.size == 1 and is_torchrun_job:
+    sign = without_mpi.sign() if "RANK" in os.environ else ""  # other launchers get a warning
+    if comm is None and sign and job.default().size == 1:
         raise UsageError(
-            f"$WORLD_SIZE is {world_size}, but the MPI job has only 1 rank, so every process would "
-            "get all samples; under torchrun give comm=hpcai.torch.data.ranks()"
+            f"{sign}, but the MPI job has only 1 rank, so every process would get all samples; "
+            "under torchrun give comm=hpcai.torch.data.ranks()"
         )
-    return WorkGroup(communicator)
+    return WorkGroup(job.default(comm))
 
 
 def _transform_list(transform: Any) -> list[transforms.Transform]:

@@ -19,7 +19,7 @@ import numpy as np
 import torch.distributed as dist
 
 from hpcai.comm import Communicator, descriptors, ended_peers, job, queued, tagged, timeouts, votes
-from hpcai.comm.launch import host
+from hpcai.comm.launch import host, without_mpi
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment, patches
 from hpcai.core.text import counted
@@ -91,7 +91,7 @@ def is_mpi_rank() -> bool:
     """Return whether an MPI launcher started this process, not torchrun or multiprocessing."""
     launched = launch()
     speaks_mpi = launched.name != "srun" or "PMI_RANK" in os.environ or "PMIX_RANK" in os.environ
-    is_child = "TORCHELASTIC_RUN_ID" in os.environ or any(
+    is_child = without_mpi.is_torchrun_worker() or any(
         word.startswith("from multiprocessing.") for word in sys.orig_argv
     )
     if not launched.name or not speaks_mpi or is_child:
@@ -193,7 +193,7 @@ def _create(options: Any, _: Any) -> ProcessGroupHpcai:
     if members:
         tag = zlib.crc32(options.group_id.encode()) % TAGS
         with waits_limited(world, seconds(options.timeout)):
-            _meet(world, members)
+            _meet(world, members, tag)
         with background.beside_queues():
             comm = Communicator(world.transport.among(members, tag), world, -1 - tag)
         group = ProcessGroupHpcai(comm, options.store, owns=True)
@@ -217,13 +217,14 @@ def ranks_for_group(members: list[int]) -> Communicator:
     return job.default() if members and queued else all_ranks()
 
 
-def _meet(world: Communicator, members: list[int]) -> None:
+def _meet(world: Communicator, members: list[int], group_tag: int) -> None:
     """Wait for the members of a new group by messages.
 
     MPI's own wait for them would notice neither the timeout, nor Ctrl-C, nor a rank's end.
     """
     transport: Any = world.transport
-    tag = tagged.max_tag(transport)
+    # Ranks that make different groups must not meet, since MPI would then wait for ever.
+    tag = hash((group_tag, *members)) % tagged.max_tag(transport)
     index = members.index(world.rank)
     distance = 1
     while distance < len(members):
@@ -318,7 +319,7 @@ def _meets_at_master_addr(arguments: Mapping[str, str]) -> bool:
     if "MASTER_PORT" not in os.environ:
         return not is_mpi_rank()
     # srun may start torchrun, or ranks for NCCL without MPI
-    if launch().name in ("", "srun") or "TORCHELASTIC_RUN_ID" in os.environ:
+    if launch().name in ("", "srun") or without_mpi.is_torchrun_worker():
         return True
     # Also for other backends, so that an error on one rank ends the others, which would wait.
     world = all_ranks()

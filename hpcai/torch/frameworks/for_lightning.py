@@ -1,7 +1,7 @@
 """Lets Lightning's Trainer survive preemption. See preemption.py.
 
 This file ties into Lightning's loops, and chooses the moment to leave. The files lightning_*.py
-hold the checkpoint's place, its additional state, the time estimate and the warnings.
+hold the checkpoint's place, its additional state, the time estimate, the nodes and the warnings.
 """
 
 from __future__ import annotations
@@ -20,7 +20,12 @@ from hpcai.core import environment, patches
 from hpcai.core.importing import after_import
 from hpcai.run import signals
 from hpcai.torch.data import StatefulDataLoader
-from hpcai.torch.frameworks import lightning_files, lightning_state, lightning_warnings
+from hpcai.torch.frameworks import (
+    lightning_files,
+    lightning_nodes,
+    lightning_state,
+    lightning_warnings,
+)
 from hpcai.torch.frameworks.lightning_pace import EpochPace
 from hpcai.torch.frameworks.lightning_warnings import HOW_TO_RESUME
 from hpcai.torch.frameworks.preemption import WatchedTraining
@@ -56,26 +61,17 @@ def install(module: Any) -> None:
         on_advance_end=_calling_back,
         _atomic_save=lightning_files.renaming,
     )
+    if os.environ.get("PL_TRAINER_NUM_NODES", "1") != "1":
+        patches.apply(f"nodes of {package}", __init__=lightning_nodes.keeping_single_devices)
     adapt_cli = functools.partial(
-        patches.apply, f"CLI of {package}", _instantiate_trainer=_without_defaults_of_cli
+        patches.apply,
+        f"CLI of {package}",
+        _instantiate_trainer=lightning_nodes.without_defaults_of_cli,
     )
     if hasattr(sys.modules.get(f"{package}.cli"), "LightningCLI"):
         adapt_cli()
     else:
         after_import(f"{package}.cli", adapt_cli)
-
-
-def _without_defaults_of_cli(instantiate: Callable[..., Any]) -> Callable[..., Any]:
-    """LightningCLI passes every default, which would override the ranks in PL_TRAINER_*."""
-
-    @functools.wraps(instantiate)
-    def instantiate_on_all_ranks(cli: Any, config: dict[str, Any], callbacks: Any) -> Any:
-        for name, default in (("devices", "auto"), ("num_nodes", 1)):
-            if config.get(name) == default and f"PL_TRAINER_{name.upper()}" in os.environ:
-                del config[name]
-        return instantiate(cli, config, callbacks)
-
-    return instantiate_on_all_ranks
 
 
 def _preparing(package: str, fit: Callable[..., Any]) -> Callable[..., Any]:

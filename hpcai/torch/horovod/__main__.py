@@ -5,7 +5,6 @@ mpirun -n 4 hpcai torch.horovod train.py --epochs 3
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import ModuleSpec
@@ -14,13 +13,13 @@ from typing import Any
 
 from hpcai.comm import ENDLESS_S, job
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import patches
+from hpcai.core import patches, program_files
 from hpcai.core.commands import as_typed
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
 from hpcai.torch import horovod
 from hpcai.torch.backend.group import waits_limited
-from hpcai.torch.launcher import ending
+from hpcai.torch.launcher import ending, mpi_world
 from hpcai.torch.launcher.program import UserProgram
 
 OTHER_MODULES = ("horovod.common", "horovod.common.exceptions", "horovod.common.util")
@@ -98,7 +97,8 @@ def run(
 def _print_help() -> None:
     if launch().rank == 0:
         print(
-            f"usage: {as_typed(horovod.__name__)} (PROGRAM.py | -m MODULE) [ARGUMENTS]\n\n{__doc__}"
+            f"usage: {as_typed(horovod.__name__)} (PROGRAM.py | COMMAND | -m MODULE) [ARGUMENTS]"
+            f"\n\n{__doc__}"
         )
 
 
@@ -106,7 +106,7 @@ def _program(words: Sequence[str]) -> UserProgram:
     """Return the program that the command line's words name. Raises: UsageError."""
     is_module = words[:1] == ["-m"]
     command = words[1:] if is_module else words
-    if not command or not (is_module or os.path.exists(command[0])):
+    if not command:
         error = UsageError(
             f"expected {as_typed(horovod.__name__)} PROGRAM.py ARGUMENTS; got "
             f"{' '.join(words) or 'no program'}"
@@ -114,7 +114,7 @@ def _program(words: Sequence[str]) -> UserProgram:
         error.everywhere = True
         raise error
     name, *arguments = command
-    return UserProgram(name, is_module, arguments)
+    return UserProgram(name if is_module else program_files.find(name), is_module, arguments)
 
 
 if __name__ == "__main__":
@@ -123,4 +123,5 @@ if __name__ == "__main__":
     else:
         job.init()
         with ending.supervised():
+            mpi_world.hide_mpi4py()
             main()

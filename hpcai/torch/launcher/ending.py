@@ -335,5 +335,5 @@ def _exit_with_others(code: int) -> None:
         job.wait_for_others()
     except HpcaiError as error:
         abort(1, str(error))
-    library.finalize_now()
+    library.load().Finalize()
     farewell.exit_after_finalize(code)

@@ -25,17 +25,13 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import patches
+from hpcai.core import patches, program_files
 from hpcai.core.log import advisory
 from hpcai.core.text import short_repr
+from hpcai.core.torch_options import TorchOptions
 from hpcai.errors import UsageError
 from hpcai.reduce import has_made_reducer
 from hpcai.torch.backend import backends, start
-
-LAUNCHERS = re.compile(
-    r"torchrun|accelerate|deepspeed|torch\.distributed\.(run|launch)|accelerate\.commands\.\w+"
-)
-"""Programs and modules that start ranks themselves."""
 
 CCL_BINDINGS = ("oneccl_bindings_for_pytorch", "torch_ccl")
 """The names of Intel's module for the backend "ccl"."""
@@ -64,44 +60,17 @@ class UserProgram(NamedTuple):
     is_module: bool
     arguments: Sequence[str]
 
-    def check(self) -> None:
-        """Raise UsageError unless this is a readable training program that all ranks can run."""
-        if LAUNCHERS.fullmatch(self.name if self.is_module else os.path.basename(self.name)):
+    @classmethod
+    def of(cls, options: TorchOptions) -> UserProgram:
+        """Return the program that the options name. Raises: UsageError if this rank lacks it."""
+        name, *arguments = options.program
+        if not options.is_module:
+            name = program_files.find(name, prefers_command=options.no_python)
+        elif not _finds_module(name):
             raise UsageError(
-                f"expected a training program, got the launcher {self.name}: mpirun starts the "
-                "ranks, so omit it"
+                f"expected a module after -m, got {short_repr(name)}, which Python does not find"
             )
-        if self.is_module and not _finds_module(self.name):
-            raise UsageError(
-                f"expected a module after -m, got {short_repr(self.name)}, which Python does not "
-                "find"
-            )
-        if re.fullmatch(r"python[\d.]*", os.path.basename(self.name)):
-            raise UsageError(
-                f"expected a training program, got {self.name}: this command starts Python "
-                "itself, so omit it"
-            )
-        if not self.is_module:
-            self._check_file()
-        for word in self.arguments:
-            if re.fullmatch(r"--local[-_]rank(=.*)?", word):
-                raise UsageError(
-                    f"{word} would be equal on all ranks: omit it, and put --pass-local-rank "
-                    "before the program"
-                )
-
-    def _check_file(self) -> None:
-        """Raise UsageError unless the name is a readable file, or a folder with a __main__.py."""
-        main_in_folder = os.path.join(self.name, "__main__.py")
-        if not os.path.isfile(self.name) and not os.path.isfile(main_in_folder):
-            raise UsageError(
-                f"expected a Python file, got {short_repr(self.name)}, which is not a file; for "
-                "a module use -m"
-            )
-        if not os.access(self.name, os.R_OK):
-            raise UsageError(
-                f"expected a Python file, got {short_repr(self.name)}, which you may not read"
-            )
+        return cls(name, options.is_module, arguments)
 
     def local_rank_option(self) -> str:
         """Return the script's option for the local rank, unless it reads LOCAL_RANK; else ""."""
@@ -153,6 +122,8 @@ class UserProgram(NamedTuple):
                 )
             if isinstance(error, ModuleNotFoundError) and error.name in CCL_BINDINGS:
                 error.add_note('Delete this import: hpcai serves the backend "ccl" without it.')
+            elif isinstance(error, ModuleNotFoundError):
+                error.add_note(f"hpcai runs {self.name} with its own Python, {sys.executable}.")
             raise
 
 
@@ -205,6 +176,8 @@ def set_variables(world: Communicator) -> None:
     # right only under srun, where Lightning also requeues the job.
     if launch().name != "srun":
         variables["TORCHELASTIC_RUN_ID"] = "none"
+    elif layout.smallest == layout.largest:  # Lightning refuses `srun -n N` without it
+        os.environ.setdefault("SLURM_NTASKS_PER_NODE", str(local_size))
     os.environ.update({name: str(setting) for name, setting in variables.items()})
     # DeepSpeed leaves 66 MiB for each rank and port, and each job gets another port.
     leftover = f"/dev/shm/deepspeed_allreduce_buffer_{os.getuid()}_{address}_{port}_{world.rank}"

@@ -16,6 +16,7 @@ namespace hpcai::cpu {
 
 class Deadline {
 public:
+    // code: the exit code; with -1 only the message is written.
     // launcher: a PMI-1 connection on which to ask for the end of the job, as MPI_Abort does; -1
     // for none.
     Deadline(double seconds, int code, std::string message, int launcher)
@@ -28,6 +29,7 @@ public:
               // a failure cannot be reported
               if (::write(STDERR_FILENO, message.data(), message.size()) < 0) {
               }
+              if (code < 0) return;
               if (launcher >= 0) {
                   // the launcher drops output that it has not read
                   std::this_thread::sleep_for(std::chrono::milliseconds(200));

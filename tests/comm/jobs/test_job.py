@@ -211,9 +211,7 @@ def test_variables_that_make_no_sense_are_refused_first_by_rank_0(monkeypatch, r
 @pytest.fixture
 def hooks(monkeypatch):
     """What is registered for the end, and what the hooks did."""
-    done = SimpleNamespace(
-        aborted=[], naps=[], left=[], forked=[], unregistered=[], order=[], finalized=False
-    )
+    done = SimpleNamespace(aborted=[], naps=[], left=[], forked=[], order=[], finalized=False)
     comm = SimpleNamespace(
         Abort=lambda code: (done.aborted.append(code), done.order.append("abort"))
     )
@@ -230,18 +228,16 @@ def hooks(monkeypatch):
     monkeypatch.setattr(
         job.library,
         "load",
-        lambda: SimpleNamespace(COMM_WORLD=comm, Is_finalized=lambda: done.finalized),
+        lambda: SimpleNamespace(
+            COMM_WORLD=comm, COMM_SELF=None, Is_finalized=lambda: done.finalized
+        ),
     )
     monkeypatch.setattr(job.guard, "shut_all", done.closed.append)
     monkeypatch.setattr(deadlines, "kill_launcher_later", lambda: done.order.append("last resort"))
     monkeypatch.setattr(job, "time", SimpleNamespace(sleep=done.naps.append))
     monkeypatch.setattr(job.sys, "excepthook", sys.excepthook)
     monkeypatch.setattr(job.threading, "excepthook", threading.excepthook)
-    monkeypatch.setattr(
-        job,
-        "atexit",
-        SimpleNamespace(register=done.left.append, unregister=done.unregistered.append),
-    )
+    monkeypatch.setattr(job.library, "end_before_finalize", done.left.append)
     monkeypatch.setattr(
         job.os, "register_at_fork", lambda after_in_child: done.forked.append(after_in_child)
     )
@@ -315,10 +311,6 @@ def test_a_rank_that_ends_while_others_wait_ends_the_job(hooks, capsys):
     assert hooks.aborted == []
     assert hooks.closed == [job.ENDED]
     hooks.world.leave = leave
-    hooks.finalized = True
-    hooks.left[0]()
-    assert hooks.aborted == []
-    hooks.finalized = False
     hooks.left[0]()
     assert hooks.aborted == [UsageError("").exit_code]
     hooks.left[0]()  # which MPI_Abort may come to
@@ -331,7 +323,6 @@ def test_a_forked_child_is_no_rank(hooks):
     job._install_hooks(hooks.world)
     assert sys.excepthook is not sys.__excepthook__
     hooks.forked[0]()
-    assert hooks.unregistered == hooks.left
     assert sys.excepthook is sys.__excepthook__
     assert threading.excepthook is threading.__excepthook__
 

@@ -74,7 +74,7 @@ def test_a_collective_is_named_as_its_program_called_it(kind):
     expected = (
         "left (its program ended)" if kind == "leave" else f"{kind.removesuffix('_each')} (call 5)"
     )
-    assert call == stacks.ActiveCall(expected, WHERE, outer, outer.transport)
+    assert call == stacks.ActiveCall(expected, WHERE, outer, outer.transport, number=5)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,9 @@ def test_a_nested_collective_reports_the_inner_communicator(kind, more):
         (MPI, "agree", None),
     )
     call = stacks.current(frame, [])
-    assert call == stacks.ActiveCall(f"{kind} (call 5){more}", WHERE, inner, inner.transport)
+    assert call == stacks.ActiveCall(
+        f"{kind} (call 5){more}", WHERE, inner, inner.transport, number=5
+    )
 
 
 def test_a_collectives_arguments_are_read_from_its_frame():
@@ -148,7 +150,7 @@ def test_a_wait_within_a_collective_is_the_collectives():
         MAIN, (COMMUNICATOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport))
     )
     assert stacks.current(frame, [outer]) == stacks.ActiveCall(
-        "allreduce (call 5)", WHERE, outer, outer.transport
+        "allreduce (call 5)", WHERE, outer, outer.transport, number=5
     )
 
 
@@ -232,6 +234,7 @@ def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_
         "ranks": "ranks 0-2",
         "waited_s": 0.0,
         "timeout_s": 7.0,
+        "number": 5,
     }
     assert snapshot["calls"] == [call]
     assert snapshot["made"] == 10

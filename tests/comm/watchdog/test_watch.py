@@ -564,4 +564,3 @@ def test_watches_are_closed_when_they_are_replaced_or_without_communicators(monk
     watch.end_guests()
     watches = [unused, replaced, current, *guests]
     assert [each.close.call_count for each in watches] == [1, 1, 0, 1, 1]
-    assert [each.tell_end.call_count for each in watches] == [0, 0, 0, 1, 1]

@@ -54,6 +54,11 @@ def deadline(limit_s: float, code: int, words: str = "") -> Iterator[None]:
         cancel()
 
 
+def warning_after(limit_s: float, words: str) -> contextlib.AbstractContextManager[None]:
+    """As `deadline`, but the process goes on. Without the kernels it does nothing."""
+    return deadline(limit_s, -1, words) if native.kernels() else contextlib.nullcontext()
+
+
 @contextlib.contextmanager
 def collective_deadline(activity: str, code: int, limit_s: float | None = None) -> Iterator[None]:
     """Set a deadline for MPI calls that wait for all surviving ranks, some of which may be frozen.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import sys
 from typing import Any
 
 import numpy as np
@@ -27,7 +26,7 @@ LOGICAL_OPERATIONS = {"LOR": "max", "LAND": "min"}
 
 def operation(op: Any, x: Any) -> str | None:
     """Return hpcai's name of an mpi4py operation on `x`; None for any other `op`."""
-    MPI = sys.modules.get("mpi4py.MPI")
+    MPI = library.imported()
     if MPI is None or not isinstance(op, MPI.Op):
         return None
     names = OPERATIONS
@@ -44,7 +43,7 @@ def is_communicator(value: Any) -> bool:
         return False
     if isinstance(value, (int, np.integer, ctypes.c_int, ctypes.c_void_p)):
         return True
-    MPI = sys.modules.get("mpi4py.MPI")
+    MPI = library.imported()
     return hasattr(value, "tompi4py") or (MPI is not None and isinstance(value, MPI.Comm))
 
 

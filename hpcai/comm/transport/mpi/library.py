@@ -67,6 +67,11 @@ def load() -> Any:
         raise LaunchError(library_search.absent(str(error))) from None
 
 
+def imported() -> Any:
+    """Return mpi4py.MPI if anyone has imported it, also while `hpcai torch` hides it; else None."""
+    return load() if load.cache_info().currsize else sys.modules.get("mpi4py.MPI")
+
+
 def _import_and_start() -> Any:
     """Import mpi4py.MPI, start MPI unless it runs, and arrange its end if that falls to hpcai."""
     import mpi4py
@@ -141,6 +146,8 @@ def refuse_launcher(MPI: Any, why: str) -> NoReturn:
 
     why: the present launcher's fault.
     """
+    if "TORCHELASTIC_USE_AGENT_STORE" in os.environ:  # also `hpcai torch` sets it
+        raise LaunchError(pmi.NO_RANK)
     _refuse(mismatch.wrong_launcher(launch(), _name(MPI), why))
 
 
@@ -153,20 +160,22 @@ def _refuse(message: str) -> NoReturn:
     raise SystemExit(1)
 
 
-_thread_enders: list[Callable[[], None]] = []
-
-
 def end_before_finalize(end: Callable[[], None]) -> None:
-    """Have a thread that calls MPI ended by this function, at exit or in `finalize_now`."""
-    _thread_enders.append(end)
-    atexit.register(end)
+    """Call a function once: at Python's exit, or earlier if MPI_Finalize begins.
 
+    Either way the last one that was registered runs first. A forked child calls none.
+    """
+    MPI = load()
+    pids = {os.getpid()}
 
-def finalize_now() -> None:
-    """End MPI in a process that runs no exit functions."""
-    for end in _thread_enders:
-        end()
-    load().Finalize()
+    def end_once(*_: object) -> None:
+        if os.getpid() in pids:
+            pids.clear()
+            end()
+
+    # MPI_Finalize begins by deleting the attributes of MPI_COMM_SELF, which calls `delete_fn`.
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=end_once), True)
+    atexit.register(end_once)
 
 
 def _finalize_at_exit(pid: int) -> None:

@@ -1,0 +1,83 @@
+"""Finds ranks that wait for each other, so that no longer timeout can help.
+
+Each rank's answer names the call without which its program cannot go on. A message waits for its
+peer, and a collective for the members that have not begun it. A cycle of these waits is a deadlock.
+"""
+
+from __future__ import annotations
+
+import graphlib
+import itertools
+from collections import defaultdict
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+from hpcai.comm.watchdog import foreign_waits
+from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
+from hpcai.core.text import counted
+
+SHOWN_RANKS = 6
+"""How many ranks of a cycle are named."""
+
+CURE = "Make all ranks reach the same calls in the same order"
+
+
+def verdict(answers: Mapping[int, RankAnswer]) -> str:
+    """Return the sentences on a deadlock; empty without one. answers: those of all ranks."""
+    blocked = {
+        rank: call
+        for rank, answer in answers.items()
+        for call in waits(answer)
+        if call.get("blocks")
+    }
+    if cycle := _cycle(answers, blocked):
+        has_message = any("peer" in blocked[rank] for rank in cycle)
+        unless = ", unless a long message is still in transit" if has_message else ""
+        return f"This is a deadlock{unless}: {_describe(cycle)}. {CURE}"
+
+    # For whom a rank waits in another library is not known.
+    foreign = [detail(answers[rank], "foreign") for rank in answers.keys() - blocked.keys()]
+    if not foreign or not all(foreign):
+        return ""
+    if any(text.startswith(foreign_waits.MPI4PY) for text in foreign):
+        return (
+            "All ranks wait, so this is a deadlock, unless mpi4py waits for a long message or for "
+            f"another program. {CURE}{foreign_waits.mpi4py_advice}"
+        )
+    return f"All ranks wait, so this is probably a deadlock. {CURE}" if blocked else ""
+
+
+def _cycle(answers: Mapping[int, RankAnswer], blocked: Mapping[int, Any]) -> list[int]:
+    """Return ranks of which each waits for the next, and the last for the first; else none.
+
+    Collectives are vertices too, so that the graph grows only linearly with the ranks.
+    """
+    awaited = defaultdict[Hashable, list[Hashable]](list)
+    numbers_by_path = defaultdict[str, set[int]](set)
+    for rank, call in blocked.items():
+        if "peer" in call:
+            awaited[rank].append(call["peer"])
+        elif "number" in call:
+            path = str(call["path"])
+            awaited[rank].append((path, call["number"]))
+            numbers_by_path[path].add(call["number"])
+    for rank in blocked:
+        for path, begun in (detail(answers[rank], "begun") or {}).items():
+            for number in numbers_by_path[path]:
+                if begun < number:
+                    awaited[path, number].append(rank)
+    try:
+        graphlib.TopologicalSorter(awaited).prepare()
+    except graphlib.CycleError as error:
+        ranks = [vertex for vertex in error.args[1][:0:-1] if isinstance(vertex, int)]
+        first = ranks.index(min(ranks))
+        return ranks[first:] + ranks[:first]
+    return []
+
+
+def _describe(cycle: list[int]) -> str:
+    pairs = list(itertools.pairwise([*cycle, cycle[0]]))[:SHOWN_RANKS]
+    text = ", ".join(f"rank {rank} waits for rank {awaited}" for rank, awaited in pairs)
+    if len(cycle) > SHOWN_RANKS:
+        text += f", and so on in a cycle of {counted(len(cycle), 'rank')}"
+    return text

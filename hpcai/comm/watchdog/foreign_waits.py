@@ -1,0 +1,101 @@
+"""Whether the main thread waits in another library: in mpi4py, or while PyTorch makes a group.
+
+Such a call is native code, and has no frame. So its name is read from the caller's bytecode. That
+is a guess, which only words a report, and never ends a job.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import dis
+import inspect
+import threading
+import time
+from collections import ChainMap
+from types import FrameType
+from typing import Any
+
+from hpcai.comm.watchdog import stacks
+from hpcai.core.log import advisory
+
+MPI4PY = "mpi4py's "
+"""How the description of one of mpi4py's calls begins."""
+
+AMBIGUOUS = {"send", "recv", "wait", "barrier", "gather", "scatter", "reduce", "scan", "test"}
+"""Methods of mpi4py whose names sockets, tensors or PyTorch's handles have too."""
+
+MPI: Any = None
+"""mpi4py's module, once MPI runs. `hpcai torch` keeps it out of sys.modules."""
+
+mpi4py_advice = ""
+"""What `hpcai torch` adds to the report of a wait in mpi4py."""
+
+_probes: set[float] = set()
+"""The time of the last `probe`, until the main thread runs Python again."""
+
+
+@advisory()
+def probe() -> None:
+    """Have the main thread empty `_probes` at its next bytecode, which runs no code in Python.
+
+    Stacks alone could not tell one long call from a loop of short ones.
+    """
+    if not _probes:
+        _probes.add(time.monotonic())
+        python = ctypes.pythonapi
+        probes = ctypes.py_object(_probes)
+        python.Py_IncRef(probes)  # the call may outlive this module
+        is_queue_full = python.Py_AddPendingCall(python.PySet_Clear, probes)
+        if is_queue_full:
+            _probes.clear()
+
+
+def native_s() -> float:
+    """Return for how long the main thread has been in one native call, at least."""
+    return max((time.monotonic() - since for since in _probes.copy()), default=0.0)
+
+
+@advisory()
+def describe(min_s: float) -> str | None:
+    """Return the call and its place, if the main thread has waited in it for so long."""
+    if native_s() < min_s:
+        return None
+    frame = stacks.of_all_threads()[threading.main_thread().ident or 0]
+    if frame.f_globals.get("__name__", "").startswith("hpcai."):
+        return None  # hpcai's own waits have timeouts
+    if maker := stacks.group_maker(frame):
+        return f"PyTorch's {maker} at {stacks.location(stacks.outside_torch(frame))}"
+    names = _callee(frame)
+    if names and _is_of_mpi4py(names, frame):
+        return f"{MPI4PY}{names[-1]} at {stacks.location(frame)}"
+    return None
+
+
+def _callee(frame: FrameType) -> list[str]:
+    """Return the names by which the frame makes its call, such as ["self", "comm", "bcast"]."""
+    done: list[Any] = [
+        op for op in dis.get_instructions(frame.f_code) if op.offset <= frame.f_lasti
+    ]
+    call = done[-1].positions
+    return [
+        op.argval
+        for op in done
+        if op.opname.startswith("LOAD_")
+        and isinstance(op.argval, str)
+        and (op.positions.lineno, op.positions.col_offset) == (call.lineno, call.col_offset)
+    ]
+
+
+def _is_of_mpi4py(names: list[str], frame: FrameType) -> bool:
+    kinds = (MPI.Comm, MPI.Request, MPI.Win)
+    *owners, method = names
+    if not any(hasattr(kind, method) for kind in (MPI.Cartcomm, *kinds)):
+        return False
+    if method not in AMBIGUOUS or "mpi" in owners:  # Communicator.mpi is a property
+        return True
+    owner = ChainMap(frame.f_locals, frame.f_globals).get(names[0])
+    for name in names[1:]:
+        if issubclass(type(owner), kinds):
+            return True
+        owner = inspect.getattr_static(owner, name, None)  # runs none of the program's code
+    return False

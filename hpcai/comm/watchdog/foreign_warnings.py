@@ -1,0 +1,61 @@
+"""A warning for ranks that wait in another library's call (foreign_waits.py). The job goes on."""
+
+from __future__ import annotations
+
+import threading
+
+from hpcai.comm.watchdog import deadlock, election, findings, foreign_waits
+from hpcai.comm.watchdog.answers import detail, waits
+from hpcai.comm.watchdog.ended_peers import is_reported
+from hpcai.comm.watchdog.watch import Watch
+from hpcai.core import log
+
+MAX_PAUSE_S = 300.0
+"""The pause between two surveys doubles up to this."""
+
+_warned: set[str] = set()
+"""The calls of which this process has warned. It may have several watches."""
+
+
+class ForeignWarnings:
+    """Warns once of each call, on the lowest rank that waits."""
+
+    def __init__(self, watcher: Watch):
+        self._watcher = watcher
+        self._next_survey_s = 0.0
+
+    def look(self, limit_s: float) -> None:
+        """Ask the other ranks from time to time, once this one has waited for `limit_s`."""
+        foreign_waits.probe()
+        waited_s = foreign_waits.native_s()
+        if waited_s < limit_s:
+            self._next_survey_s = limit_s
+        elif waited_s >= self._next_survey_s:
+            self._next_survey_s = waited_s + min(waited_s, MAX_PAUSE_S)
+            if (call := foreign_waits.describe(limit_s)) and call not in _warned:
+                # On a thread of its own: this thread must keep answering other ranks meanwhile.
+                threading.Thread(
+                    target=self._warn, args=(call, waited_s), daemon=True, name="hpcai warn"
+                ).start()
+
+    @log.advisory()
+    def _warn(self, call: str, waited_s: float) -> None:
+        if any(detail(answer, "foreign") for answer in election.lower_answers(self._watcher)):
+            return
+        answers = self._watcher.ask_twice(range(self._watcher.size))
+        if any(waits(each) and not is_reported(each, "has_ended") for each in answers.values()):
+            return  # a wait in hpcai has warnings of its own
+        late = [rank for rank, answer in answers.items() if not detail(answer, "foreign")]
+        is_any_at_work = any(answers[rank].snapshot and not waits(answers[rank]) for rank in late)
+        if is_any_at_work and call.startswith(foreign_waits.MPI4PY):
+            return  # as workers wait for their orders
+        if foreign_waits.native_s() < waited_s or call in _warned:
+            return
+        _warned.add(call)
+        lines = [
+            f"rank {self._watcher.rank} has waited {waited_s:.0f} s in {call}",
+            *findings.descriptions(answers, late),
+            deadlock.verdict(answers),
+            "hpcai does not end the job, since the call is another library's",
+        ]
+        log.warn("\n".join(filter(None, lines)))

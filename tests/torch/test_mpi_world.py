@@ -1,0 +1,173 @@
+"""A program and its libraries see the world that torchrun would show them."""
+
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+
+from hpcai.comm.jobs import ase_warning
+from tests.support import command
+
+pytest.importorskip("torch")
+pytest.importorskip("ase")
+pytestmark = command.needs_mpirun
+
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+TORCHRUN += ["--local-addr=127.0.0.1"]
+
+HOSTLIST = """
+def get_host_names():
+    from mpi4py import MPI
+    return "host", MPI.COMM_WORLD.allgather("host")
+"""
+"""A stand-in. The zoo has DeePMD-kit itself."""
+
+LOOKS = f"""#!{sys.executable}
+import importlib.util, json, multiprocessing, os, subprocess, sys
+import torch.distributed as dist
+
+def atoms():
+    import ase.io
+    return len(ase.io.read(f"{{dist.get_rank()}}.xyz"))
+
+dist.init_process_group("gloo")
+seen = {{"origin": importlib.util.find_spec("mpi4py").origin, "argv": sys.argv}}
+seen["imported"] = "mpi4py" in sys.modules
+seen["variables"] = "PMI_SIZE" in os.environ or "OMPI_COMM_WORLD_SIZE" in os.environ
+import mpi4py.MPI
+from mpi4py.MPI import COMM_WORLD
+seen["world"] = [COMM_WORLD.allreduce(1), mpi4py.MPI.COMM_WORLD.size]
+if sys.argv[1:] == ["children"]:
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        seen["atoms of a worker"] = pool.apply(atoms)
+    child = [sys.executable, "-c", "from mpi4py import MPI; print(MPI.COMM_WORLD.size)"]
+    seen["world of a child"] = int(subprocess.check_output(child))
+seen["atoms"] = atoms()
+sys.path.insert(0, "")
+from deepmd.utils.hostlist import get_host_names
+seen["hosts"] = len(get_host_names()[1])
+dist.barrier(dist.new_group())
+if dist.get_rank() == 1:
+    print(json.dumps(seen))
+dist.destroy_process_group()
+"""
+
+
+@pytest.fixture(autouse=True)
+def files(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    command.pretend(monkeypatch, tmp_path / "bin", looks=LOOKS)
+    for rank in range(2):
+        (tmp_path / f"{rank}.xyz").write_text(f"{rank + 1}\n\n" + "H 0 0 0\n" * (rank + 1))
+    (tmp_path / "deepmd/utils").mkdir(parents=True)
+    (tmp_path / "deepmd/utils/hostlist.py").write_text(HOSTLIST)
+
+
+def under_hpcai(*words, ranks=2, **variables):
+    code, out, err = command.run(ranks, *words, program=("-m", "hpcai.torch"), **variables)
+    assert code == 0, err
+    assert "ASE sees" not in err
+    return json.loads(out)
+
+
+def under_torchrun(*words):
+    variables = command.environment(GLOO_SOCKET_IFNAME="lo")
+    words = command.tied([*TORCHRUN, *words])
+    done = subprocess.run(words, env=variables, capture_output=True, text=True, timeout=150)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.mark.promise
+def test_only_a_program_that_asks_for_mpi_gets_all_ranks():
+    seen = under_hpcai("looks", "children")
+    assert not seen["imported"]
+    assert seen["world"] == [2, 2]
+    assert seen["atoms"] == seen["atoms of a worker"] == 2
+    assert seen["hosts"] == seen["world of a child"] == 1
+
+
+def test_a_world_of_one_equals_torchrun():
+    words = ("--no-python", "looks", "children")
+    seen = under_hpcai("--mpi-world", "self", *words, HPCAI_RANKS_PER_NODE="1")
+    assert seen == json.loads(under_torchrun(*words).stdout)
+
+
+def test_all_libraries_get_all_ranks_on_request():
+    seen = under_hpcai("--mpi-world", "all", "looks")
+    assert (seen["imported"], seen["atoms"], seen["hosts"]) == (True, 1, 2)
+
+
+def test_ases_own_hook_is_kept():
+    assert under_hpcai("looks", ASE_PARALLEL_WORLD_HOOK="ase.hook_mpi4py")["atoms"] == 1
+
+
+@pytest.mark.parametrize("module", ["hpcai.torch", "hpcai.torch.horovod"])
+def test_hpcai_takes_communicators_while_mpi4py_is_hidden(tmp_path, module):
+    (tmp_path / "own.py").write_text(
+        "import sys, hpcai, ase.io\n"
+        "comm = hpcai.init(hpcai.init().mpi.Dup())\n"
+        "assert comm.allreduce(len(ase.io.read(f'{comm.rank}.xyz'))) == 3\n"
+        "assert 'mpi4py' not in sys.modules\n"
+    )
+    code, _, err = command.run(2, "own.py", program=("-m", module))
+    assert code == 0, err
+    assert "ASE" not in err
+
+
+(CURE,) = re.findall("`(.*)`", ase_warning.WARNING)
+
+
+@pytest.mark.parametrize(
+    "start, atoms, warnings",
+    [
+        ("import ase.io; comm = hpcai.init()", [1, 1], 1),
+        ("comm = hpcai.Run(None).comm", [1, 1], 1),
+        (f"{CURE}; comm = hpcai.init()", [1, 2], 0),
+    ],
+)
+def test_init_warns_beside_ase_and_its_advice_helps(start, atoms, warnings):
+    reads = "comm.allgather_object(len(ase.io.read(f'{comm.rank}.xyz')))"
+    program = f"import hpcai; {start}; import ase.io; assert {reads} == {atoms}"
+    code, _, err = command.run(2, program=("-c", program))
+    assert code == 0, err
+    assert err.count("ASE sees that MPI runs") == warnings
+
+
+@pytest.mark.parametrize(
+    "line, warnings",
+    [
+        ("hpcai.GradientReducer(); hpcai.GradientReducer()", 2),
+        ("import hpcai.torch.horovod as hvd; hvd.init()", 2),
+        ("hpcai.Run(None).comm", 2),
+        ("hpcai.init(MPI.COMM_WORLD)", 2),
+        ("hpcai.init(MPI.COMM_SELF); hpcai.GradientReducer()", 0),
+        (
+            "import torch, hpcai.torch.data as data; torch.distributed.init_process_group('gloo')\n"
+            "list(data.StatefulDataLoader(range(8), 2)); torch.distributed.destroy_process_group()",
+            0,
+        ),
+    ],
+)
+def test_under_torchrun_each_process_is_told_that_it_is_alone(tmp_path, line, warnings):
+    (tmp_path / "alone.py").write_text(f"import hpcai\nfrom mpi4py import MPI\n{line}")
+    assert under_torchrun("alone.py").stderr.count("each process is alone") == warnings
+
+
+TRAINERS = """
+import os
+from lightning import Trainer
+sizes = [Trainer(**given).world_size for given in ({"devices": 1}, {"devices": 1}, {}, {"devices": 1})]
+if os.environ["RANK"] == "0":
+    print(sizes)
+"""
+
+
+@pytest.mark.parametrize("per_node, sizes", [(1, [2, 2, 2, 1]), (2, [1, 1, 4, 1])])
+def test_a_trainer_of_one_device_does_not_span_the_nodes(tmp_path, per_node, sizes):
+    pytest.importorskip("lightning")
+    (tmp_path / "trainers.py").write_text(TRAINERS)
+    variables = {"HPCAI_RANKS_PER_NODE": str(per_node)}
+    assert under_hpcai("trainers.py", ranks=2 * per_node, **variables) == sizes
