@@ -220,7 +220,7 @@ OTHERS = {
     "hpcai recommend": "users items user l2",
     "hpcai report": "text",
     "hpcai torch": "compare threads symmetric cuda-as-cpu backend pass-local-rank local "
-    "private-buckets fsdp-prefetch no-local-rank",
+    "private-buckets fsdp-prefetch mpi-world no-python no-local-rank",
     "examples/burgers": "group-size",
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "mpi4py": "mpi-lib-version",
