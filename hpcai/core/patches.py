@@ -124,9 +124,10 @@ def _lightning_nodes(package: str) -> Patch:
     return Patch(
         targets=(f"{package}.trainer.trainer:Trainer.__init__",),
         when=f"the import of `{package}` under {COMMAND}, on several nodes without GPUs",
-        reason="`Trainer(devices=1)` must not get the number of nodes that `hpcai torch` sets",
+        reason='A Trainer with `devices=1` or `devices="auto"` must not get the number of nodes '
+        "that `hpcai torch` sets",
         noticed="With one rank on each node it still gets all nodes, unless an earlier Trainer had "
-        "other arguments for them. Pass `num_nodes=1` for one device",
+        "other arguments for them. `PL_TRAINER_NUM_NODES=1` prevents that",
         tested=LIGHTNING,
         without="a Trainer for one rank needs num_nodes=1",
     )

@@ -45,11 +45,10 @@ def find(name: str, prefers_command: bool = False) -> str:
 
     Raises: UsageError if there is none, or if Python cannot run it.
     """
-    folders = [*os.get_exec_path(), sysconfig.get_path("scripts")]
     is_here = os.path.isfile(name) or os.path.isfile(os.path.join(name, "__main__.py"))
     path = name if is_here else None
     if prefers_command or not is_here:
-        path = shutil.which(name, path=os.pathsep.join(folders)) or path
+        path = _command(name) or path
     if path is None:
         raise UsageError(
             f"expected a Python file or an installed command, got {short_repr(name)}, which is "
@@ -67,8 +66,15 @@ def find(name: str, prefers_command: bool = False) -> str:
     return path
 
 
+def _command(name: str) -> str | None:
+    path = shutil.which(name)
+    if path is None or _is_other_language(path):  # such as a shim of pyenv
+        return shutil.which(name, path=sysconfig.get_path("scripts")) or path
+    return path
+
+
 def _is_other_language(path: str) -> bool:
-    if os.path.isdir(path) or path.endswith(".py"):
+    if os.path.isdir(path) or path.endswith(".py") or not os.access(path, os.R_OK):
         return False
     with open(path, "rb") as file:
         first_line = file.readline(4096)

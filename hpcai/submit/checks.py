@@ -181,22 +181,24 @@ def check_torch_program(command: Sequence[str], site: str) -> list[str]:
     """
     module, words = module_of(command)
     prefers_command = False
-    if module not in ("hpcai.torch", "hpcai.torch.horovod") or asks_help(words):
+    if module not in ("hpcai.torch", "hpcai.torch.horovod") or asks_help(words[:1]):
         return []
     if module == "hpcai.torch":
-        options = torch_options.parse(words, None, prints_help=False)
+        options = torch_options.parse(words, None, prints_help=True)
         words = [] if options.is_module else options.program
         prefers_command = options.no_python
     if not words or words[0] == "-m":
         return []
     name = words[0]
+    program_files.check_words(name, False, ())
     try:
         program_files.find(name, prefers_command)
     except UsageError as error:
         is_file = os.sep in name or name.endswith((".py", ".pyc", ".pyz", ".zip"))
-        if os.path.isfile(name) or not (is_file or _has_commands(site)):
+        has_other_environment = command[0] != "-m" or _has_commands(site)
+        if os.path.isfile(name) or not (is_file or has_other_environment):
             raise
-        return [f"warning: the job will fail unless its nodes have the program: {error}"]
+        return [f"warning: the job will fail unless its nodes differ from this one: {error}"]
     return []
 
 

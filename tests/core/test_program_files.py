@@ -32,8 +32,10 @@ def test_a_file_comes_first_unless_a_command_is_asked_for(tmp_path):
     assert program_files.find("plain", prefers_command=True) == str(tmp_path / "bin/plain")
 
 
-def test_the_environment_need_not_be_active(monkeypatch):
+@pytest.mark.parametrize("shims", [{}, {"pytest": "#!/bin/sh\nexec pyenv exec pytest"}])
+def test_the_environment_need_not_be_active(monkeypatch, tmp_path, shims):
     monkeypatch.setenv("PATH", "")
+    command.pretend(monkeypatch, tmp_path / "shims", **shims)
     assert program_files.find("pytest") == os.path.join(sysconfig.get_path("scripts"), "pytest")
 
 

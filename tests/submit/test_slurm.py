@@ -506,3 +506,11 @@ def test_programs_in_an_interactive_shell(slurm, tmp_path, plugin):
         finally:
             shell.kill()
     assert (tmp_path / "sizes").read_text() == "1\n2\n2\n", (tmp_path / "errors").read_text()
+
+
+def test_lightning_takes_the_ranks_of_a_plain_srun(slurm, tmp_path):
+    pytest.importorskip("lightning")
+    (tmp_path / "size.py").write_text("import lightning; print(lightning.Trainer().world_size)")
+    srun = [*next(iter(LAUNCHERS.values())).split(), "-n2"]
+    program = [sys.executable, "-m", "hpcai.torch", "size.py"]
+    assert slurm.say(*srun, *program, env=environment(), cwd=tmp_path).split() == ["2", "2"]

@@ -159,7 +159,7 @@ def test_under_torchrun_each_process_is_told_that_it_is_alone(tmp_path, line, wa
 TRAINERS = """
 import os
 from lightning import Trainer
-sizes = [Trainer(**given).world_size for given in ({"devices": 1}, {"devices": 1}, {}, {"devices": 1})]
+sizes = [Trainer(**given).world_size for given in ({"devices": 1}, {"devices": "auto"}, {}, {"devices": 1})]
 if os.environ["RANK"] == "0":
     print(sizes)
 """

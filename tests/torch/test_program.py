@@ -9,6 +9,7 @@ import zipapp
 
 import pytest
 
+from hpcai.core import torch_options
 from tests.support import command
 
 pytest.importorskip("torch")
@@ -125,8 +126,7 @@ def test_every_form_of_a_program_starts_as_under_python(words, tmp_path, monkeyp
     monkeypatch.setattr(sys, "argv", [])
     for name in ("__main__", "__mp_main__"):
         monkeypatch.setitem(sys.modules, name, sys.modules["__main__"])
-    program = UserProgram(words.split()[-1], words.startswith("-m"), ["-x"])
-    program.check()
+    program = UserProgram.of(torch_options.parse([*words.split(), "-x"], None, prints_help=False))
     assert program.local_rank_option() == ""
     try:
         program.run()

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Container
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcai.comm.base.protocols import start_expected
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.transport.mpi.requests import NAP_S
+from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.text import counted, format_size
 
@@ -17,6 +19,9 @@ BUDGET_BYTES = 128 << 20
 
 OVERHEAD_BYTES = 1024
 """About what Python and MPI keep for a message besides its array."""
+
+ASK_AFTER_S = 0.5
+"""How long an ended rank waits before it first asks whether its receivers have ended too."""
 
 _has_warned = False
 
@@ -46,16 +51,26 @@ def count(comm: Any, message: Any, to: int, nbytes: int) -> None:
     comm.newly_sent_bytes += message.copy.nbytes
 
 
-def wait(comm: Any, ended_ranks: Container[int]) -> None:
-    """Wait until the messages are received or their receivers have ended; warn at the timeout."""
-    deadline = time.monotonic() + comm.transport.timeout_s
-    while copies := [copy for copy in _copies(comm) if copy.to not in ended_ranks]:
-        if time.monotonic() > deadline:
+def wait(comm: Any, ended_among: Callable[[set[int]], set[int]]) -> None:
+    """Wait until the messages are received or their receivers have ended, up to the timeout."""
+    began = time.monotonic()
+    limit_s = comm.transport.timeout_s
+    next_question_s = ASK_AFTER_S
+    warning_s = min(timeouts.warning_s(), limit_s)
+    ended = set[int]()
+    while copies := [copy for copy in _copies(comm) if copy.to not in ended]:
+        waited_s = time.monotonic() - began
+        if waited_s > warning_s:
+            warning_s = math.inf
             log.warn(
-                f"{_describe(comm, copies)} within {comm.transport.timeout_s:g} s of its end, so "
-                "the data may be lost. Receive each message, or raise $HPCAI_TIMEOUT_S"
+                f"{_describe(comm, copies)}. Its program has ended, and the data is lost after "
+                f"{limit_s:g} s ($HPCAI_TIMEOUT_S). Give each comm.send a comm.recv"
             )
+        if waited_s > limit_s:
             return
+        if waited_s > next_question_s:
+            ended |= ended_among({copy.to for copy in copies})
+            next_question_s = 2 * (time.monotonic() - began)
         start_expected(comm.transport.expected)
         time.sleep(NAP_S)
 

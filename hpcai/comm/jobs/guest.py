@@ -21,7 +21,8 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
 from hpcai.comm.transport.mpi.transport import first_transport
-from hpcai.comm.watchdog import timeouts, watch
+from hpcai.comm.watchdog import stacks, timeouts, watch
+from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED, detail
 from hpcai.errors import HpcaiError, RankFailed
 
 ENDED = "after MPI_Finalize or the end of this rank's program: call it earlier"
@@ -98,10 +99,22 @@ def _end() -> None:
     comms = [comm for family in _families for comm in list(family() or ())]
     for comm in comms:
         comm.guard.shut(ENDED)
+    stacks.details["guest_has_ended"] = lambda: True
     for watcher in watch.guests:
         watcher.tell_end()
     for comm in comms:
         if comm.size > 1 and (own := watch.of(comm.transport)) is not None:
             with contextlib.suppress(HpcaiError):  # the receiver has failed
-                unreceived.wait(comm, ended_ranks=own.left)
+                unreceived.wait(comm, functools.partial(_ended_among, own))
     watch.end_guests()
+
+
+def _ended_among(watcher: watch.Watch, ranks: set[int]) -> set[int]:
+    """Return those of the ranks that receive no more. A silent host may only have a firewall."""
+    ended = ranks & watcher.left.keys()
+    for rank, answer in watcher.ask(ranks - ended).items():
+        was_tried_on_its_host = answer.state not in ("", SILENT_HOST, UNASKED, *watch.STOPPED)
+        has_closed = not answer.reached and answer.process is not None and answer.process.port
+        if detail(answer, "guest_has_ended") or (was_tried_on_its_host and has_closed):
+            ended.add(rank)
+    return ended

@@ -23,7 +23,7 @@ from hpcai import ops
 from hpcai.comm.algorithms.table import ALGORITHM_NAMES
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import arrival, ase_warning, guest
-from hpcai.comm.jobs.farewell import INTERRUPTED, Farewell, is_early_end
+from hpcai.comm.jobs.farewell import INTERRUPTED, Farewell, exit_after_finalize, is_early_end
 from hpcai.comm.launch import host, identity, launcher, mismatch, placement, without_mpi
 from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
@@ -687,8 +687,9 @@ def _report(
 def _abort(code: int) -> None:
     """Abort the job with this exit code."""
     signal_log.wait_for_lines()
-    if library.load().Is_finalized():
-        deadlines.quit(code)
+    if library.load().Is_finalized():  # the other ranks may still be saving
+        flush()
+        exit_after_finalize(code)
     if _job.has_other_programs:
         _abort_among_others(code)
     deadlines.kill_launcher_later()

@@ -50,5 +50,5 @@ def _warn_once(found: str) -> None:
         f"{found}, but the MPI job has only 1 rank, as under torchrun. So each process is alone: "
         "hpcai averages no gradients and exchanges nothing. Start the program with "
         "`mpirun -n RANKS hpcai torch PROGRAM.py`, or Horovod's with `hpcai torch.horovod`. If "
-        "each process is meant to work alone, call hpcai.init(mpi4py.MPI.COMM_SELF)"
+        "each process is meant to work alone, pass mpi4py's MPI.COMM_SELF to hpcai.init"
     )

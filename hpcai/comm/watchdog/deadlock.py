@@ -14,6 +14,7 @@ from typing import Any
 
 from hpcai.comm.watchdog import foreign_waits
 from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
+from hpcai.comm.watchdog.stacks import GROUP_MAKERS
 from hpcai.core.text import counted
 
 SHOWN_RANKS = 6
@@ -31,7 +32,8 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
         if call.get("blocks")
     }
     if cycle := _cycle(answers, blocked):
-        has_message = any("peer" in blocked[rank] for rank in cycle)
+        calls = [blocked[rank] for rank in cycle]
+        has_message = any("peer" in call and call["text"] not in GROUP_MAKERS for call in calls)
         unless = ", unless a long message is still in transit" if has_message else ""
         return f"This is a deadlock{unless}: {_describe(cycle)}. {CURE}"
 
@@ -41,8 +43,8 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
         return ""
     if any(text.startswith(foreign_waits.MPI4PY) for text in foreign):
         return (
-            "All ranks wait, so this is a deadlock, unless mpi4py waits for a long message or for "
-            f"another program. {CURE}{foreign_waits.mpi4py_advice}"
+            "All ranks wait, so this is a deadlock, unless mpi4py waits for a long message, "
+            f"another thread or another program. {CURE}{foreign_waits.mpi4py_advice}"
         )
     return f"All ranks wait, so this is probably a deadlock. {CURE}" if blocked else ""
 

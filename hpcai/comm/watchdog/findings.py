@@ -8,6 +8,7 @@ from typing import Any
 
 from hpcai.comm.launch.naming import MAX_ENTRIES, host_list, rank_ranges
 from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, detail, waits
+from hpcai.comm.watchdog.stacks import GROUP_MAKERS
 from hpcai.core.text import counted
 
 SILENT_HOSTS = 256
@@ -234,7 +235,9 @@ def _describe(answer: RankAnswer, short: bool) -> str:
 
 
 def _name_call(call: Mapping[str, Any]) -> str:
-    return f"{call['text']} of {call['ranks']} at {call['place']}"
+    ranks = "" if call["text"] in GROUP_MAKERS else f" of {call['ranks']}"
+    place = f" at {call['place']}" if call["place"] else ""
+    return f"{call['text']}{ranks}{place}"
 
 
 def _describe_silent(answer: RankAnswer) -> str:

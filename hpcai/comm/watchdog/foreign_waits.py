@@ -89,12 +89,16 @@ def _callee(frame: FrameType) -> list[str]:
 def _is_of_mpi4py(names: list[str], frame: FrameType) -> bool:
     kinds = (MPI.Comm, MPI.Request, MPI.Win)
     *owners, method = names
+    if names[-2:] == ["File", "Open"]:  # its reads and writes may rightly take long
+        return True
     if not any(hasattr(kind, method) for kind in (MPI.Cartcomm, *kinds)):
         return False
     if method not in AMBIGUOUS or "mpi" in owners:  # Communicator.mpi is a property
         return True
-    owner = ChainMap(frame.f_locals, frame.f_globals).get(names[0])
+    owner: Any = ChainMap(frame.f_locals, frame.f_globals).get(names[0])
     for name in names[1:]:
+        if type(owner) in (list, tuple) and owner:  # as in requests[0].wait()
+            owner = owner[0]
         if issubclass(type(owner), kinds):
             return True
         owner = inspect.getattr_static(owner, name, None)  # runs none of the program's code

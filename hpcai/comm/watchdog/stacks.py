@@ -84,6 +84,8 @@ _AWAITING = (
 )
 """Modules in which the main thread waits for a collective that runs in the background."""
 
+GROUP_MAKERS = ("init_process_group", "new_group")
+
 MAX_COUNTED = 128
 """For how many communicators an answer has the number of calls. Its length is limited."""
 
@@ -171,7 +173,7 @@ def _is_in(frame: FrameType, modules: tuple[str, ...]) -> bool:
 def group_maker(frame: FrameType | None) -> str:
     """Return the function of torch.distributed in which this frame makes a group; else ""."""
     while frame is not None and _is_in(frame, _OF_TORCH):
-        if frame.f_code.co_name in ("init_process_group", "new_group"):
+        if frame.f_code.co_name in GROUP_MAKERS:
             return frame.f_code.co_name
         frame = frame.f_back
     return ""
@@ -382,11 +384,17 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
             call["place"] = location(next(outside, None)) or call["place"]
     if call is None or call["path"] is None:
         return None
-    for thread in threading.enumerate():
-        is_idle = is_blocked(thread) and not isinstance(thread, threading.Timer)
-        if not (thread is main or thread.daemon or is_idle):
-            return None  # it may yet make the awaited call
-    return call if call["waited_s"] >= settled_s(call["timeout_s"]) else None
+    is_long = call["waited_s"] >= settled_s(call["timeout_s"])
+    return call if is_long and not _has_working_thread() else None
+
+
+def _has_working_thread() -> bool:
+    """Return whether another thread of the program may yet make the call that ranks wait for."""
+    return any(
+        isinstance(thread, threading.Timer) or not is_blocked(thread)
+        for thread in threading.enumerate()
+        if thread is not threading.main_thread() and not thread.daemon
+    )
 
 
 def _as_json(call: ActiveCall, waited_s: float) -> dict[str, Any]:

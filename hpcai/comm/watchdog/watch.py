@@ -218,7 +218,7 @@ class Watch:
         """
         calls = [[comm.path, comm.calls] for comm in list(self.family)]
         neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
-        for rank in neighbors - set(self.left):
+        for rank in neighbors:  # also those that have ended, which may wait for a receive
             process = self.processes[rank]
             for address in self._addresses(process)[:2]:
                 with (

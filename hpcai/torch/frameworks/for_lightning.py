@@ -19,6 +19,7 @@ from typing import Any
 from hpcai.core import environment, patches
 from hpcai.core.importing import after_import
 from hpcai.run import signals
+from hpcai.torch.backend import backends
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import (
     lightning_files,
@@ -61,7 +62,7 @@ def install(module: Any) -> None:
         on_advance_end=_calling_back,
         _atomic_save=lightning_files.renaming,
     )
-    if os.environ.get("PL_TRAINER_NUM_NODES", "1") != "1":
+    if os.environ.get("PL_TRAINER_NUM_NODES", "1") != "1" and not backends.has_gpu():
         patches.apply(f"nodes of {package}", __init__=lightning_nodes.keeping_single_devices)
     adapt_cli = functools.partial(
         patches.apply,

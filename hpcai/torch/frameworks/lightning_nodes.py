@@ -19,7 +19,8 @@ def keeping_single_devices(initialize: Callable[..., None]) -> Callable[..., Non
     @functools.wraps(initialize)
     def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
         nonlocal has_other_words
-        is_single = kwargs.get("devices") in (1, "1") and kwargs.get("strategy", "auto") == "auto"
+        has_one_device = kwargs.get("devices") in (1, "1", "auto")  # as "auto" has on CPUs
+        is_single = has_one_device and kwargs.get("strategy", "auto") == "auto"
         if not is_single or "num_nodes" in kwargs:
             initialize(trainer, *args, **kwargs)
             has_other_words |= trainer.world_size > 1

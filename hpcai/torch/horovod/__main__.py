@@ -114,6 +114,7 @@ def _program(words: Sequence[str]) -> UserProgram:
         error.everywhere = True
         raise error
     name, *arguments = command
+    program_files.check_words(name, is_module, ())
     return UserProgram(name if is_module else program_files.find(name), is_module, arguments)
 
 

@@ -47,7 +47,7 @@ comm = hpcai.init({start})
 x = np.full(1_000_000, float(comm.rank))
 if comm.rank == 1:
     comm.send(x, 0)
-elif {receives}:
+else:
     time.sleep(1)
     comm.recv(x, 1)
     print(int(x.sum()))
@@ -61,16 +61,29 @@ ENDS = ["MPI.Finalize()", "comm.rank and MPI.Finalize()", ""]
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("start", STARTS)
 def test_a_late_receiver_gets_the_last_message(start, end, variables):
-    program = RESULT.format(start=start, receives=True, end=end)
+    program = RESULT.format(start=start, end=end)
     code, out, err = command.run(2, program=("-c", program), **variables)
     assert (code, out) == (0, "1000000\n"), err
 
 
+@pytest.mark.parametrize("senders", [1, 4])
 @pytest.mark.parametrize("start", STARTS)
-def test_a_message_that_nobody_receives_does_not_keep_the_job(start):
-    program = RESULT.format(start=start, receives=False, end=ENDS[0])
-    code, _, err = command.run(2, program=("-c", program))
+def test_a_message_that_nobody_receives_does_not_keep_the_job(start, senders):
+    program = (
+        f"import hpcai, numpy; from mpi4py import MPI; comm = hpcai.init({start})\n"
+        f"for to in range(4 * (comm.rank < {senders})): comm.send(numpy.ones(1 << 20), to)\n"
+        "MPI.Finalize()"
+    )
+    code, _, err = command.run(4, program=("-c", program))
     assert code == 0, err
+
+
+@pytest.mark.skipif(command.OPEN_MPI, reason="its launcher ends all ranks")
+def test_an_error_after_finalize_lets_another_rank_save():
+    program = RESULT.format(
+        start="", end="MPI.Finalize(); time.sleep(2 / (1 - comm.rank)); print(0)"
+    )
+    assert command.run(2, program=("-c", program))[:2] == (1, "1000000\n0\n")
 
 
 @pytest.mark.parametrize(

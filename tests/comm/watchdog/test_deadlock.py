@@ -8,7 +8,7 @@ from tests.support import command
 
 
 def blocked(begun=None, **call):
-    call = {"waited_s": 9.0, "blocks": True, "path": []} | call
+    call = {"waited_s": 9.0, "blocks": True, "path": [], "text": ""} | call
     return RankAnswer({"calls": [call], "details": {"begun": begun}})
 
 

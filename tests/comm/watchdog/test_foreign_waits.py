@@ -24,6 +24,7 @@ class Callee:
     [
         ("comm.recv(len('a'))", True),
         ("holder.comm.recv(\n1)", True),
+        ("holder.all[0].recv()", True),
         ("holder.mpi.recv()", True),
         ("[comm][0].Barrier()", True),
         ("(holder.comm\n.Barrier())", True),
@@ -35,7 +36,7 @@ def test_calls_of_mpi4py_are_told_from_others(monkeypatch, call, expected):
     kind = type("Comm", (), {"recv": Callee.recv, "Barrier": Callee.recv})
     MPI = SimpleNamespace(Comm=kind, Cartcomm=kind, Request=kind, Win=kind)
     monkeypatch.setattr(foreign_waits, "MPI", MPI)
-    holder = SimpleNamespace(comm=kind(), mpi=Callee())
+    holder = SimpleNamespace(comm=kind(), mpi=Callee(), all=[kind()])
     assert eval(call, {"comm": kind(), "holder": holder, "socket": Callee()}) is expected
 
 

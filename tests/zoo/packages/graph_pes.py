@@ -45,5 +45,6 @@ PACKAGE = Package(
         "graph-pes-train water.yaml fitting/trainer_kwargs/devices={ranks_per_node} "
         "fitting/trainer_kwargs/num_nodes={nodes}"
     ),
+    ranks=4,
     read_weights=read_weights,
 )
