@@ -17,6 +17,6 @@ options=()
 
 site=${HPCAI_SITE:-$site}
 if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; . "$site"; fi
-functions=$(trap '' USR1 TERM; "${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh
+functions=$(trap '' USR1 USR2 XCPU TERM; "${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh
 eval "$functions"
 run_benchmark "${options[@]}" "$@"

@@ -9,7 +9,7 @@
 #SBATCH --open-mode=append
 #SBATCH --signal=B:USR1@120
 
-signals=; trap 'signals+=USR1,' USR1; trap 'signals+=TERM,' TERM
+signals=; trap 'signals+=USR1,' USR1; trap 'signals+=USR2,' USR2; trap 'signals+=XCPU,' XCPU; trap 'signals+=TERM,' TERM
 scheduler=slurm
 python=(python)
 site=slurm/site.sh
@@ -20,6 +20,6 @@ options=()
 
 site=${HPCAI_SITE:-$site}
 if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; . "$site"; fi
-functions=$(trap '' USR1 TERM; "${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh
+functions=$(trap '' USR1 USR2 XCPU TERM; "${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh
 eval "$functions"
 run_training "${options[@]}" "$@"

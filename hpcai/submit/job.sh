@@ -5,18 +5,22 @@
 # Decisions that need no such command are made in Python (plan.py, finished.py).
 #
 # The script sets scheduler, python, launcher, elastic, max_restarts and signals; for PBS also
-# walltime_s, signal_seconds, first_job, task and log; for a user's program also log_dir. Bash runs
+# walltime_s, signal_seconds, first_job, task and log; and log_dir, if it is known. Bash runs
 # the commands in a text that it evaluates as a number, so numbers from the environment are checked
 # first.
 
 set +eu # site.sh may have set them
+
+# Some sites announce the end by these. Scripts of version 0.6 do not trap them.
+trap 'signals+=USR2,' USR2
+trap 'signals+=XCPU,' XCPU
 
 say() { printf '%(%F %T)T hpcai: %s\n' -1 "$*"; }
 
 is_count() { [[ $1 =~ ^(0|[1-9][0-9]{0,8})$ ]]; }
 
 shielded() ( # COMMAND: run it to its end, although schedulers signal all processes of a job
-    trap '' USR1 TERM
+    trap '' USR1 USR2 XCPU TERM
     "$@"
 )
 
@@ -126,7 +130,7 @@ pbs_start_timer() { # PBS sends no warning before the walltime, so the job sends
         return
     fi
     (
-        trap '' USR1
+        trap '' USR1 USR2 XCPU
         trap 'kill $! 2>/dev/null; exit' TERM
         sleep "$left" &
         wait $! && kill -USR1 $$
@@ -277,7 +281,7 @@ is_starting() { # PAUSES: how often the signal was held back; after a minute it 
 
 note_deadline() { # tell hpcai torch how long it has; after TERM or a second signal it leaves at once
     local ends=
-    if [[ $signals == USR1, ]]; then ends=$(shielded "${scheduler}_end_time"); fi
+    if [[ $signals == USR[12], ]]; then ends=$(shielded "${scheduler}_end_time"); fi
     printf '%(%s)T %s\n' -1 "$ends" >"$HPCAI_JOB_FILE.deadline"
 }
 
@@ -335,6 +339,34 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
     fi
 }
 
+name_record() { # export the path of the job's record; see core/job_record.py
+    export HPCAI_JOB_FILE=${log_dir:-$PWD}/.$scheduler-${first_job:-$job}${task:+_$task}
+    if ((restarts == 0)); then shielded rm -f -- "$HPCAI_JOB_FILE"; fi
+}
+
+record_version() { shielded stat -c '%i %y' -- "$HPCAI_JOB_FILE" 2>/dev/null; }
+
+# A framework may turn a preemption into any exit code, so the record decides.
+run_recorded() { # COMMAND: as run_ranks; set new_record to the record, if these ranks wrote it
+    local before
+    before=$(record_version)
+    shielded rm -f -- "$HPCAI_JOB_FILE".{ready,deadline}
+    run_ranks "$@"
+    shielded rm -f -- "$HPCAI_JOB_FILE".{ready,deadline}
+    new_record=$(shielded cat -- "$HPCAI_JOB_FILE" 2>/dev/null) # before stat, which NFS caches
+    if [[ $(record_version) == "$before" ]]; then new_record=; fi
+    if [[ $new_record == *'"is_preempted": true'* && $code != 85 ]]; then
+        say "$work has saved a checkpoint for a preemption, so its exit code $code counts as 85"
+        code=85
+    fi
+}
+
+finish() { # end the job with code
+    if ((code == 0)); then rm -f -- "$HPCAI_JOB_FILE"; fi
+    say "$work ended with exit code $code"
+    exit "$code"
+}
+
 # mpirun ends with 0 also when a node is lost, and with ULFM when all ranks are; if it cannot
 # recover from a loss, it is killed or crashes.
 may_hide_a_loss() {
@@ -357,7 +389,8 @@ run_training() { # OPTIONS of hpcai.train
     local options=("$@" --resume auto) # last, so that it overrides any other value
     prepare training -m hpcai.train "${options[@]}"
     options+=("${device[@]}")
-    run_ranks "${rank_python[@]}" -m hpcai.train "${options[@]}"
+    name_record
+    run_recorded "${rank_python[@]}" -m hpcai.train "${options[@]}"
     if [[ $code == 85 ]]; then
         requeue "a checkpoint is written"
     elif [[ -n $signals ]] && ((code > 128)); then
@@ -370,28 +403,24 @@ run_training() { # OPTIONS of hpcai.train
         *) check_nodes ;;
         esac
     fi
-    say "training ended with exit code $code"
-    exit "$code"
+    finish
 }
 
 run_program() { # COMMAND; the job's Python runs one that begins with FILE.py or -m
     prepare "the program" "$@"
     if [[ $1 == -m || $1 == *.py ]]; then set -- "${rank_python[@]}" "$@"; fi
-    export HPCAI_JOB_FILE=${log_dir:-$PWD}/.$scheduler-${first_job:-$job}${task:+_$task} # see torch/frameworks/preemption.py
-    if ((restarts == 0)); then shielded rm -f -- "$HPCAI_JOB_FILE"; fi
-    shielded rm -f -- "$HPCAI_JOB_FILE".{ready,deadline}
-    run_ranks "$@" "${device[@]}"
-    shielded rm -f -- "$HPCAI_JOB_FILE".{ready,deadline}
+    name_record
+    run_recorded "$@" "${device[@]}"
     if [[ $code == 85 ]]; then
         requeue "the program ended with 85"
+    elif [[ -n $signals && $code != 0 && -n $new_record ]]; then
+        say "not requeued: the program has not asked for another allocation; see its error above"
     elif [[ -n $signals && $code != 0 ]]; then # without checkpoints it would repeat its work for ever
         say "not requeued: expected exit code 85 after USR1, got $code; handle USR1, write a checkpoint and exit with 85"
     elif may_hide_a_loss && [[ $library == *"Open MPI"* ]]; then
         check_nodes
     fi
-    if ((code == 0)); then rm -f -- "$HPCAI_JOB_FILE"; fi
-    say "the program ended with exit code $code"
-    exit "$code"
+    finish
 }
 
 run_server() { # OPTIONS of hpcai.serve

@@ -24,6 +24,9 @@ LAUNCHERS = ("auto", "srun", "srun-pmix", "srun-pmi2", "srun-cray_shasta", "mpir
 auto chooses in the job, by the MPI library and the scheduler.
 """
 
+STOP_SIGNALS = "USR1 USR2 XCPU TERM"
+"""The signals by which a scheduler or a site announces the end of an allocation."""
+
 FIELD_LABELS = {
     "name": "the job's name (--name, else that of the run's folder)",
     "folder": "the run's folder",
@@ -87,7 +90,7 @@ def bench(job: BatchJob) -> str:
 def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: bool = True) -> str:
     """Return a script that ends by calling this function of job.sh.
 
-    requeues: whether the job traps USR1 and TERM, and may ask for another allocation.
+    requeues: whether the job traps STOP_SIGNALS, and may ask for another allocation.
     """
     job = _checked(job)
     scheduler = SCHEDULERS[job.scheduler]
@@ -98,7 +101,8 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         "",
     ]
     if requeues:
-        lines.append("signals=; trap 'signals+=USR1,' USR1; trap 'signals+=TERM,' TERM")
+        traps = (f"trap 'signals+={name},' {name}" for name in STOP_SIGNALS.split())
+        lines.append("; ".join(["signals=", *traps]))
     lines += scheduler.setup(job)
     elastic = quote(job.elastic) if job.elastic else "${HPCAI_ELASTIC:-never}"
     lines += [
@@ -108,7 +112,7 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         f"launcher={quote(job.launcher)}",
         f"max_restarts={job.max_restarts}",
         f"elastic={elastic}",
-        *([f"log_dir={quote(job.folder or '.')}"] if function == "run_program" else []),
+        *([f"log_dir={quote(job.folder)}"] if job.folder else []),
         f"options=({join(job.arguments)})",
         *_tasks(job, scheduler.task_index),
         "",
@@ -119,8 +123,8 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         "site=${HPCAI_SITE:-$site}",
         'if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; '
         '. "$site"; fi',
-        "functions=$(trap '' USR1 TERM; \"${python[@]}\" -m hpcai.submit.job) || exit 1 # "
-        "hpcai/submit/job.sh",
+        f"functions=$(trap '' {STOP_SIGNALS}; "
+        '"${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh',
         'eval "$functions"',
         f'{function} "${{options[@]}}" "$@"',
     ]

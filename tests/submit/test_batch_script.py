@@ -147,7 +147,7 @@ def test_how_training_ends_decides_whether_the_job_is_requeued(monkeypatch, tmp_
     assert words in outcome[1]
 
 
-@pytest.mark.parametrize("strike", [signal.SIGUSR1, signal.SIGTERM])
+@pytest.mark.parametrize("strike", [signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGTERM])
 @pytest.mark.parametrize(
     "does, words",
     [

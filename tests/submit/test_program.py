@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from hpcai.core import job_record
 from hpcai.submit import script
 from tests.support.command import MPIRUN, needs_mpirun
 from tests.support.submit.batch_script import OPEN_MPI, ROOT, script_run
@@ -130,6 +131,29 @@ def test_the_first_exit_code_counts_although_srun_terminated_a_slower_rank(
     does = f"printf '%s\\n' 'srun: error: n2: tasks 1-2: {first}' '{left}' >&2; exit 143"
     outcome = script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{text}")
     assert (outcome[0], bool(outcome[2])) == (code, code == 0)
+
+
+@pytest.mark.parametrize(
+    "text", [PROGRAM, script.train(script.BatchJob())], ids=["program", "training"]
+)
+@pytest.mark.parametrize("code, is_new", [(0, True), (1, True), (0, False), (1, False)])
+def test_a_preemption_in_this_allocations_record_requeues(
+    monkeypatch, tmp_path, text, code, is_new
+):
+    for path in (".slurm-41", "new"):
+        job_record.write(path, job_record.JobRecord(is_preempted=True))
+    does = 'mv new "$HPCAI_JOB_FILE"; ' * is_new + f"exit {code}"
+    outcome = script_run(monkeypatch, tmp_path, does, text=text, SLURM_RESTART_COUNT="1")
+    assert outcome[::2] == ((0, "requeue 41\n") if is_new else (code, ""))
+
+
+def test_a_client_that_refuses_a_requeue_is_not_told_to_handle_usr1(monkeypatch, tmp_path):
+    job_record.write("new", job_record.JobRecord(directory='"is_preempted": true'))
+    does = (
+        "trap 'mv new $HPCAI_JOB_FILE; exit 2' USR1; touch bin/ready; while :; do sleep 0.1; done"
+    )
+    code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, **SIGNALLED)
+    assert (code, requeued, "handle USR1" in out) == (2, "", False)
 
 
 OWN_LOOP = """
