@@ -90,14 +90,19 @@ def _lightning(package: str) -> Patch:
     fabric = "lightning.fabric" if package == "lightning.pytorch" else "lightning_fabric"
     return Patch(
         targets=(f"{trainer}._run_stage", *loops, f"{trainer}._fit_impl"),
-        optional=(f"{fabric}.plugins.io.torch_io:_atomic_save",),
+        optional=(
+            f"{fabric}.plugins.io.torch_io:_atomic_save",
+            f"{package}.utilities.combined_loader:CombinedLoader.__iter__",
+        ),
         when=f"the import of `{package}`, with {BRIDGE} under a launcher",
         reason="After SIGUSR1 `fit` saves a checkpoint and exits. From a `Callback`, a resume "
         "would skip a validation or a scheduler's step. `fit` gets a callback that adds random "
         "states and loaders to that checkpoint. LightningCLI may replace its config.yaml after a "
-        "restart. A checkpoint's file gets its name when it is whole",
+        "restart. A checkpoint's file gets its name when it is whole. Each epoch notes its "
+        "sampler's random state, so that a resume can skip the finished batches",
         noticed="One more callback during `fit`, and an exit after SIGUSR1. A checkpoint has a "
-        "temporary name while it is written",
+        "temporary name while it is written. After a resume in a new directory, that has the best "
+        "checkpoints so far",
         tested=LIGHTNING,
         without="Lightning saves no checkpoint when the job is preempted",
         needs=(f"{package}.callbacks:ModelCheckpoint._save_last_checkpoint",),

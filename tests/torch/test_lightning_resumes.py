@@ -4,9 +4,11 @@ programs/lightning_set_ups.py has the set-ups. With `pytest -s` the tests print 
 """
 
 import importlib.util
+import json
 import math
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -21,24 +23,37 @@ pytestmark = [
 
 PROGRAM = Path(__file__).with_name("programs") / "lightning_set_ups.py"
 
-PROMISED = "manual plateau one_cycle accumulation torchdata plain_loader with_time"
+PROMISED = """manual plateau one_cycle accumulation torchdata plain_loader with_time injected
+injected_stateful moving_best"""
 
 TWO_RANKS = """plateau_by_steps max_steps early_stopping hpcai_loader frequent_validation
-sized_stream asynchronous"""
+sized_stream asynchronous injected_early injected_subset weighted subclass plain_workers
+plain_persistent mixed_loaders plain_accumulation injected_workers"""
 
 ONE_RANK = """accumulation_schedule torchdata_shuffle rare_validation no_validation
 manual_optimization bf16 limited_batches workers persistent_workers two_loaders reloads
 shuffle weights_only linked_last on_exception logger batch_start stream torchdata_workers
-epoch_start swa plateau_of_training rare_reloads no_last versioned_folder own_loader"""
+epoch_start swa plateau_of_training rare_reloads no_last versioned_folder own_loader injected
+sequential unbatched own_generator weighted batch_sampler plain_workers plain_persistent
+generator_and_workers plain_reloads own_batches two_shuffled generator_of_data versioned_best
+two_shuffled_of_ours requeue_signal best_of_training"""
+
+EQUAL_THOUGH_WARNED = ("with_time", "plain_workers", "plain_persistent", "generator_and_workers")
 
 CURES = {
-    "plain_loader": "hpcai.torch.data.StatefulDataLoader(",
+    "plain_workers": "only if loading them draws random numbers",
+    "plain_persistent": "hpcai.torch.data.StatefulDataLoader",
+    "generator_and_workers": "hpcai.torch.data.StatefulDataLoader",
+    "own_batches": "torchdata's StatefulDataLoader",
+    "two_shuffled": "hpcai.torch.data.StatefulDataLoader",
+    "generator_of_data": "on_save_checkpoint",
     "with_time": "--signal-seconds",
     "stream": "__len__",
-    "torchdata_workers": "hpcai.torch.data.StatefulDataLoader(",
+    "torchdata_workers": "hpcai.torch.data.StatefulDataLoader",
     "epoch_start": "on_train_batch_start",
     "swa": "--signal-seconds",
     "plateau_of_training": "Monitor a metric of validation_step",
+    "best_of_training": "ModelCheckpoint monitors",
     "rare_reloads": "reload_dataloaders_every_n_epochs=1",
     "no_last": "save_last=True",
     "versioned_folder": 'ModelCheckpoint("checkpoints"',
@@ -81,16 +96,71 @@ def test_a_set_up_is_equal_after_a_restart_or_was_warned_of(row, name, ranks):
     said = "".join(texts(undisturbed, "said"))
     print(f"{name}: {sum(equal)} of {len(equal)} equal", "and warned" * bool(said))
 
-    has_time = name == "with_time"
-    preemptions = sum("preempted: saved" in "".join(texts(cell, "said")) for cell in cells)
-    assert preemptions == len(cells) - (3 if has_time else 1)  # the last ones finish
+    logs = ["".join(texts(cell, "said")) for cell in cells]
+    finishing = 3 if name == "with_time" else 1  # a signal in the last steps stops nothing
+    has_every_step = int(cells[-1].name) == len(cells)
+    preemptions = sum("preempted: saved" in log for log in logs)
+    assert preemptions == len(cells) - (finishing if has_every_step else 0)
     if name in CURES:
         assert said.startswith("step 1: warning:")
         assert CURES[name] in said
     else:
         assert not said
-    if has_time or name not in CURES:
+        assert "warning" not in "".join(logs)
+    if name in EQUAL_THOUGH_WARNED or name not in CURES:
         assert all(equal), equal
+
+
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize(
+    "name, ranks",
+    [("other_batch_size", 2), ("other_seed", 2), ("other_ranks", 1), ("checkpoint_of_0_6", 1)],
+)
+def test_a_position_that_does_not_fit_is_warned_of_at_the_resume(row, name, ranks):
+    assert "step 4: warning: the checkpoint has no position" in texts(row / "4", "said")[0]
+    assert all("weights" in trace for trace in texts(row / "4", "trace"))
+
+
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize(
+    "name, ranks", [("injected_stateful", 2), ("injected_early", 2), ("injected_subset", 2)]
+)
+def test_lightning_shards_our_loader(row, name, ranks):
+    lines = "".join(texts(row / "0", "trace")).splitlines()
+    orders = [[], [], []]
+    for _, epoch, _, _, batch in (line.split(" ", 4) for line in lines if line.startswith("batch")):
+        orders[int(epoch)] += [sample[0] for sample in json.loads(batch)]
+    assert all(sorted(order) == list(range(12)) for order in orders)
+    assert orders[0] != orders[1]
+
+
+@pytest.mark.parametrize("case", ["file", "directory", "no_hard_links", "name_is_taken", "gone"])
+def test_the_best_checkpoint_is_carried_and_no_file_is_lost(tmp_path, monkeypatch, case):
+    from hpcai.torch.frameworks.lightning_files import carry_best
+
+    old, new = tmp_path / "old/best.ckpt", tmp_path / "new/best.ckpt"
+    shard = "shard" if case == "directory" else ""
+    contents = {} if case == "gone" else {old / shard: "best"}
+    if case == "name_is_taken":
+        contents[new] = "another run's"
+    if case == "no_hard_links":
+        monkeypatch.setattr("os.link", mock.Mock(side_effect=OSError))
+    for path, text in contents.items():
+        path.parent.mkdir(parents=True)
+        path.write_text(text)
+    state = {"dirpath": str(old.parent), "best_k_models": {str(old): 1.0}}
+    state.update(best_model_path=str(old), kth_best_model_path=str(old))
+    trainer = SimpleNamespace(
+        checkpoint_callbacks=[SimpleNamespace(state_key="key", dirpath=str(new.parent))],
+        is_global_zero=True,
+        strategy=SimpleNamespace(broadcast=lambda value: value),
+    )
+
+    assert carry_best(trainer, {"key": state}) == ([str(old)] if case == "gone" else [])
+    assert {path: path.read_text() for path in contents} == contents
+    if case != "gone":
+        assert state["best_k_models"] == {str(old if case == "name_is_taken" else new): 1.0}
+        assert Path(state["best_model_path"], shard).read_text() == "best"
 
 
 def test_a_write_that_breaks_off_leaves_the_last_checkpoint(tmp_path):

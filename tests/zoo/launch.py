@@ -67,6 +67,10 @@ class Launches:
             variables["HPCAI_RANKS_PER_NODE"] = str(self.package.ranks // nodes)
         return self._run(self._copy(f"hpcai-{nodes}"), self._mpirun(nodes), **variables)
 
+    def in_folder(self, folder: Path, *arguments: str, **variables: str) -> Outcome:
+        """Run over hpcai without a copy, so that a start finds the files of the one before."""
+        return self._run(folder, [*self._mpirun(1), *arguments], **variables)
+
     def _mpirun(self, nodes: int, *options: str) -> list[str]:
         package = self.package
         launcher = [str(command.MPIRUN), "-n", str(package.ranks), "hpcai", "torch"]

@@ -211,7 +211,12 @@ class _ResumableBatches:
         worker_seed: if set, a worker's random numbers depend only on it and on the batch.
     """
 
-    def __init__(self, sampled: samplers.SamplerOrder, batch_size: int, drop_last: bool):
+    def __init__(self, sampler: Any, batch_size: int, drop_last: bool):
+        """`sampler` is a SamplerOrder, or the DistributedSampler that Lightning injects."""
+        is_order = isinstance(sampler, samplers.SamplerOrder)
+        sampled = sampler if is_order else samplers.order_of(sampler)
+        self.arguments = {"sampler": sampler, "batch_size": batch_size, "drop_last": drop_last}
+        _tell_lightning(self, self.arguments)
         self.indices = sampled.indices
         self.samples = len(sampled.indices)
         self.rank = sampled.rank
@@ -331,6 +336,8 @@ class StatefulDataLoader(torch_data.DataLoader):
     begins its epoch again, except after `load_state_dict`. The state includes the `state_dict()` of
     a data set or sampler that has one. That part may differ between ranks.
 
+    Lightning can inject its DistributedSampler, as into a DataLoader.
+
     Args:
         dataset: a data set with indices, a result of `hpcai.data.loader`, or a LoaderDataset. A
             loader keeps its own batch, order and ranks, and always continues from its position.
@@ -357,6 +364,9 @@ class StatefulDataLoader(torch_data.DataLoader):
         options.pop("snapshot_every_n_steps", None)  # the state costs nothing
         dataset = LoaderDataset(dataset) if isinstance(dataset, Loader) else dataset
         batch_sampler = options.pop("batch_sampler", None)
+        if isinstance(batch_sampler, _ResumableBatches) and batch_sampler.sampler is None:
+            batch_sampler = torch_data.BatchSampler(**batch_sampler.arguments)  # Lightning made it
+        _name_arguments(self)
         self._stateful: dict[str, Any] = {}
         self._resumes = False
         self._framework_epoch: int | None = None
@@ -569,6 +579,28 @@ class StatefulDataLoader(torch_data.DataLoader):
                     "differ: save and load its state_dict yourself"
                 )
         self._resumes = True
+
+
+def _tell_lightning(value: Any, keywords: dict[str, Any]) -> None:
+    """Note the arguments with which Lightning makes an object again, to inject its sampler.
+
+    Lightning would also take a batch sampler with a `batch_size`, but from that other libraries
+    conclude that all its batches have this size.
+    """
+    vars(value).update(
+        __pl_saved_args=(),
+        __pl_saved_arg_names=(),
+        __pl_saved_kwargs=keywords,
+        __pl_saved_default_kwargs={},
+    )
+
+
+def _name_arguments(loader: Any) -> None:
+    """Turn the arguments that Lightning has noted into keywords, or it passes batch_size twice."""
+    noted = vars(loader)
+    names, values = noted.get("__pl_saved_arg_names", ()), noted.get("__pl_saved_args", ())
+    if values and len(names) == len(values):
+        _tell_lightning(loader, dict(zip(names, values, strict=True)) | noted["__pl_saved_kwargs"])
 
 
 def _refuse_with_loader(**arguments: Any) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +13,7 @@ from hpcai.data.loading.loader import MAX_SEED
 from hpcai.errors import UsageError
 
 TORCHDATA = "torchdata.stateful_dataloader.sampler"
+LIGHTNING = ("lightning.fabric.", "lightning_fabric.")
 
 ADVICE = "torchdata's StatefulDataLoader takes it, and resumes on the same number of ranks"
 
@@ -40,16 +41,21 @@ def shuffled(indices: Sequence[int], generator: torch.Generator | None) -> Sampl
     return SamplerOrder(indices, shuffles=True, seed=seed)
 
 
-def order_of(sampler: Any) -> SamplerOrder:
+def order_of(sampler: Any, shuffle: Callable[..., SamplerOrder] = shuffled) -> SamplerOrder:
     """Return a sampler's order. Raises: UsageError for a sampler whose order hpcai cannot know."""
     name = type(sampler).__name__
-    if _iterates_as(sampler, "DistributedSampler", "StatefulDistributedSampler"):
+    inner = unwrapped(sampler)
+    is_wrapper = inner is not sampler and not has_own_state(inner)
+    if is_wrapper or _iterates_as(sampler, "DistributedSampler", "StatefulDistributedSampler"):
+        whole = (
+            order_of(inner, shuffle) if is_wrapper else SamplerOrder(range(len(sampler.dataset)))
+        )
         require(seed=(sampler.seed, integer(0, MAX_SEED)))
         size = sampler.num_replicas
         multiple = size if sampler.drop_last else 1
         return SamplerOrder(
-            indices=range(len(sampler.dataset)),
-            shuffles=bool(sampler.shuffle),
+            indices=whole.indices,
+            shuffles=bool(sampler.shuffle) or whole.shuffles,
             seed=int(sampler.seed),
             rank=sampler.rank,
             size=size,
@@ -58,20 +64,40 @@ def order_of(sampler: Any) -> SamplerOrder:
     if _iterates_as(sampler, "SequentialSampler"):
         return SamplerOrder(range(len(sampler.data_source)))
     if _iterates_as(sampler, "SubsetRandomSampler"):
-        return shuffled(sampler.indices, sampler.generator)
+        return shuffle(sampler.indices, sampler.generator)
     if _iterates_as(sampler, "RandomSampler"):
         if sampler.replacement or sampler.num_samples != len(sampler.data_source):
             raise UsageError(
                 f"sampler: expected each sample once, got {name} with replacement or num_samples; "
                 f"{ADVICE}"
             )
-        return shuffled(range(len(sampler.data_source)), sampler.generator)
+        return shuffle(range(len(sampler.data_source)), sampler.generator)
     if type(sampler) in (list, tuple, range):
         return SamplerOrder(sampler)
     raise UsageError(
         "sampler: expected a DistributedSampler, RandomSampler, SubsetRandomSampler, "
         f"SequentialSampler or list of indices, got {name}, which has its own order; {ADVICE}"
     )
+
+
+def unwrapped(sampler: Any) -> Any:
+    """Return the sampler that Lightning's DistributedSamplerWrapper shards, or else this one."""
+    cls = type(sampler)
+    is_wrapper = cls.__name__ == "DistributedSamplerWrapper" and cls.__module__.startswith(
+        LIGHTNING
+    )
+    return sampler.dataset._sampler if is_wrapper else sampler
+
+
+def are_supported(loader: Any) -> bool:
+    """Return whether hpcai's loader takes the samplers of another loader. Draws no seed."""
+    if not _iterates_as(getattr(loader, "batch_sampler", None), "BatchSampler"):
+        return False
+    try:
+        order_of(loader.batch_sampler.sampler, shuffle=lambda indices, _: SamplerOrder(indices))
+    except UsageError:
+        return False
+    return True
 
 
 def require_batch_sampler(batch_sampler: Any) -> None:

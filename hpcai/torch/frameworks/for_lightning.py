@@ -1,7 +1,8 @@
 """Lets Lightning's Trainer survive preemption. See preemption.py.
 
 This file ties into Lightning's loops, and chooses the moment to leave. The files lightning_*.py
-hold the checkpoint's place, its additional state, the time estimate, the nodes and the warnings.
+hold the checkpoint's place, its additional state, the plain loaders, the time estimate, the nodes
+and the warnings.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from hpcai.core import environment, patches
+from hpcai.core.batch_job import batch_job
 from hpcai.core.importing import after_import
 from hpcai.run import signals
 from hpcai.torch.backend import backends
@@ -27,6 +29,7 @@ from hpcai.torch.frameworks import (
     lightning_state,
     lightning_warnings,
 )
+from hpcai.torch.frameworks.lightning_loaders import PlainLoaders, loaders_of
 from hpcai.torch.frameworks.lightning_pace import EpochPace
 from hpcai.torch.frameworks.lightning_warnings import HOW_TO_RESUME
 from hpcai.torch.frameworks.preemption import WatchedTraining
@@ -61,6 +64,7 @@ def install(module: Any) -> None:
         on_run_start=_calling_back,
         on_advance_end=_calling_back,
         _atomic_save=lightning_files.renaming,
+        __iter__=_noting_starts,
     )
     if os.environ.get("PL_TRAINER_NUM_NODES", "1") != "1" and not backends.has_gpu():
         patches.apply(f"nodes of {package}", __init__=lightning_nodes.keeping_single_devices)
@@ -104,8 +108,7 @@ def _preparing(package: str, fit: Callable[..., Any]) -> Callable[..., Any]:
 
 def _let_cli_start_again(trainer: Any, ckpt_path: Any) -> None:
     """Let LightningCLI replace the config.yaml of the training that it continues."""
-    is_requeued = os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
-    if is_requeued or environment.value_of("RESTARTS") or ckpt_path in ("last", "hpc"):
+    if batch_job().restarts or ckpt_path in ("last", "hpc"):
         for callback in trainer.callbacks:
             if lightning_state.is_a(callback, "SaveConfigCallback"):
                 callback.overwrite = True
@@ -145,6 +148,17 @@ def _calling_back(method: Callable[..., None]) -> Callable[..., None]:
     return run_and_call
 
 
+def _noting_starts(make_iterators: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    @functools.wraps(make_iterators)
+    def note_and_make(combined: Any) -> Any:
+        for call in list(_calls.values()):
+            if call.plain.loop._combined_loader is combined:
+                call.plain.note_starts(with_workers=True)
+        return make_iterators(combined)
+
+    return note_and_make
+
+
 class _FitCall:
     """The part of a `fit` that must exist before Lightning sets up, and reads the checkpoint.
 
@@ -157,6 +171,7 @@ class _FitCall:
         self.ckpt_path = ckpt_path
         self.warnings = lightning_warnings.about_resuming(trainer, ckpt_path)
         self.pace = EpochPace()
+        self.plain = PlainLoaders(trainer.fit_loop)
         self.loaded: dict[str, Any] = {}
         self.to_save: dict[str, Any] = {}
 
@@ -168,6 +183,8 @@ class _FitCall:
         if CHECKPOINT_KEY in checkpoint and lightning_state.is_supported(trainer):
             self.loaded = checkpoint[CHECKPOINT_KEY]
             self.pace.validation_s, self.pace.epoch_end_s = self.loaded["pace"]
+            for path in lightning_files.carry_best(trainer, checkpoint["callbacks"]):
+                self.warnings.append(lightning_warnings.LOST_BEST_WARNING.format(path=path))
 
 
 class _Fit(WatchedTraining):
@@ -183,11 +200,12 @@ class _Fit(WatchedTraining):
         self._step = trainer.global_step
         self._has_warned = False
         self._finishes_epoch = False
-        self._handler: Any = signal.getsignal(signal.SIGUSR1)
+        self._signal = _requeue_signal(trainer)
+        self._handler: Any = signal.getsignal(self._signal)
         device = trainer.strategy.root_device
         folder = str(trainer.default_root_dir)
         super().__init__(trainer.world_size, device, folder, self._step, HOW_TO_RESUME)
-        self.answer_signals(replaces_handler=_is_of_lightning(self._handler))
+        self.answer_signals(replaces_handler=_is_of_lightning(self._handler), number=self._signal)
         fit_loop = trainer.fit_loop
         if call.loaded and call.loaded["step"] != self._step:
             call.loaded = {}  # a tuning callback has reset the loops
@@ -206,15 +224,19 @@ class _Fit(WatchedTraining):
         self._restore(within_epoch=False)
 
     def _before_batches(self) -> None:
-        for loader in lightning_state.loaders_of(self._trainer.fit_loop):
+        for loader in loaders_of(self._trainer.fit_loop):
             if isinstance(loader, StatefulDataLoader):
                 loader.repeat_random_numbers(self._trainer.current_epoch)
         self._restore(within_epoch=True)
+        if lightning_state.is_supported(self._trainer):
+            self._call.plain.note_starts(with_workers=False)
         self._call.pace.lap()
 
     def _restore(self, within_epoch: bool) -> None:
         if self._call.loaded.get("within_epoch") == within_epoch:
-            lightning_state.restore(self._trainer, self._call.loaded)
+            lightning_state.restore(self._trainer, self._call.plain, self._call.loaded)
+            if self.on_any_rank(self._call.plain.lost_position):
+                self.warn(lightning_warnings.LOST_POSITION_WARNING)
             self._call.loaded = {}
 
     def _after_batch(self) -> None:
@@ -249,24 +271,40 @@ class _Fit(WatchedTraining):
 
     def _warn_of_set_up(self) -> None:
         self._has_warned = True
-        found = lightning_warnings.about_training(self._trainer, self._call.ckpt_path)
+        found = lightning_warnings.about_training(
+            self._trainer, self._call.plain, self._call.ckpt_path
+        )
         for text in self._call.warnings + found:
             self.warn(text)
+
+    def _lightning_requeues(self) -> bool:
+        """Return whether the signal goes back to Lightning. `hpcai submit` requeues by itself."""
+        return _is_of_lightning(self._handler) and not environment.value_of("JOB_FILE")
 
     def _save_and_leave(self, within_epoch: bool) -> None:
         call = self._call
         self.wait_for_gpu()
         if lightning_state.is_supported(self._trainer):
-            state = lightning_state.capture(self._trainer, within_epoch)
+            state = lightning_state.capture(self._trainer, call.plain, within_epoch)
             pace = (call.pace.validation_s, call.pace.epoch_end_s)
             call.to_save = state | {"step": self._step, "pace": pace}
-        if _is_of_lightning(self._handler):  # it saves, and has Slurm end and requeue the job
+        if self._lightning_requeues():  # it saves, and has Slurm end and requeue the job
             self.is_leaving = False
             signals.forget_recorded()
-            self._handler(signal.SIGUSR1, None)
+            self._handler(self._signal, None)
             call.to_save = {}
         else:
             self.leave(self._step, lightning_files.save(self._trainer))
+
+
+def _requeue_signal(trainer: Any) -> signal.Signals:
+    """Return the signal at which Lightning requeues the job itself, or else SIGUSR1."""
+    cluster = trainer._accelerator_connector.cluster_environment
+    number = getattr(cluster, "requeue_signal", None) or signal.SIGUSR1
+    # Lightning's handler of SIGTERM replaces the one that requeues.
+    if number != signal.SIGTERM and _is_of_lightning(signal.getsignal(number)):
+        return signal.Signals(number)
+    return signal.SIGUSR1
 
 
 def _is_of_lightning(handler: Any) -> bool:

@@ -1,13 +1,20 @@
-"""Writes a preemption's checkpoint, whole, where the next start of Lightning finds it."""
+"""Writes a preemption's checkpoint, whole, where the next start of Lightning finds it.
+
+That start also gets the best checkpoints so far, if it has another directory.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
+import shutil
 import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from hpcai.core import files
 
 _finished_folders: set[str] = set()
 """The `default_root_dir` of each `fit` that this process has finished."""
@@ -70,6 +77,57 @@ def _save_last(trainer: Any, keeper: Any) -> str:
     keeper.save_weights_only = False
     keeper._save_last_checkpoint(trainer, {})
     return keeper.last_model_path
+
+
+def carry_best(trainer: Any, states: dict[str, Any]) -> list[str]:
+    """Adapt the saved state of each ModelCheckpoint whose directory has changed. Collective.
+
+    Lightning would drop its scores. Returns the best checkpoints that no longer exist.
+    """
+    lost = []
+    for keeper in trainer.checkpoint_callbacks:
+        state = states.get(keeper.state_key, {})
+        if not state.get("best_k_models") or state.get("dirpath") in (None, keeper.dirpath):
+            continue
+        paths = _carry_files(state, keeper.dirpath) if trainer.is_global_zero else None
+        paths = trainer.strategy.broadcast(paths)
+        if paths is None:
+            lost.append(state["best_model_path"])
+            continue
+        scores = {paths[path]: score for path, score in state["best_k_models"].items()}
+        state.update(dirpath=keeper.dirpath, best_k_models=scores, last_model_path="")
+        for key in ("best_model_path", "kth_best_model_path"):
+            state[key] = paths.get(state[key], state[key])
+    return lost
+
+
+def _carry_files(state: dict[str, Any], folder: str) -> dict[str, str] | None:
+    """Put the best checkpoints into a folder too, since a program may look for them there.
+
+    Returns the new path of each, or the old one where that fails; None if the best one is gone.
+    """
+    paths = {path: path for path in state["best_k_models"]}
+    if "://" not in str(state["dirpath"]) and not os.path.exists(state["best_model_path"]):
+        return None
+    for path in filter(os.path.exists, paths):
+        with contextlib.suppress(OSError, ValueError):
+            target = os.path.join(folder, Path(path).relative_to(state["dirpath"]))
+            if "://" not in target and not os.path.lexists(target):
+                os.makedirs(os.path.dirname(target), exist_ok=True)
+                _link_or_copy(path, target)
+                paths[path] = target
+    return paths
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    if os.path.isdir(source):  # of FSDP or DeepSpeed
+        shutil.copytree(source, target, copy_function=_link_or_copy)
+        return
+    try:
+        os.link(source, target)
+    except OSError:
+        with files.atomic_write(Path(target)) as partial:
+            shutil.copy2(source, partial)
 
 
 def finish(trainer: Any) -> None:

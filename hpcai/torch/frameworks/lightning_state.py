@@ -23,6 +23,12 @@ from torch.utils._pytree import tree_map_only
 from hpcai.errors import DataError
 from hpcai.run.tracked import generators
 from hpcai.torch.data import StatefulDataLoader
+from hpcai.torch.frameworks.lightning_loaders import (
+    PlainLoaders,
+    is_stateful,
+    loaders_of,
+    shuffling_generator,
+)
 
 
 def is_supported(trainer: Any) -> bool:
@@ -35,26 +41,16 @@ def is_a(value: Any, *names: str) -> bool:
     return any(cls.__name__ in names for cls in type(value).__mro__)
 
 
-def loaders_of(loop: Any) -> list[Any]:
-    """Return the loaders that a loop has set up."""
-    combined = getattr(loop, "_combined_loader", None)
-    return [] if combined is None else combined.flattened
-
-
-def is_stateful(loader: Any) -> bool:
-    """Return whether a loader can save its position."""
-    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-
-
-def capture(trainer: Any, within_epoch: bool) -> dict[str, Any]:
+def capture(trainer: Any, plain: PlainLoaders, within_epoch: bool) -> dict[str, Any]:
     """Return the state for `restore`, in types that `weights_only` admits. Collective."""
     loop = trainer.fit_loop
     loaders = enumerate(loaders_of(loop))
     positions = {index: one.state_dict() for index, one in loaders if is_stateful(one)}
     own = {
-        "generators": {name: _encode(one) for name, one in _generators(trainer).items()},
+        "generators": {name: _encode(one) for name, one in saved_generators(trainer).items()},
         # Rank 0 would unpickle a tensor onto this rank's GPU.
         "loaders": tree_map_only(torch.Tensor, torch.Tensor.cpu, positions),
+        "plain_loaders": plain.positions() if within_epoch else {},
         "metrics": {
             name: (value.tolist(), value.dtype)
             for name, value in trainer.callback_metrics.items()
@@ -74,7 +70,7 @@ def capture(trainer: Any, within_epoch: bool) -> dict[str, Any]:
     }
 
 
-def restore(trainer: Any, state: dict[str, Any]) -> None:
+def restore(trainer: Any, plain: PlainLoaders, state: dict[str, Any]) -> None:
     """Continue from a result of `capture`, just before the loop's next round. Collective."""
     loop = trainer.fit_loop
     loop._restarting = False
@@ -92,12 +88,15 @@ def restore(trainer: Any, state: dict[str, Any]) -> None:
     for name, (value, dtype) in own["metrics"].items():
         trainer.callback_metrics[name] = torch.tensor(value, dtype=dtype, device=device)
     if state["within_epoch"]:
-        _position_loaders(loop, own["loaders"], within_epoch=True)
-    elif has_same_ranks and not loop._should_reload_train_dl:
+        positions = own.get("plain_loaders", {}) if has_same_ranks else {}  # 0.6 saved none
+        with plain.resuming(positions):
+            if own["loaders"] or positions:
+                _position_loaders(loop, own["loaders"], within_epoch=True)
+    elif own["loaders"] and has_same_ranks and not loop._should_reload_train_dl:
         with contextlib.suppress(DataError):  # a new epoch may have another data set
             _position_loaders(loop, own["loaders"], within_epoch=False)
     _prepare_validation(trainer, state["has_validation_workers"])
-    for name, generator in _generators(trainer).items():
+    for name, generator in saved_generators(trainer).items():
         if has_same_ranks and name in own["generators"]:
             _decode_into(generator, own["generators"][name])
 
@@ -116,8 +115,6 @@ def _gather(trainer: Any, own: dict[str, Any]) -> dict[int, Any]:
 
 def _position_loaders(loop: Any, states: dict[int, Any], within_epoch: bool) -> None:
     """Make the interrupted epoch's iterators again. A new epoch replaces them, as it would have."""
-    if not states:
-        return
     for index, loader in enumerate(loaders_of(loop)):
         if index in states and is_stateful(loader):
             loader.load_state_dict(states[index])
@@ -147,7 +144,7 @@ def _prepare_validation(trainer: Any, has_workers: list[bool]) -> None:
             iter(loader)
 
 
-def _generators(trainer: Any) -> dict[str, Any]:
+def saved_generators(trainer: Any) -> dict[str, Any]:
     """Return the global generators, and those of the training's loaders and samplers."""
     found = generators.global_ones()
     of_gpus = generators.of_gpus()
@@ -157,6 +154,8 @@ def _generators(trainer: Any) -> dict[str, Any]:
     for index, loader in enumerate(loaders_of(trainer.fit_loop)):
         found[f"loader {index}"] = getattr(loader, "generator", None)
         found[f"sampler {index}"] = getattr(getattr(loader, "sampler", None), "generator", None)
+        if (inner := shuffling_generator(loader)) not in found.values():
+            found[f"inner sampler {index}"] = inner
     return {name: one for name, one in found.items() if generators.type_of(one)}
 
 

@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from hpcai.core.log import advisory
-from hpcai.torch.data import StatefulDataLoader
-from hpcai.torch.frameworks.lightning_state import is_a, is_stateful, is_supported, loaders_of
+from hpcai.run.tracked import generators
+from hpcai.torch.data import StatefulDataLoader, samplers
+from hpcai.torch.frameworks.lightning_loaders import PlainLoaders, is_stateful, loaders_of
+from hpcai.torch.frameworks.lightning_state import is_a, is_supported, saved_generators
 
 HOW_TO_RESUME = (
     'give the Trainer ModelCheckpoint("checkpoints", save_last=True), and call '
     'trainer.fit(..., ckpt_path="last")'
 )
-USE_OUR_LOADER = (
-    "Let train_dataloader return hpcai.torch.data.StatefulDataLoader(data, batch_size, "
-    "sampler=DistributedSampler(data, self.trainer.world_size, self.global_rank))"
-)
+USE_OUR_LOADER = "Replace the loader's class with hpcai.torch.data.StatefulDataLoader"
+USE_TORCHDATA = "Use torchdata's StatefulDataLoader, with num_workers=0"
 OR_FINISH_EPOCHS = (
     "Alternatively, if an epoch is shorter than 400 s, hpcai can finish it before the checkpoint: "
     "set hpcai submit --signal-seconds to more than three times an epoch's duration"
 )
+LOST_POSITION_WARNING = (
+    "the checkpoint has no position that fits the training's loader, so this epoch repeats some "
+    "samples and omits others. Later epochs are complete. For an exact resume, keep the number of "
+    "ranks, the batch size, the seed, the data set and the version of hpcai"
+)
+LOST_BEST_WARNING = (
+    "the best checkpoint so far, {path}, no longer exists, so ModelCheckpoint chooses only among "
+    "later ones. To keep it, put the file back and resume again"
+)
+
+SEARCH_DEPTH = 6
+SEARCH_WIDTH = 64
+"""The levels of a data set's members, and the members of each, that are searched for generators."""
 
 HARMLESS_AT_EPOCH_START = ("ProgressBar", "LearningRateMonitor", "GradientAccumulationScheduler")
 """Callbacks whose `on_train_epoch_start` only reports, or is made up for by `restore`."""
@@ -46,14 +60,14 @@ def about_resuming(trainer: Any, ckpt_path: Any) -> list[str]:
 
 
 @advisory(list)
-def about_training(trainer: Any, ckpt_path: Any) -> list[str]:
+def about_training(trainer: Any, plain: PlainLoaders, ckpt_path: Any) -> list[str]:
     """Return the warnings about a `fit` that has made a step."""
     if not is_supported(trainer):
         return [
             "with this version of Lightning, a resume may repeat batches and steps of the "
             "learning rate scheduler. Run pip install 'lightning==2.6.*'"
         ]
-    found = [*_about_loaders(trainer), *_about_hooks(trainer), *_about_monitors(trainer)]
+    found = [*_about_loaders(trainer, plain), *_about_hooks(trainer), *_about_monitors(trainer)]
     has_last = any(
         getattr(callback, "save_last", None) or is_a(callback, "OnExceptionCheckpoint")
         for callback in trainer.checkpoint_callbacks
@@ -66,16 +80,15 @@ def about_training(trainer: Any, ckpt_path: Any) -> list[str]:
     return found
 
 
-def _about_loaders(trainer: Any) -> Iterator[str]:
-    for loader in loaders_of(trainer.fit_loop):
+def _about_loaders(trainer: Any, plain: PlainLoaders) -> Iterator[str]:
+    for index, loader in enumerate(loaders_of(trainer.fit_loop)):
         name = type(loader).__name__
-        cure = USE_OUR_LOADER
-        if is_a(getattr(loader, "dataset", None), "IterableDataset"):
-            cure = "Use torchdata's StatefulDataLoader, with num_workers=0"
-        if not is_stateful(loader):
+        cure = USE_OUR_LOADER if samplers.are_supported(loader) else USE_TORCHDATA
+        if not is_stateful(loader) and index not in plain.resumable():
             yield (
-                f"the training's {name} has no state_dict, so a resume within an epoch repeats "
-                f"some samples and omits others. {cure}. {OR_FINISH_EPOCHS}"
+                f"the training's {name} has no state_dict, and hpcai cannot repeat its order, so a "
+                f"resume within an epoch repeats some samples and omits others. {cure}. "
+                f"{OR_FINISH_EPOCHS}"
             )
         elif (trainer.fit_loop._data_fetcher.length or math.inf) == math.inf:
             yield (
@@ -85,7 +98,14 @@ def _about_loaders(trainer: Any) -> Iterator[str]:
         elif getattr(loader, "num_workers", 0) and not isinstance(loader, StatefulDataLoader):
             yield (
                 f"no checkpoint holds the random states of the workers of this {name}, so random "
-                f"augmentations differ after a resume. {cure}"
+                f"augmentations differ after a resume. The order of the samples is kept, so act "
+                f"only if loading them draws random numbers. {cure}"
+            )
+        if index in plain.resumable() and _has_unsaved_state(trainer, loader):
+            yield (
+                f"the data set or collate_fn of this {name} has a random generator or a state_dict "
+                "of its own, which hpcai does not save, so samples may differ after a resume. Draw "
+                "from torch.rand or numpy.random.rand, or save the state in on_save_checkpoint"
             )
     if trainer.reload_dataloaders_every_n_epochs > 1:
         yield (
@@ -93,6 +113,24 @@ def _about_loaders(trainer: Any) -> Iterator[str]:
             "train_dataloader, so the resumed run may train on different data. Give the Trainer "
             "reload_dataloaders_every_n_epochs=1"
         )
+
+
+@advisory(bool)
+def _has_unsaved_state(trainer: Any, loader: Any) -> bool:
+    saved = set(map(id, saved_generators(trainer).values()))
+    level = [loader.dataset, loader.collate_fn]
+    for _ in range(SEARCH_DEPTH):
+        if any(generators.type_of(value) and id(value) not in saved for value in level):
+            return True
+        members = (itertools.islice(_members(value), SEARCH_WIDTH) for value in level)
+        level = list(itertools.islice(itertools.chain(*members), SEARCH_WIDTH**2))
+    return is_stateful(type(loader.dataset))
+
+
+def _members(value: Any) -> Iterable[Any]:
+    if type(value) in (list, tuple):
+        return value
+    return (value if type(value) is dict else getattr(value, "__dict__", {})).values()
 
 
 def _about_hooks(trainer: Any) -> Iterator[str]:
@@ -119,9 +157,8 @@ def _about_monitors(trainer: Any) -> Iterator[str]:
         for config in trainer.lr_scheduler_configs
         if config.reduce_on_plateau
     }
-    monitors |= {
-        one.monitor: "EarlyStopping" for one in trainer.callbacks if is_a(one, "EarlyStopping")
-    }
+    for kind in ("EarlyStopping", "ModelCheckpoint"):
+        monitors = {one.monitor: kind for one in trainer.callbacks if is_a(one, kind)} | monitors
     for result in trainer.fit_loop.epoch_loop._results.values():
         for name in monitors.keys() & {result.meta.name, f"{result.meta.name}_epoch"}:
             if result.meta.on_epoch:

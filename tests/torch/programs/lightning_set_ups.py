@@ -1,4 +1,4 @@
-"""Usual set-ups of Lightning, each undisturbed, and preempted in every step.
+"""Usual set-ups of Lightning, each undisturbed, and preempted in every step or in some.
 
     lightning_set_ups.py FOLDER PHASE SET_UP ...
 
@@ -8,6 +8,7 @@ FOLDER/SET_UP/STEP/RANK.trace. STEP is that of the signal, or 0 for the undistur
 
 import contextlib
 import dataclasses
+import functools
 import gc
 import logging
 import math
@@ -24,6 +25,8 @@ import lightning
 import numpy as np
 import torch
 from lightning.pytorch import callbacks, loggers, plugins
+from lightning.pytorch.plugins.environments import SLURMEnvironment
+from lightning.pytorch.trainer.connectors import signal_connector
 from torch.optim import lr_scheduler
 from torch.utils import data
 from torchdata import stateful_dataloader as torchdata
@@ -49,6 +52,40 @@ class Augmented(data.Dataset):
 
     def __getitem__(self, index):
         return torch.tensor([index, random.random(), np.random.rand(), torch.rand(())])  # noqa: NPY002
+
+
+class OwnGenerator(Augmented):
+    def __init__(self):
+        super().__init__()
+        self.transforms = [random.Random(0)]
+
+    def __getitem__(self, index):
+        return super().__getitem__(index) + self.transforms[0].random()
+
+
+class Counted(Augmented):
+    """Traces each sample that is loaded."""
+
+    def __init__(self, note):
+        super().__init__()
+        self.note = note
+
+    def __getitem__(self, index):
+        self.note("loaded", index)
+        return super().__getitem__(index)
+
+
+class OwnBatches(data.BatchSampler):
+    def __iter__(self):
+        return iter(random.sample(list(super().__iter__()), len(self)))
+
+
+class GraphLoader(data.DataLoader):
+    """As PyTorch Geometric's."""
+
+    def __init__(self, dataset, batch_size=1, shuffle=False, **options):
+        options.pop("collate_fn", None)
+        super().__init__(dataset, batch_size, shuffle, collate_fn=torch.stack, **options)
 
 
 class Stream(data.IterableDataset):
@@ -91,6 +128,18 @@ def loader(kind=StatefulDataLoader, batches=BATCHES, **options):
     return kind(samples, 2, sampler=data.DistributedSampler(samples, RANKS, RANK), **options)
 
 
+def numbers(samples=2 * RANKS * BATCHES):
+    return torch.arange(float(samples))[:, None].repeat(1, 4)
+
+
+def seeded():
+    return torch.Generator().manual_seed(5)
+
+
+def plain(*arguments, **options):
+    return lambda _: data.DataLoader(*arguments, **options)
+
+
 def loader_of_hpcai(model):
     samples = np.arange(8 * BATCHES * RANKS, dtype=np.float32).reshape(-1, 4)
     path = Path(model.trainer.default_root_dir, "x.npy")
@@ -118,6 +167,8 @@ def plateau(monitor="constant", **options):
 
 
 class Model(lightning.LightningModule):
+    signal_number = signal.SIGUSR1
+
     def __init__(self, set_up, note, signal_step):
         super().__init__()
         layers = torch.nn.Linear(4, 4), torch.nn.Dropout(0.3), torch.nn.Linear(4, 1)
@@ -130,7 +181,7 @@ class Model(lightning.LightningModule):
     def training_step(self, batch):
         x = torch.cat(list(batch.values())) if isinstance(batch, dict) else batch
         if self.global_step + 1 == self.signal_step and RANK == RANKS - 1:
-            signal.raise_signal(signal.SIGUSR1)
+            signal.raise_signal(self.signal_number)
         rate = self.trainer.optimizers[0].param_groups[0]["lr"]
         self.note("batch", self.current_epoch, self.global_step, rate, x.tolist())
         loss = self.net(x).square().mean()
@@ -176,9 +227,32 @@ class SetsAtBatchStart(Model):
         self.net[1].p = 0.2 * self.current_epoch
 
 
+class GetsUsr2(Model):
+    signal_number = signal.SIGUSR2
+
+
+class SavesOtherRanks(Model):
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint.get("hpcai_preemption", {})["world_size"] = RANKS + 1
+
+
+class SavesNoPosition(Model):
+    def on_save_checkpoint(self, checkpoint):
+        if "hpcai_preemption" in checkpoint:
+            del checkpoint["hpcai_preemption"]["ranks"][0]["plain_loaders"]
+
+
+class BestInTheMiddle(Model):
+    def validation_step(self, x):
+        self.log("score", [2.0, 1.0, 3.0][self.current_epoch % 3], sync_dist=True)
+
+
 @dataclasses.dataclass
 class SetUp:
-    """By default the manual's. `seconds` stands for the time that a job's signal leaves."""
+    """By default the manual's. `seconds` stands for the time that a job's signal leaves.
+
+    `steps` are those of the signals, by default all. With `twice` the next step gets one too.
+    """
 
     model: type = Model
     loader: object = lambda model: loader()
@@ -188,12 +262,118 @@ class SetUp:
     validation: dict = dataclasses.field(default_factory=dict)
     callback: object = dataclasses.field(default_factory=lightning.Callback)
     seconds: float = 0
+    steps: tuple = ()
+    twice: bool = False
 
 
 def set_ups(folder):
     """Return all set-ups, with fresh callbacks."""
     persistent = {"num_workers": 1, "persistent_workers": True}
+    samples = Augmented()
+    indices = range(len(samples))
+    made_early = StatefulDataLoader(samples, 2)
+    few = functools.partial(SetUp, steps=(1, 5, 6))
     return {
+        "injected": few(
+            loader=lambda model: data.DataLoader(Counted(model.note), 2, shuffle=True), twice=True
+        ),
+        "injected_stateful": few(loader=lambda _: StatefulDataLoader(samples, 2, shuffle=True)),
+        "injected_early": few(loader=lambda _: made_early),
+        "injected_subset": few(
+            loader=lambda _: StatefulDataLoader(
+                Augmented(5), 2, sampler=data.SubsetRandomSampler(indices)
+            )
+        ),
+        "sequential": few(loader=plain(samples, 2)),
+        "unbatched": few(loader=plain(numbers().reshape(-1, 2, 4), None, shuffle=True)),
+        "own_generator": few(loader=plain(numbers(5), 2, True, generator=seeded()), twice=True),
+        "weighted": few(
+            loader=plain(samples, 2, sampler=data.WeightedRandomSampler(indices, len(indices)))
+        ),
+        "batch_sampler": few(
+            loader=plain(
+                samples,
+                batch_sampler=data.BatchSampler(
+                    data.SubsetRandomSampler(indices, seeded()), 2, True
+                ),
+            )
+        ),
+        "subclass": few(loader=lambda _: GraphLoader(samples, 2, shuffle=True)),
+        "plain_workers": few(
+            loader=plain(numbers(), 2, shuffle=True, num_workers=2), scheduler=one_cycle, twice=True
+        ),
+        "plain_persistent": few(loader=plain(numbers(), 2, shuffle=True, **persistent), twice=True),
+        "generator_and_workers": few(
+            loader=plain(numbers(10), 2, True, generator=seeded(), num_workers=1)
+        ),
+        "mixed_loaders": SetUp(
+            loader=lambda _: {
+                "a": loader(data.DataLoader, 5),
+                "b": loader(data.DataLoader, 2),
+                "c": loader(batches=5),
+            },
+            steps=(2, 8, 9),
+        ),
+        "plain_accumulation": few(
+            loader=plain(Augmented(9), 2, shuffle=True),
+            trainer={
+                "accumulate_grad_batches": 2,
+                "limit_train_batches": 6,
+                "val_check_interval": 2,
+            },
+        ),
+        "plain_reloads": few(
+            loader=lambda model: data.DataLoader(Augmented(3 + model.current_epoch), 2, True),
+            trainer={"reload_dataloaders_every_n_epochs": 1, "max_steps": 9},
+        ),
+        "own_batches": few(loader=plain(samples, batch_sampler=OwnBatches(indices, 2, False))),
+        "two_shuffled": few(
+            loader=lambda _: {key: data.DataLoader(samples, 2, True) for key in "ab"}
+        ),
+        "two_shuffled_of_ours": few(
+            loader=lambda _: {key: StatefulDataLoader(samples, 2, True) for key in "ab"}
+        ),
+        "injected_workers": few(
+            loader=lambda _: StatefulDataLoader(samples, 2, True, num_workers=1)
+        ),
+        "requeue_signal": few(
+            GetsUsr2,
+            plain(samples, 2, True),
+            trainer={"plugins": SLURMEnvironment(requeue_signal=signal.SIGUSR2)},
+        ),
+        "generator_of_data": few(loader=plain(OwnGenerator(), 2)),
+        "other_batch_size": SetUp(
+            loader=plain(samples, 2 if phase == "preempt" else 1), steps=(4,)
+        ),
+        "other_seed": SetUp(
+            loader=plain(
+                samples, 2, sampler=data.DistributedSampler(samples, RANKS, RANK, seed=len(phase))
+            ),
+            steps=(4,),
+        ),
+        "other_ranks": SetUp(SavesOtherRanks, plain(samples, 2), steps=(4,)),
+        "checkpoint_of_0_6": SetUp(SavesNoPosition, plain(samples, 2), steps=(4,)),
+        "best_of_training": few(saving={"monitor": "loss_epoch"}),
+        "moving_best": SetUp(
+            BestInTheMiddle,
+            saving={
+                "dirpath": folder / phase,
+                "monitor": "score",
+                "filename": "best",
+                "save_last": False,
+            },
+            callback=callbacks.ModelCheckpoint(
+                folder / phase, monitor="score", mode="max", save_top_k=2
+            ),
+            steps=(4, 6, 7),
+        ),
+        "versioned_best": SetUp(
+            BestInTheMiddle,
+            trainer={"logger": loggers.CSVLogger(folder)},
+            saving={"dirpath": None, "monitor": "score", "save_last": False},
+            steps=(4, 7),
+            twice=True,
+        ),
         "manual": SetUp(),
         "plateau": SetUp(scheduler=plateau()),
         "plateau_by_steps": SetUp(
@@ -259,6 +439,34 @@ def set_ups(folder):
     }
 
 
+def fit_and_note_best(trainer, model):
+    """Resume from the link, as under Slurm. Trace the best checkpoints, and load the first."""
+    has_link = any(Path(trainer.default_root_dir).glob("hpc_ckpt_*"))
+    trainer.fit(model, ckpt_path="hpc" if has_link else None)
+    trainer.strategy.barrier()
+    for keeper in trainer.checkpoint_callbacks:
+        model.note("files", sorted(os.listdir(keeper.dirpath)))
+        for path, score in keeper.best_k_models.items():
+            model.note(
+                "kept", os.path.relpath(path, keeper.dirpath), score, torch.load(path)["epoch"]
+            )
+    trainer.validate(model, ckpt_path="best", verbose=False)
+
+
+def fit_until_requeue(trainer, model):
+    """Let Lightning's own handler save, and end where it calls scontrol."""
+
+    def scontrol(words):
+        backends.say(f"preempted: saved {trainer.default_root_dir}/hpc_ckpt_1.ckpt")
+        sys.exit()
+
+    with (
+        mock.patch.object(signal_connector, "call", scontrol),
+        mock.patch.dict(os.environ, SLURM_JOB_ID="1", SLURM_NTASKS="1"),
+    ):
+        trainer.fit(model)
+
+
 def fit(folder, signal_step=0):
     """Train until the end or the preemption, and return the number of steps."""
     folder.mkdir(parents=True, exist_ok=True)
@@ -290,7 +498,12 @@ def fit(folder, signal_step=0):
         mock.patch.object(WatchedTraining, "has_time_for", lambda _, need: need < set_up.seconds),
         contextlib.suppress(SystemExit),
     ):
-        trainer.fit(model, ckpt_path="last")
+        if set_up.model is BestInTheMiddle:
+            fit_and_note_best(trainer, model)
+        elif set_up.model is GetsUsr2:
+            fit_until_requeue(trainer, model)
+        else:
+            trainer.fit(model, ckpt_path="last")
         note("weights", [parameter.tolist() for parameter in model.parameters()])
     signals.forget_recorded()
     return trainer.global_step
@@ -302,8 +515,12 @@ gc.freeze()
 root, phase, *names = sys.argv[1:]
 for row in (Path(root, name) for name in names):
     if phase == "preempt":
-        for step in range(1, fit(row / "0") + 1):
+        last_step = fit(row / "0")
+        chosen = set_ups(row)[row.name]
+        for step in chosen.steps or range(1, last_step + 1):
             fit(row / str(step), step)
+            if chosen.twice:
+                fit(row / str(step), step + 1)
     else:
         for cell in sorted(row.iterdir()):
             if "weights" not in (cell / f"{RANK}.trace").read_text():
