@@ -92,8 +92,12 @@ class LocalStore:
         """
         self._staging(name).mkdir(parents=True, exist_ok=True)
         partial = self._staging(name) / f".{file}"
-        with self._writing_over_spare(partial, file) as append:
-            yield append
+        try:
+            with self._writing_over_spare(partial, file) as append:
+                yield append
+        except OSError:
+            _delete(partial)  # at once, since it may have filled the disk that the logs are on
+            raise
         partial.rename(partial.with_name(file))
 
     def staged(self, name: str) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import functools
+import os
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -31,6 +33,7 @@ class Retention:
         keep: how many checkpoints stay, besides the best; None: all.
         warns: whether a checkpoint that fails is also logged as a warning, for a run that goes on.
         last: a message that names the last good checkpoint.
+        origin: the path or URL that `resume` names, which is not removed to make room.
     """
 
     def __init__(self, store: Store, keep: int | None, warns: bool = True):
@@ -38,6 +41,8 @@ class Retention:
         self.keep = keep
         self.warns = warns
         self.last = "no checkpoint was written yet"
+        self.origin = ""
+        self._has_spare_files = False
         self._complete: set[str] = set()
         self._best = ""
         self._began_at = time.monotonic()
@@ -59,10 +64,11 @@ class Retention:
         self._began_at = time.monotonic()
         _log("writing checkpoint %s", self.store.path(naming.name_of(step)))
 
-    def commit_and_prune(self, manifest: Manifest, failed: Sequence[tuple[int, str]] = ()) -> None:
+    def commit_and_prune(self, manifest: Manifest, failed: Sequence[tuple[int, str]] = ()) -> bool:
         """Write the manifest if all its shards are there, and remove superseded checkpoints.
 
         `failed` has (rank, reason) for each rank that could not write.
+        Returns: False if the store was full and room was made: write all shards again.
         Raises: CheckpointError, after a warning if `self.warns`.
         """
         name = naming.name_of(manifest.step)
@@ -88,6 +94,9 @@ class Retention:
             try_or_warn(lambda: self.store.discard(name))
             path = self.store.path(name)
             reason = " ".join(str(error).split())
+            reasons = [text for _, text in failed] or [reason]
+            if all(map(lacks_room, reasons)) and try_or_warn(lambda: self._make_room(manifest)):
+                return False
             message = f"checkpoint {path} could not be written: {reason}"
             if self.warns:
                 log.warn(f"{message}; the run goes on; {self.last}")
@@ -104,6 +113,65 @@ class Retention:
         self._complete.difference_update(superseded)
         for old in superseded:
             try_or_warn(functools.partial(self._prune, old, is_removed=old in removed))
+        self._has_spare_files = bool(superseded)
+        return True
+
+    def removable_bytes(self, step: int) -> int:
+        """Return how much room a run that starts after this step can make."""
+        # This object must not remember checkpoints that the run is about to set aside.
+        trial = Retention(self.store, self.keep)
+        trial.origin = self.origin
+        names = trial._removable(step, {trial._best_named_in(naming.name_of(step))})
+        return sum(sum(self.store.files(name).values()) for name in names)
+
+    def _make_room(self, pending: Manifest) -> bool:
+        """Delete the spare files, or else the oldest checkpoint that may go; False if none may."""
+        if self._has_spare_files:
+            self._has_spare_files = False
+            self.store.discard()
+            return True
+        name = naming.name_of(pending.step)
+        spared = {name, self._best, self._best_after(name, pending.meta)}
+        removable = self._removable(pending.step, spared)
+        if not removable:
+            return False
+        oldest = removable[0]
+        self._complete.discard(oldest)
+        self.store.remove(oldest)
+        self.store.discard()  # `remove` keeps the files for reuse
+        self.scan()
+        log.warn(
+            f"The disk or its quota is full, so checkpoint {self.store.path(oldest)} was removed "
+            f"to make room for {name}. Free some space, or keep fewer checkpoints."
+        )
+        return True
+
+    def _removable(self, step: int, spared: set[str]) -> list[str]:
+        """List the checkpoints up to a step that may go to make room, oldest first.
+
+        The newest intact one stays, and so does the newest intact one without a NaN.
+        """
+        names = [old for old in self.store.names() if naming.step_of(old) <= step and self.has(old)]
+        if self.keep is None or len(names) < 2:
+            return []
+        newest = next(filter(self._is_intact, reversed(names)), None)
+        if newest is None:
+            return []
+        without_nan = filter(self._is_without_nan, reversed(names))
+        usable = next((old for old in without_nan if old == newest or self._is_intact(old)), newest)
+        spared = spared | {newest, usable}
+        return [old for old in names if old not in spared and not self._is_origin(old)]
+
+    def _is_origin(self, name: str) -> bool:
+        return os.path.realpath(self.store.path(name)) == os.path.realpath(self.origin)
+
+    def _is_intact(self, name: str) -> bool:
+        """Read a whole checkpoint, and return whether it agrees with its checksums."""
+        try:
+            format.open_checkpoint(self.store, name).check()
+        except BrokenCheckpoint:
+            return False
+        return True
 
     def _prune(self, name: str, is_removed: bool) -> None:
         if not is_removed:
@@ -197,6 +265,11 @@ def _log(message: str, *arguments: object) -> None:
 def _has_nan(meta: dict[str, Any]) -> bool:
     """Return whether a checkpoint has tracked state with a NaN."""
     return bool(meta.get("state", {}).get("has_nan"))
+
+
+def lacks_room(failure: object) -> bool:
+    """Return whether an error, or its text from another rank, tells of a full disk or quota."""
+    return any(f"[Errno {number}]" in str(failure) for number in (errno.ENOSPC, errno.EDQUOT))
 
 
 def _require_no_failure(failed: Sequence[tuple[int, str]]) -> None:

@@ -10,6 +10,7 @@ while steps go on.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import operator
 import resource
@@ -20,7 +21,7 @@ from hpcai.checkpoint import image, local, naming, pieces
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.image import Extent, ShardImage, ShardPlan
-from hpcai.checkpoint.retention import Retention, require_visible
+from hpcai.checkpoint.retention import Retention, lacks_room, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import Communicator, votes
@@ -32,6 +33,12 @@ from hpcai.errors import CheckpointError
 
 TRIAL = naming.name_of(10**15)
 """The name of a checkpoint that is never completed. Nodes write into it to test the store."""
+
+FULL_DISK_WARNING = (
+    "When a checkpoint finds no room, the run removes its oldest one. The last intact one and the "
+    "best one stay, and if no other is left, new steps are not saved. Free some space, or choose "
+    "another checkpoint directory."
+)
 
 
 class Outcome(NamedTuple):
@@ -96,18 +103,18 @@ class CheckpointWriter:
             except (OSError, MemoryError) as error:
                 return None, one_line(error)
 
-        if self.in_pieces:
-            shard, failure = self.write_in_pieces(name, runs)
-        else:
-            self.copy(runs)
-            self.comm.barrier()
-            shard, failure = self.comm.on_all(write, slow=True)
-        outcome = self.gather(shard, failure)
-        complete = manifest._replace(shards=outcome.shards)
-        self.comm.on_root(
-            lambda: self.retention.commit_and_prune(complete, outcome.failed), slow=True
-        )
-        return store.path(name)
+        while True:
+            if self.in_pieces:
+                shard, failure = self.write_in_pieces(name, runs)
+            else:
+                self.copy(runs)
+                self.comm.barrier()
+                shard, failure = self.comm.on_all(write, slow=True)
+            outcome = self.gather(shard, failure)
+            complete = manifest._replace(shards=outcome.shards)
+            commit = functools.partial(self.retention.commit_and_prune, complete, outcome.failed)
+            if self.comm.on_root(commit, slow=True):
+                return store.path(name)
 
     def prepare(self, runs: Sequence[ArrayRun], layout: int = 0, is_trial: bool = False) -> None:
         """Plan the shards and allocate their memory, unless all ranks have the same runs as before.
@@ -202,22 +209,24 @@ class CheckpointWriter:
             checkpoint_bytes = sum(shard.nbytes for shard in shards)
             free = store.free_bytes()
             if free is not None and free < count * checkpoint_bytes:
-                keep_advice = "lower --keep-checkpoints, " if count > 2 else ""
-                message = (
+                shortage = (
                     f"expected room for {counted(count, 'checkpoint')} of "
                     f"{format_bytes(checkpoint_bytes)} in {store.path('').rstrip('/')}, got "
-                    f"{format_bytes(free)} free; make room, {keep_advice}or give another "
-                    "--checkpoint-dir"
+                    f"{format_bytes(free)} free"
                 )
-                if free < checkpoint_bytes:
-                    raise CheckpointError(message)
-                log.warn(message)  # the run may end sooner, or room may be made in time
+                missing = checkpoint_bytes - free
+                if missing > 0 and missing > self.retention.removable_bytes(manifest.step):
+                    keep_advice = "lower --keep-checkpoints, " if count > 2 else ""
+                    raise CheckpointError(
+                        f"{shortage}; make room, {keep_advice}or give another --checkpoint-dir"
+                    )
+                log.warn(f"The disk may fill up: {shortage}. {FULL_DISK_WARNING}")
 
-        self.comm.on_root(check)
+        self.comm.on_root(check, slow=True)
         if count and isinstance(store, local.LocalStore):
             self.comm.on_all(self._require_file_size)
         if len(self.comm.layout.nodes) > 1:
-            self._try_store([shard._replace(nbytes=1) for shard in shards])  # trial files: 1 byte
+            self._try_store([shard._replace(nbytes=1) for shard in shards], manifest.step)
 
     def _require_file_size(self) -> None:
         """Raise CheckpointError if this rank's file would exceed the process's `ulimit -f`."""
@@ -229,8 +238,8 @@ class CheckpointWriter:
                 "before the launcher"
             )
 
-    def _try_store(self, expected: Sequence[Shard]) -> None:
-        """Let each node write a file, which rank 0 must find.
+    def _try_store(self, expected: Sequence[Shard], step: int) -> None:
+        """Let each node write a file of 1 byte, which rank 0 must find.
 
         Raises: CheckpointError, on all ranks.
         """
@@ -246,6 +255,10 @@ class CheckpointWriter:
         except (OSError, CheckpointError) as error:
             if self.image is not None:  # the folder may be this node's own
                 store.discard(TRIAL)
+            removable_bytes = functools.partial(self.retention.removable_bytes, step)
+            is_full = not votes.any_true(self.comm, not lacks_room(error))
+            if is_full and self.comm.on_root(removable_bytes, slow=True):
+                return
             raise CheckpointError(
                 f"checkpoints cannot be written to {store.path('').rstrip('/')}: {one_line(error)}"
             ) from None

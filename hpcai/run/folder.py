@@ -9,8 +9,9 @@ from typing import NamedTuple, TypeVar
 from hpcai.checkpoint import finding, naming, storage
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
 from hpcai.checkpoint.local import LocalStore
-from hpcai.checkpoint.retention import LOGGER
+from hpcai.checkpoint.retention import LOGGER, lacks_room
 from hpcai.checkpoint.storage import Store
+from hpcai.checkpoint.writer import FULL_DISK_WARNING
 from hpcai.comm import Communicator
 from hpcai.core import log
 from hpcai.core.text import counted
@@ -123,9 +124,12 @@ class RunFolder(NamedTuple):
         def probe() -> None:
             """Check that the store can be written, and delete its unfinished checkpoints."""
             try:
+                store.discard()  # first, since these files may fill the disk
                 store.probe()
-                store.discard()
             except OSError as error:
+                if lacks_room(error) and self.resume != "never" and len(store.names()) > 1:
+                    log.warn(f"There is no room in {self.location}. {FULL_DISK_WARNING}")
+                    return
                 raise CheckpointError(
                     f"checkpoints cannot be written to {self.checkpoint_dir or self.run_dir}: "
                     f"{error}"

@@ -7,6 +7,8 @@ The votes of a step tell all ranks when every shard is written. Rank 0 then gath
 entries for the manifest, and its thread commits the checkpoint. If the step is long, that thread
 finds the shards in the store, and does not wait for the votes.
 
+If the store was full and that thread has made room, all nodes write their copies again.
+
 At most one checkpoint is in progress. The threads make no collective calls and hold neither state
 nor communicator, so that both are freed after a failure.
 """
@@ -33,6 +35,9 @@ from hpcai.run import signals
 from hpcai.run.state import Capture, RunState
 
 NOT_ON_DISK = "checkpoints are still not on disk"
+
+ROOM_WAS_MADE = "the store was full, and room was made"
+"""The failure of a commit after which the checkpoint is written again."""
 
 ABANDON_S = 2.0
 """How long a run that ends with an error waits for its thread, before it releases its folder."""
@@ -90,6 +95,13 @@ class Saver:
         """Whether a checkpoint is not durable yet, as far as this rank knows."""
         return not (self._copying is None and self._writing is None and self._committing is None)
 
+    def checkpoints_to_fit(self, step: int, keeps_best: bool = False) -> int:
+        """Return for how many more checkpoints a run needs room after this step. Collective."""
+        names = self.comm.on_root(self.store.names)
+        stored = sum(naming.step_of(name) <= step for name in names)  # the others are set aside
+        # One more than are kept, since an old checkpoint is deleted after the new one is complete.
+        return max(1, (self.retention.keep or 0) + keeps_best + 1 - stored)
+
     def require_possible(self, state: RunState, step: int, count: int) -> None:
         """Check that the store can take `count` checkpoints of the present state. Collective.
 
@@ -119,22 +131,13 @@ class Saver:
         self._is_sparse = capture.sparse
         self._prepare(capture)
         if self._writer.in_pieces:
-            shard, failure = self._writer.write_in_pieces(naming.name_of(step), capture.runs)
-            self._writing = self._begin_task(functools.partial(_written, shard, failure))
-            self._looking = WriteTask.none()
-            self.finish()
+            self._save_in_pieces(capture)
             return
         wait_for_copies = self._copy(capture)
         if self._votes_on_copies:
             self._copying = self._begin_task(wait_for_copies)
         else:
-            # This also waits until all ranks have copied.
-            files = self.comm.allreduce_object(int(self._writer.image is not None), operator.add)
-            self._write(wait_for_copies)
-            self._stop_looking = threading.Event()
-            arguments = (self.retention, self._manifest, files, self._stop_looking)
-            look = functools.partial(_commit_when_written, *arguments)
-            self._looking = self._begin_on_root(WriteTask(look))
+            self._write_and_look(wait_for_copies)
 
     def process_votes(self, votes: Sequence[float] | Array) -> None:
         """Process a step's votes.
@@ -152,6 +155,8 @@ class Saver:
             self._votes[signals.COMMITTED] = 0
             self._failure = ""
             self.durable = self._manifest.step
+        elif self._committing is not None and votes[signals.FAILED] and self._end_commit():
+            self._write_and_look(lambda: None)
 
     def finish(self) -> str:
         """Wait until a checkpoint under way is durable.
@@ -162,15 +167,8 @@ class Saver:
         if self._copying is not None:
             _wait_for_tasks(self.comm, [self._copying])
             self._write_copies()
-        if self._writing is not None:
-            _wait_for_tasks(self.comm, [self._writing])
-            self._commit()
-        if self._committing is not None:
-            _wait_for_tasks(self.comm, [self._committing])
-            self._failure = self.comm.on_root(self._committing.wait)
-            if not self._failure:
-                self.durable = self._manifest.step
-            self._committing = None
+        while self.in_flight and self._end_commit():
+            self._write(lambda: None)
         return self._failure
 
     def close(self) -> None:
@@ -275,6 +273,39 @@ class Saver:
         )
         self._writing = self._begin_task(write)
 
+    def _write_and_look(self, wait_for_copies: Callable[[], None]) -> None:
+        """As `_write`, and let rank 0's thread commit once it finds all files. Collective."""
+        # This also waits until all ranks have copied.
+        files = self.comm.allreduce_object(int(self._writer.image is not None), operator.add)
+        self._write(wait_for_copies)
+        self._stop_looking = threading.Event()
+        arguments = (self.retention, self._manifest, files, self._stop_looking)
+        look = functools.partial(_commit_when_written, *arguments)
+        self._looking = self._begin_on_root(WriteTask(look))
+
+    def _save_in_pieces(self, capture: Capture) -> None:
+        """Write and commit a checkpoint while the steps wait. Collective."""
+        name = naming.name_of(self._manifest.step)
+        while True:
+            shard, failure = self._writer.write_in_pieces(name, capture.runs)
+            self._writing = self._begin_task(functools.partial(_written, shard, failure))
+            if not self._end_commit():
+                return
+
+    def _end_commit(self) -> bool:
+        """Wait for the shards and the commit. Return whether to write them again. Collective."""
+        if self._writing is not None:
+            _wait_for_tasks(self.comm, [self._writing])
+            self._commit()
+        assert self._committing is not None
+        _wait_for_tasks(self.comm, [self._committing])
+        self._failure = self.comm.on_root(self._committing.wait)
+        self._committing = None
+        self._votes[signals.CHECKPOINT_VOTES] = 0
+        if not self._failure:
+            self.durable = self._manifest.step
+        return self._failure == ROOM_WAS_MADE
+
     def _write_copies(self) -> None:
         """Begin to write, after all ranks' GPUs have copied."""
         assert self._copying is not None
@@ -296,11 +327,12 @@ class Saver:
         manifest = self._manifest._replace(shards=outcome.shards)
         retention = self.retention
         looking = self._looking
+        self._looking = WriteTask.none()
 
         def commit() -> None:
             _raise_if(looking.failure)
             if not looking.result:
-                retention.commit_and_prune(manifest, outcome.failed)
+                _commit_or_raise(retention, manifest, outcome.failed)
 
         vote = functools.partial(_vote, self._votes, signals.COMMITTED)
         self._committing = self._begin_on_root(WriteTask(commit, then=vote))
@@ -342,10 +374,17 @@ def _commit_when_written(
     pause_s = FIRST_LOOK_S if files > 1 else 0.0
     while not stop.wait(pause_s):
         if shards := written_shards(retention.store, naming.name_of(manifest.step), files):
-            retention.commit_and_prune(manifest._replace(shards=shards))
+            _commit_or_raise(retention, manifest._replace(shards=shards), [])
             return True
         pause_s = min(max(2 * pause_s, FIRST_LOOK_S), LONGEST_LOOK_S)
     return False
+
+
+def _commit_or_raise(
+    retention: Retention, manifest: Manifest, failed: Sequence[tuple[int, str]]
+) -> None:
+    if not retention.commit_and_prune(manifest, failed):
+        raise CheckpointError(ROOM_WAS_MADE)
 
 
 def _raise_if(failure: str) -> None:

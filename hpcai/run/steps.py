@@ -8,6 +8,7 @@ from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from time import monotonic, perf_counter
 
+from hpcai.checkpoint.retention import lacks_room
 from hpcai.comm import Communicator, stacks, timeouts, votes
 from hpcai.comm import job as processes
 from hpcai.errors import UsageError
@@ -96,8 +97,9 @@ class Steps:
         job.new_line = partial(ProgressLine, expected, 0, unit="steps")
         makes_first_step = self.first < 0 and makes_step
         with job.errors_of_all_ranks():
-            if makes_first_step:
-                job.prepare_checkpoints(1)
+            if makes_first_step and job.saver is not None:
+                job.saver.retention.origin = job.origin
+                job.prepare_checkpoints(job.saver.checkpoints_to_fit(job.step))
             if not self._has_begun:
                 job.comm.on_root(self._open_files)
                 self._has_begun = True
@@ -316,5 +318,13 @@ class Steps:
         if job.recoveries:
             summary["recoveries"] = job.recoveries
         if path is not None:
-            step_log.write_summary(path, summary)
+            try:
+                step_log.write_summary(path, summary)
+            except OSError as error:
+                if not lacks_room(error):
+                    raise
+                job.events.warn(
+                    f"{path} was not written, since the disk or its quota is full. To get it, free "
+                    "some space and resume the run."
+                )
         job.events.emit("end", job.step, summary)

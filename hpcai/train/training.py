@@ -172,17 +172,14 @@ class Training:
         """Return how many more checkpoints must fit into the store; 0 if unknown. Collective."""
         if self.settings.prune is not None:  # it shrinks checkpoints by an unknown amount
             return 0
-        # One more than are kept, since an old checkpoint is deleted after the new one is complete.
-        max_stored = self.settings.keep_checkpoints + 1
-        if self.settings.keep_best is not None:
-            max_stored += 1
-        missing = max_stored - self.comm.on_root(lambda: len(self.saver.store.names()))
+        keeps_best = self.settings.keep_best is not None
+        missing = self.saver.checkpoints_to_fit(self.progress.step, keeps_best)
         interval = min(self.settings.checkpoint_steps, self.settings.per_epoch)
         if not interval:
             return 1
         # The run writes at least this many, unless it ends early.
         left = (self.total_steps - 1) // interval - self.progress.step // interval + 1
-        return min(left, max(1, missing))
+        return min(left, missing)
 
     def _give_state_to_job(self) -> None:
         self.replica.votes = self.job.votes

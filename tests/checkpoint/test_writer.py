@@ -324,6 +324,7 @@ def test_a_resumed_run_needs_room_for_one_more_checkpoint_and_none_if_no_step_is
     tmp_path, monkeypatch
 ):
     flags = ["--hidden", "16", "--checkpoint-steps", "1", "--resume", "auto"]
+    flags += ["--keep-checkpoints", "1"]  # so that none can go
     train(1, options(tmp_path, *flags, "--steps", "2"))
     each = finding.newest(str(tmp_path / "run")).shards[0].nbytes
     monkeypatch.setattr(LocalStore, "free_bytes", lambda store: each - 1)

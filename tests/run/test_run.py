@@ -615,13 +615,13 @@ def test_a_checkpoint_is_completed_and_reported_while_the_steps_go_on(tmp_path):
     assert reports == [(3, {"saved": 1}), (4, {"saved": 4})]
 
 
-def test_room_for_one_checkpoint_is_required_once_and_only_if_steps_are_left(tmp_path):
+def test_room_for_checkpoints_is_checked_once_and_only_if_steps_are_left(tmp_path):
     with mock.patch.object(CheckpointWriter, "require_possible") as require:
         for _ in ("fresh", "resumed"):
             with hpcai.Run(tmp_path, threads.alone()) as run:
                 list(run.steps(1))
                 list(run.steps(2))
-    require.assert_called_once_with(mock.ANY, 1)
+    require.assert_called_once_with(mock.ANY, 3)
 
 
 def test_a_failing_run_waits_for_its_writer_and_restores_the_handlers(tmp_path, monkeypatch):
