@@ -31,6 +31,9 @@ DECIDE_LATER = (
 MAX_ITEMS = 1_000_000
 """The most items that are taken from an iterator, which may be endless."""
 
+MAX_MARKS = 10_000
+"""For so many items of a list a checkpoint has a short digest, so that an error can name one."""
+
 
 class EpochItems:
     """What `Run.epochs` returns. Only the `for` holds its iterator, so that `break` closes that."""
@@ -101,6 +104,7 @@ class EpochLoop:
         self.tracked_in_epoch: set[str] = set()
         self.tracked_before_loop: set[str] = set()
         self._digest: str = data["items"]  # of the items that were begun
+        self._marks: list[str] = data.get("marks", "").split()  # its start after each of them
 
     def require_same_items(self) -> None:
         """Raise CheckpointError unless the items begin with those that the checkpoint has begun."""
@@ -108,13 +112,18 @@ class EpochLoop:
         if self.items == range(len(self.items)) and begun > len(self.items):
             return  # fewer epochs than are done
         digest = ""
-        for item in self.items[:begun]:
+        changed = ""
+        for index, item in enumerate(self.items[:begun]):
             digest = self._digest_with(digest, item)
+            if not changed and index < len(self._marks) and digest[:4] != self._marks[index]:
+                name = item if isinstance(item, (str, os.PathLike)) else short_repr(item)
+                changed = f", which first differ at index {index:,}, {name}"
         if digest != self._digest:
             raise CheckpointError(
                 f"epochs expected the {counted(begun, 'item')} that the checkpoint has begun, in "
-                f"the same order, got {short_repr(self.items[:begun])}; give the whole list in "
-                "each start, sorted, with new items at its end, or start afresh with --resume never"
+                f"the same order, got {short_repr(self.items[:begun])}{changed}; give the whole "
+                "list in each start, in the same order, with new items at its end, or start afresh "
+                "with --resume never"
             )
 
     def begin_epoch(self) -> Any:
@@ -122,6 +131,8 @@ class EpochLoop:
         item = self.items[self.done]
         if not self.ahead:
             self._digest = self._digest_with(self._digest, item)
+            if isinstance(self.items, list) and len(self._marks) == self.done < MAX_MARKS:
+                self._marks.append(self._digest[:4])
         return item
 
     def begin(self, loop: LoopRecord) -> LoopRecord | None:
@@ -161,6 +172,7 @@ class EpochLoop:
         self.record.data = {
             "done": self.done,
             "items": self._digest,
+            "marks": " ".join(self._marks),
             "loops": [vars(loop).copy() for loop in self.loops],
             "feeds": dict(self.feeds),
             "names": sorted(self.names),

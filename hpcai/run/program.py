@@ -75,7 +75,7 @@ class LoopProgram:
         self._latest: Any = None  # the record of the latest loop over steps or batches
         self.outer: list[EpochLoop] = []
         self.steps = Steps(job, self._after_step, self._at_end)
-        self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
+        self.loops = LoopHistory(self._warn, self._contents_of, is_saved=job.folder is not None)
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
         self.tracked.implicit.wrappers = epochs.wrappers.state
         self._lookout = Lookout(job, self.tracked.values)
