@@ -203,7 +203,8 @@ OTHERS = {
     "hpcai doctor": "tune largest kernels",
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
-        "cpus-per-rank gpus-per-rank max-parallel scheduler sbatch qsub select queue partition"
+        "cpus-per-rank gpus-per-rank max-parallel scheduler sbatch qsub select queue partition "
+        "checkpoints restart-args save-signal restart pt"
     ),
     "hpcai bench": (
         "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms "

@@ -2,7 +2,8 @@
 
 It tells the queue whether a stop was a preemption, where the newest checkpoint is, and whether the
 job has got further. hpcai's clients write it through run/requeue.py. For any other program
-`hpcai submit` fills it from the user's pattern of checkpoints.
+`hpcai submit` fills it from the user's pattern of checkpoints. That record has the suffix .pattern,
+since such a program may contain a client too.
 """
 
 from __future__ import annotations
@@ -22,9 +23,11 @@ class JobRecord(NamedTuple):
     Attributes:
         is_preempted: whether it has stopped for a signal, and asks for another allocation.
         directory, checkpoint: where it saves, and its newest checkpoint.
-        began, saved: its position when it began in that allocation, and that of the checkpoint.
-            A position is a step, or for a pattern the time of a file in nanoseconds.
+        began, saved: its step when it began in that allocation, and that of the checkpoint.
         idle_allocations: how many allocations in a row have got no further.
+        seen, starts, rejected: for a pattern, versions of checkpoints: all at the last start,
+            the one from which each allocation began, and those with which the program died.
+        fallbacks: how many this allocation has rejected.
     """
 
     is_preempted: bool = False
@@ -33,6 +36,10 @@ class JobRecord(NamedTuple):
     began: int = 0
     saved: int = 0
     idle_allocations: int = 0
+    seen: tuple[str, ...] = ()
+    starts: tuple[str, ...] = ()
+    rejected: tuple[str, ...] = ()
+    fallbacks: int = 0
 
 
 def read(path: str) -> JobRecord:
@@ -42,7 +49,8 @@ def read(path: str) -> JobRecord:
         if not text.startswith("{"):  # of version 0.6
             step, _, directory = text.partition(" ")
             return JobRecord(directory=directory, began=int(step), saved=int(step) + 1)
-        record = JobRecord(**json.loads(text))
+        fields = JobRecord(**json.loads(text))
+        record = JobRecord._make(tuple(one) if isinstance(one, list) else one for one in fields)
         if list(map(type, record)) == list(map(type, JobRecord())):
             return record
     return JobRecord()

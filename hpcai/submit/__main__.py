@@ -11,6 +11,9 @@ its time is up, it is pre-empted, or a node fails.
 
 Your own program (FILE.py, -m MODULE or an executable) gets USR1 before the time is up, and is
 requeued when it exits with 85. Lightning and Trainer do so under `-- hpcai torch train.py`.
+A program that has its own checkpoints needs neither the signal nor the exit code:
+
+    hpcai submit --checkpoints 'out/*.chk' --restart-args='--restart {checkpoint}' -- ./solver
 """
 
 from __future__ import annotations
@@ -34,10 +37,10 @@ from hpcai.core.options import option
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import checks, gpus, launchers, schedulers, script, sweep
+from hpcai.submit import checks, gpus, pattern, schedulers, script, sweep
+from hpcai.submit.durations import seconds
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
-from hpcai.submit.walltime import seconds
 from hpcai.train.options.help import ParserBeforeTraining
 from hpcai.train.options.parser import only_prints, parse
 from hpcai.train.planning.files import read_options
@@ -83,6 +86,22 @@ class SubmitOptions:
         120, "seconds before the end to write a checkpoint", integer(1, LONGEST_LEAD_S)
     )
     max_restarts: int = option(100, "requeue no more often than this", integer(0, MAX_COUNT))
+    checkpoints: str | None = option(
+        None,
+        "your program's own checkpoints, as in 'out/**/*.pt'; it is requeued while it writes more",
+        metavar="PATTERN",
+    )
+    restart_args: str = option(
+        "",
+        "arguments to append if there is a checkpoint, as --restart-args='--resume {checkpoint}'",
+        metavar="WORDS",
+    )
+    save_signal: str = option(
+        "",
+        "the signal that makes your program save a checkpoint (default: none)",
+        lambda name: name.upper().removeprefix("SIG"),
+        choices=pattern.SAVE_SIGNALS,
+    )
     sweep: Sequence[str] = option(
         (), "an array job; may be repeated", action="append", metavar="OPTION=V,V,..."
     )
@@ -147,6 +166,11 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
             "--log-dir: expected a program after --, got options of hpcai.train; give --run-dir "
             "after -- instead"
         )
+    if args.checkpoints:
+        raise UsageError(
+            "--checkpoints: expected a program after --, got options of hpcai.train, which "
+            "resumes by itself; leave --checkpoints out"
+        )
     checks.check_flags(training)
     runs = sweep.runs(training, args.sweep)
     base_options = read_options(training)
@@ -175,7 +199,8 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
         command = ["-m", *command]
     name = checks.program_name(command)
     folder = Path(args.log_dir or f"runs/{name}").absolute()
-    notes = checks.program_warnings(command, args.nodes * args.ranks_per_node)
+    ranks = args.nodes * args.ranks_per_node
+    notes = checks.program_warnings(command, ranks, has_pattern=bool(args.checkpoints))
     if name == "hpcai.train" and not any(word.partition("=")[0] == "--resume" for word in command):
         command = [*command, "--resume", "auto"]  # or each allocation would begin afresh
         notes.append(
@@ -186,6 +211,8 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     notes += checks.check_torch_program(command, job.site)
     job, gpu_notes = _with_cores(*_with_gpus(job, []))
     text = script.program(job)
+    if job.checkpoints:
+        notes += pattern.check(job)
     checks.check_program(folder, args.time, args.signal_seconds)
     return _Submission(job, "program", text, [*notes, *gpu_notes])
 
@@ -306,7 +333,13 @@ def _check_combination(args: SubmitOptions) -> None:
                     f"--{flag}: expected --scheduler {name}, got {args.scheduler}; "
                     f"give --{command} instead"
                 )
-    launchers.check_name(args.launcher, args.scheduler)
+    schedulers.check_launcher(args.launcher, args.scheduler)
+    needs_pattern = args.restart_args or args.save_signal or args.checkpoints is not None
+    if needs_pattern and not args.checkpoints:
+        raise UsageError(
+            "expected a pattern of the program's checkpoints, got none; give one in quotes, as in "
+            "--checkpoints 'out/*.pt'"
+        )
     if args.max_parallel and not args.sweep:
         raise UsageError(
             "--max-parallel: expected a sweep, got a single job; add --sweep, or leave "
@@ -362,6 +395,9 @@ def _job(
         max_parallel=args.max_parallel,
         scheduler=args.scheduler,
         select=args.select,
+        checkpoints=args.checkpoints or "",
+        restart_args=pattern.split_arguments(args.restart_args),
+        save_signal=args.save_signal,
     )
     scheduler.check(job)
     return job

@@ -16,6 +16,7 @@ WHOLE_NODE = 0.75
 OF_OUTER_JOB = (
     *launcher.JOB_VARIABLES,
     *("PBS_", "NCPUS", "HPCAI_FIRST_JOB", "HPCAI_JOB_FILE", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX"),
+    "HPCAI_CHECKPOINT_PATTERN",
     *("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"),
 )
 """Prefixes of the variables that a job must not inherit from the job in which it is submitted."""
@@ -44,6 +45,8 @@ class Allocation(NamedTuple):
     owns_visible_cpus: bool = False
     """Whether no other job runs on the processors that this one sees."""
     reservation: gpus.Reservation | None = None
+    hostfile: str | None = None
+    """The file of the job's hosts; None if launchers get hosts and ranks from the scheduler."""
 
 
 def processors() -> Processors:

@@ -208,7 +208,7 @@ def _has_commands(site: str) -> bool:
     return path.is_file() and bool(re.search(rb"(?m)^\s*[^#\s]", path.read_bytes()))
 
 
-def program_warnings(command: Sequence[str], ranks: int) -> list[str]:
+def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = False) -> list[str]:
     """Return what the text of a Python program suggests will go wrong in its job."""
     module, _ = module_of(command)
     if module.partition(".")[0] == "hpcai":
@@ -231,11 +231,11 @@ def program_warnings(command: Sequence[str], ranks: int) -> list[str]:
             f"warning: unless {script} connects its ranks itself, each is a world of one "
             f"and trains alone; for PyTorch, Lightning, Trainer and accelerate {advice}"
         )
-    if not re.search("hpcai|USR1", text):
+    if not has_pattern and not re.search("hpcai|USR1", text):
         found.append(
             f"warning: {script} names neither hpcai nor USR1; unless it answers that signal, it "
-            f"is not requeued at the time limit. Use hpcai.Run, or for Lightning and Trainer "
-            f"{advice}"
+            f"is not requeued at the time limit. Name its own checkpoints by --checkpoints, use "
+            f"hpcai.Run, or for Lightning and Trainer {advice}"
         )
     return found
 

@@ -2,7 +2,7 @@
 # them, and asks for another allocation. `python -m hpcai.submit.job` prints this file.
 #
 # It is bash because `python` may be a container, which has none of the scheduler's commands.
-# Decisions that need no such command are made in Python (plan.py, finished.py).
+# Decisions that need no such command are made in Python (plan.py, finished.py, restart.py).
 #
 # The script sets scheduler, python, launcher, elastic, max_restarts and signals; for PBS also
 # walltime_s, signal_seconds, first_job, task and log; and log_dir, if it is known. Bash runs
@@ -34,7 +34,7 @@ retry() { # COMMAND: try up to five times, since a busy or restarting server doe
 }
 
 # Each scheduler has these functions:
-#   begin            set job, restarts, and facts (options of plan.py)
+#   begin            set job, restarts, facts (options of plan.py), and terminates_launcher
 #   is_ending        whether the scheduler is ending the job anyway
 #   end_time         print when it will end the running job, in seconds since 1970, if that is known
 #   requeue          ask for another allocation; set requeued (words for the log), requeued_code
@@ -56,7 +56,7 @@ slurm_begin() {
 slurm_is_ending() {
     local state
     state=$(retry squeue -h -j "$job" -o %T)
-    [[ -n $state && $state != RUNNING ]]
+    [[ -n $state && $state != RUNNING && $state != SIGNALING ]]
 }
 
 slurm_end_time() { # a preemption moves it to the end of the grace time
@@ -69,15 +69,18 @@ slurm_requeue() {
     retry scontrol requeue "$job"
 }
 
-slurm_reaches_nodes() ( # asks for no GPUs, since Slurm may refuse those on healthy nodes
+slurm_on_nodes() ( # COMMAND; asks for no GPUs, since Slurm may refuse those on healthy nodes
     unset "${!SLURM_GPU@}" "${!SLURM_TRES_@}"
     unset SLURM_CPUS_PER_GPU SLURM_MEM_PER_GPU SLURM_NTASKS_PER_GPU
     timeout -k 1 30 srun --overlap --mpi=none --gres=none \
-        -N "$SLURM_NNODES" -n "$SLURM_NNODES" --ntasks-per-node=1 true
+        -N "$SLURM_NNODES" -n "$SLURM_NNODES" --ntasks-per-node=1 "$@"
 )
+
+slurm_reaches_nodes() { slurm_on_nodes true; }
 
 pbs_begin() {
     scheduler_name=PBS
+    terminates_launcher=1 # PBS sends TERM to all processes of the job
     job=$PBS_JOBID
     if [[ -z $job ]]; then return; fi
     trap 'signals+=USR1,' URG # for qsig, whose USR1 would kill the shell that PBS puts around the script
@@ -214,8 +217,9 @@ prepare() { # WORK COMMAND: set launch, the launcher with its options, and what 
     work=$1
     shift
     restarts=0
-    facts=()
-    child= timer= next_job= record= has_gpu_nodes= tells_when_ready=
+    facts=() stale_memory=()
+    child= timer= next_job= record= has_gpu_nodes= tells_when_ready= terminates_launcher=
+    await=await_child
     if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # others end all ranks when one fails
     if [[ $launcher == auto ]]; then launcher=${HPCAI_LAUNCHER:-auto}; fi
     unset PMIX_NAMESPACE PMIX_RANK PMI_FD PMI_RANK PMI_SIZE # of a step that has submitted this job by hand
@@ -243,6 +247,9 @@ print(MPI.Get_library_version().strip("\0"))' 2>&1) || refuse 1 "${python[*]} ha
         rank_python=("$staged")
     fi
     eval "$plan"
+    if ((${#stale_memory[@]})); then
+        slurm_on_nodes sh -c 'for id; do rm -f /dev/shm/mpich_???_"$id"_*; done' sh "${stale_memory[@]}" </dev/null
+    fi
     if [[ -n $has_gpu_nodes && -z $signals && ${HPCAI_GPU_MPI:-auto} == auto ]]; then try_gpu_mpi; fi
 }
 
@@ -262,15 +269,15 @@ try_gpu_mpi() { # unless a result is stored; in a launch of its own, since MPI m
 }
 
 # Intel's mpirun and sites' wrappers are scripts, which USR1 would kill.
-signal_launcher() { # PID: signal it, or the first processes below it, that take USR1 and are no shell
-    local field mask pid children missed=1 usr1=0x200
-    if [[ ! /proc/$1/exe -ef /bin/sh && ! /proc/$1/exe -ef $BASH ]]; then
+signal_handlers() { # SIGNAL PID [shells]: signal it, or the first processes below it, that take it
+    local field mask pid children missed=1 bit=$((1 << ($(kill -l "$1") - 1)))
+    if [[ -n $3 || (! /proc/$2/exe -ef /bin/sh && ! /proc/$2/exe -ef $BASH) ]]; then
         while read -r field mask; do
-            [[ $field =~ ^Sig(Blk|Cgt) ]] && ((0x$mask & usr1)) && kill -USR1 "$1" && return 0
-        done <"/proc/$1/status"
+            [[ $field =~ ^Sig(Blk|Cgt) ]] && ((0x$mask & bit)) && kill "-$1" "$2" && return 0
+        done <"/proc/$2/status"
     fi
-    read -r -a children <"/proc/$1/task/$1/children"
-    for pid in "${children[@]}"; do signal_launcher "$pid" && missed=0; done
+    read -r -a children <"/proc/$2/task/$2/children"
+    for pid in "${children[@]}"; do signal_handlers "$1" "$pid" "$3" && missed=0; done
     return "$missed"
 }
 
@@ -300,7 +307,7 @@ await_child() { # pass signals on to child, and set code to its exit code
         # TERM as USR1 too: launchers take TERM as an order to kill.
         if [[ $signals != "$forwarded" ]] && ! is_starting $((pauses++)); then
             forwarded=$signals
-            signal_launcher "$child" || kill -USR1 "$child"
+            signal_handlers USR1 "$child" || kill -USR1 "$child"
         fi 2>/dev/null
         read -r -t 0.1 -u "$silent"
     done
@@ -316,8 +323,8 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
         exit 85
     fi
     local logged first shield=()
-    # PBS sends TERM to all processes of the job, and mpirun would kill the ranks before their checkpoint.
-    if [[ $scheduler == pbs && $launcher == mpirun ]] && env --block-signal=TERM true 2>/dev/null; then
+    # After the scheduler's TERM, mpirun would kill the ranks before their checkpoint.
+    if [[ -n $terminates_launcher && $launcher == mpirun ]] && env --block-signal=TERM true 2>/dev/null; then
         shield=(env --block-signal=TERM --ignore-signal=TERM) # a script under dash unblocks it
     fi
     say "${launch[*]} $*  (restarts: $restarts)"
@@ -326,7 +333,7 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
     trap 'signals+=TERM,' TERM
     "${shield[@]}" "${launch[@]}" "$@" &
     child=$!
-    await_child
+    "$await"
 
     # When a rank exits with 85 or an error, srun and PALS terminate the slower ones and return
     # their signal. The first message about a rank's end has the code.
@@ -341,7 +348,7 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
 
 name_record() { # export the path of the job's record; see core/job_record.py
     export HPCAI_JOB_FILE=${log_dir:-$PWD}/.$scheduler-${first_job:-$job}${task:+_$task}
-    if ((restarts == 0)); then shielded rm -f -- "$HPCAI_JOB_FILE"; fi
+    if ((restarts == 0)); then shielded rm -f -- "$HPCAI_JOB_FILE"{,.pattern}; fi
 }
 
 record_version() { shielded stat -c '%i %y' -- "$HPCAI_JOB_FILE" 2>/dev/null; }
@@ -362,7 +369,7 @@ run_recorded() { # COMMAND: as run_ranks; set new_record to the record, if these
 }
 
 finish() { # end the job with code
-    if ((code == 0)); then rm -f -- "$HPCAI_JOB_FILE"; fi
+    if ((code == 0)); then rm -f -- "$HPCAI_JOB_FILE"{,.pattern}; fi
     say "$work ended with exit code $code"
     exit "$code"
 }
@@ -416,9 +423,148 @@ run_program() { # COMMAND; the job's Python runs one that begins with FILE.py or
     elif [[ -n $signals && $code != 0 && -n $new_record ]]; then
         say "not requeued: the program has not asked for another allocation; see its error above"
     elif [[ -n $signals && $code != 0 ]]; then # without checkpoints it would repeat its work for ever
-        say "not requeued: expected exit code 85 after USR1, got $code; handle USR1, write a checkpoint and exit with 85"
+        say "not requeued: expected exit code 85 after USR1, got $code; handle USR1, write a checkpoint and exit with 85, or name the program's own checkpoints by --checkpoints"
     elif may_hide_a_loss && [[ $library == *"Open MPI"* ]]; then
         check_nodes
+    fi
+    finish
+}
+
+# A program with its own checkpoints. The script also sets checkpoints, restart_args, save_signal
+# and signal_seconds.
+
+# Launchers forward few signals, and srun sends them to a rank's workers too, which die of them. So
+# a process beside each rank waits until a file names the second in which all ranks get the signal.
+relay_signal() { # SIGNAL FILE POLL-SECONDS; $$ is the rank
+    local fd silent due= now tick shells=shells
+    for fd in /proc/self/fd/*; do # a launcher waits until the rank's pipes are closed
+        fd=${fd##*/}
+        if ((fd > 2)); then exec {fd}>&-; fi
+    done
+    trap '' USR1 USR2 XCPU TERM
+    exec {silent}<> <(:)
+    until [[ $due =~ ^[0-9]+$ ]]; do
+        read -r -t "$3" -u "$silent"
+        kill -0 $$ || return
+        read -r due <"$2"
+    done
+    for ((tick = 0; tick < 100 * ($3 + 1); tick++)); do # bounded, since clocks may differ
+        printf -v now '%(%s)T' -1
+        if ((now >= due)); then break; fi
+        read -r -t 0.01 -u "$silent"
+    done
+    if [[ $1 == INT ]]; then shells=; fi # a shell takes INT even without a trap
+    signal_handlers "$1" $$ "$shells" || kill "-$1" $$
+}
+
+write_relay() { # set relay, the words before the program that start relay_signal
+    poll_s=$((nodes < 72 ? 1 + nodes / 8 : 10)) # spares the file system of a large job
+    : >"$HPCAI_JOB_FILE.save" || return         # NFS would cache that it is missing
+    {
+        declare -f signal_handlers relay_signal
+        printf '(relay_signal %q %q %q &) </dev/null &>/dev/null\n' \
+            "$save_signal" "$HPCAI_JOB_FILE.save" "$poll_s"
+        echo 'exec "$@"'
+    } >"$HPCAI_JOB_FILE.relay" || return
+    relay=(bash "$HPCAI_JOB_FILE.relay")
+    # Ranks may inherit that INT, QUIT and TERM are ignored.
+    if env --default-signal=INT true 2>/dev/null; then
+        relay=(env "--default-signal=$save_signal" "${relay[@]}")
+    fi
+}
+
+seconds_left() { # print the seconds until the scheduler ends the job, if they are known
+    local ends
+    ends=$(shielded "${scheduler}_end_time" 2>/dev/null)
+    if [[ $ends =~ ^[1-9][0-9]{0,11}$ ]]; then echo $((ends - $(printf '%(%s)T' -1))); fi
+}
+
+child_ends_within() { # SECONDS
+    local end=$((SECONDS + $1))
+    while kill -0 "$child" 2>/dev/null; do
+        if ((SECONDS >= end)); then return 1; fi
+        read -r -t 0.1 -u "$silent"
+    done
+}
+
+stop_program() { # let it save or finish, and end it in time for a requeue; set is_stopped
+    local left grace is_near_end=0
+    left=$(seconds_left)
+    # Slurm's signal may be a minute early. One that is still earlier was sent by hand.
+    if [[ -n $left && $signals != *TERM* ]] && ((left <= signal_seconds + 60)); then is_near_end=1; fi
+    if [[ -z $left ]] || ((left > signal_seconds)); then left=$signal_seconds; fi
+    if [[ -n $save_signal ]]; then
+        grace=$((left * 3 / 4))
+        say "SIG${signals%%,*} arrived; the program gets SIG$save_signal, and $grace s to save"
+        echo $(($(printf '%(%s)T' -1) + poll_s + 1)) >"$HPCAI_JOB_FILE.save"
+        is_stopped=1
+    else
+        grace=$((is_near_end ? left / 2 : 0))
+        say "SIG${signals%%,*} arrived; the program is ended in $grace s"
+    fi
+    child_ends_within "$grace" && return
+    if [[ -z $save_signal ]]; then
+        timeout -k 1 $((left > 4 ? left / 4 : 1)) "${python[@]}" -m hpcai.submit.restart settle "" "$checkpoints"
+        child_ends_within 0 && return
+    fi
+    is_stopped=1
+    signal_handlers TERM "$child" || kill -TERM "$child"
+    child_ends_within $((left < 80 ? 2 + left / 10 : 10)) || kill -KILL "$child"
+} 2>/dev/null
+
+await_program() { # as await_child, but the program gets no signal that the user has not named
+    local silent
+    exec {silent}<> <(:)
+    until child_ends_within 1; do
+        if [[ -n $signals && -z $is_stopped ]]; then stop_program; fi
+    done
+    exec {silent}<&-
+    await_child
+}
+
+decide() { # EVENT: do what restart.py says
+    local decision
+    decision=$(shielded "${python[@]}" -m hpcai.submit.restart "$1" "$HPCAI_JOB_FILE.pattern" \
+        "$checkpoints" "${restart_args[@]}") || refuse 1 "${python[*]} could not list the checkpoints"
+    eval "$decision"
+}
+
+run_with_checkpoints() { # COMMAND, as for run_program
+    prepare "the program" "$@"
+    if [[ $1 == -m || $1 == *.py ]]; then set -- "${rank_python[@]}" "$@"; fi
+    name_record
+    export HPCAI_CHECKPOINT_PATTERN=$checkpoints
+    await=await_program
+    local relay=() resume=() tries_again=1 is_stopped= began left warned_at= at_once_s=600
+    if [[ -z $save_signal ]]; then
+        terminates_launcher= # no checkpoint to wait for
+    else
+        write_relay || refuse 1 "nothing can be written to $log_dir; make room, and submit again"
+    fi
+    left=$(seconds_left) # now, since a preemption moves the end
+    if [[ -n $left ]]; then warned_at=$((SECONDS + left - signal_seconds - 60)); fi
+
+    if [[ -z $signals ]]; then decide start; fi
+    while [[ -n $tries_again ]]; do
+        tries_again= began=$SECONDS
+        run_recorded "${relay[@]}" "$@" "${device[@]}" "${resume[@]}"
+        # The scheduler may signal the ranks too, even before the script.
+        if [[ $code == 85 || $signals == *TERM* ]]; then is_stopped=1; fi
+        if [[ -n $signals && ($code != 0 || -n $save_signal) ]]; then is_stopped=1; fi
+        if [[ -n $is_stopped ]] || { [[ -n $job ]] && "${scheduler}_is_ending"; }; then
+            is_stopped=1
+        elif ((code != 0)); then
+            if ((nodes > 1)); then check_nodes; fi # a lost node is not the checkpoint's fault
+            if ((SECONDS - began < at_once_s)); then decide failure; fi
+        elif may_hide_a_loss && [[ $library == *"Open MPI"* ]]; then
+            check_nodes
+        fi
+    done
+    shielded rm -f -- "$HPCAI_JOB_FILE".{save,relay}
+    if [[ -n $is_stopped ]]; then
+        if [[ -n $warned_at ]] && ((SECONDS >= warned_at)); then decide time-limit; else decide preemption; fi
+        requeue "the program was stopped (exit code $code)"
+        code=85
     fi
     finish
 }

@@ -7,8 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from hpcai.comm import ulfm
-from hpcai.core import environment
-from hpcai.errors import UsageError
 from hpcai.submit.allocation import Allocation, Processors, count
 
 PASSED_VARIABLES = (
@@ -19,11 +17,13 @@ PASSED_VARIABLES = (
 )
 """Prefixes of the variables that Open MPI is told to pass to its ranks under PBS."""
 
+MAX_STEPS = 16
+"""A batch script calls srun less often than this in one allocation."""
+
 
 class JobFacts(NamedTuple):
     """What the start of the ranks depends on."""
 
-    scheduler: str
     library: str
     """The text of MPI_Get_library_version."""
     allocation: Allocation
@@ -143,6 +143,24 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
     return LaunchPlan(command, variables)
 
 
+def stale_memory(launcher: str, facts: JobFacts) -> list[str]:
+    """Return the IDs of the files in /dev/shm that this job's killed ranks may have left.
+
+    MPICH 5 names them by the FNV-1a hash of JOB.STEP. A requeued job numbers its steps from 0
+    again, and MPI_Init then fails on a node that still has such a file.
+    """
+    is_requeued = count(facts.variables.get("SLURM_RESTART_COUNT"))
+    if not (is_requeued and launcher.startswith("srun") and "MPICH" in facts.library):
+        return []
+    ids = []
+    for step in range(MAX_STEPS):
+        digest = 0x811C9DC5
+        for byte in f"{count(facts.variables.get('SLURM_JOB_ID'))}.{step}".encode():
+            digest = (digest ^ byte) * 0x01000193 % 2**32
+        ids.append(f"{digest:x}")
+    return ids
+
+
 def _binds_gpus_by_tres(facts: JobFacts) -> bool:
     """Return whether Slurm 23.11 or later would give each rank only its own GPUs."""
     return re.search("gres[/:]gpu", facts.variables.get("SLURM_TRES_PER_TASK", "")) is not None
@@ -197,10 +215,10 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
     options = []
     tasks = facts.allocation.tasks
     ranks_per_node = count(facts.variables.get("SLURM_NTASKS_PER_NODE"))
-    if facts.scheduler == "pbs" and tasks:
+    if facts.allocation.hostfile is not None and tasks:
         ranks_per_node = tasks[0] if len(set(tasks)) == 1 else 0
         if not _has_option(facts, "host", "H", "hostfile", "machinefile"):
-            options += ["--hostfile", facts.variables["PBS_NODEFILE"]]
+            options += ["--hostfile", facts.allocation.hostfile]
         # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
         for name in sorted(name for name in facts.variables if name.startswith(PASSED_VARIABLES)):
             if not name.endswith("_VISIBLE_DEVICES"):  # which differ between nodes
@@ -222,7 +240,7 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
 def _counts(facts: JobFacts, per_node_flag: str) -> list[str]:
     """Return the options for the numbers of ranks under PBS. Under Slurm launchers read them."""
     tasks = facts.allocation.tasks
-    if facts.scheduler != "pbs" or not tasks or _has_option(facts, "n", "np"):
+    if facts.allocation.hostfile is None or not tasks or _has_option(facts, "n", "np"):
         return []
     if len(set(tasks)) > 1 or _has_option(facts, "ppn"):
         return ["-n", str(sum(tasks))]
@@ -276,20 +294,6 @@ _LAUNCHERS: dict[str, Callable[[JobFacts, str], LaunchPlan]] = {
     "mpirun": _mpirun,
     "pals": _pals,
 }
-
-
-def check_name(launcher: str, scheduler: str) -> None:
-    """Raise UsageError if there is no such launcher, or if it belongs to the other scheduler."""
-    is_valid, expected = environment.VARIABLES["LAUNCHER"]
-    if not is_valid(launcher):
-        raise UsageError(f"there is no launcher {launcher}; expected {expected}")
-    scheduler_of = {"srun": "slurm", "pals": "pbs"}
-    required_scheduler = scheduler_of.get(launcher.partition("-")[0], scheduler)
-    if required_scheduler != scheduler:
-        raise UsageError(
-            f"the launcher {launcher} needs --scheduler {required_scheduler}, got {scheduler}; "
-            "take auto or mpirun"
-        )
 
 
 def plan(launcher: str, facts: JobFacts) -> LaunchPlan:

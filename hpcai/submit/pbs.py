@@ -9,15 +9,15 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from shlex import quote
 
 from hpcai.core.text import short_repr
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import allocation, gpus, walltime
+from hpcai.submit import allocation, durations, gpus, launchers
 from hpcai.submit.logs import LogPrinter
-from hpcai.submit.request import BatchJob
+from hpcai.submit.request import BatchJob, HostFacts
 
 UNREACHABLE_AFTER = 200
 """Following stops after this many failed queries in a row: ten minutes or more."""
@@ -146,7 +146,7 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
     options = [f"-N {job.name}", f"-l select={job.nodes}:{resources}"]
     if not _place(job):
         options.append("-l place=scatter")
-    options.append(f"-l walltime={walltime.slurm_time(walltime.seconds(job.time))}")
+    options.append(f"-l walltime={durations.slurm_time(durations.seconds(job.time))}")
     if job.partition is not None:
         options.append(f"-q {_quote('--partition', job.partition)}")
     if job.account is not None:
@@ -179,7 +179,7 @@ def _quote(label: str, text: str) -> str:
 def setup(job: BatchJob) -> list[str]:
     """Return the script's first commands: they do what Slurm does by itself."""
     lines = [
-        f"walltime_s={walltime.seconds(job.time)}",
+        f"walltime_s={durations.seconds(job.time)}",
         f"signal_seconds={job.signal_seconds}",
         "first_job=${HPCAI_FIRST_JOB:-${PBS_JOBID%%[.[]*}}",
     ]
@@ -201,6 +201,21 @@ def setup(job: BatchJob) -> list[str]:
     if "ompthreads" not in _chunk(job):
         lines.append("unset OMP_NUM_THREADS # PBS gives each rank the threads of a whole node")
     return lines
+
+
+def choose_launcher(host: HostFacts, variables: Mapping[str, str]) -> str:
+    """Return the launcher that "auto" means for the job's MPI library."""
+    return "pals" if launchers.is_pals(host.library, host.mpiexec) else "mpirun"
+
+
+def granted(
+    host: HostFacts, launcher: str, variables: Mapping[str, str], seen: allocation.Processors
+) -> allocation.Allocation:
+    """Return the allocation of the running job."""
+    tasks = [int(word) for word in host.tasks.split()]
+    whole_nodes = launcher == "pals"
+    found = allocation.of_pbs(tasks, host.select, seen, whole_nodes, bool(host.min_cpus))
+    return found._replace(hostfile=variables.get("PBS_NODEFILE", ""))
 
 
 def enqueue(path: Path) -> tuple[str, str]:

@@ -9,33 +9,13 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 
 from hpcai.core.arguments import Parser, split_at_dashes
 from hpcai.core.commands import module_of
-from hpcai.core.options import option
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError
-from hpcai.submit import allocation, gpus, launchers
-
-
-@dataclass(frozen=True, kw_only=True)
-class HostFacts:
-    """What job.sh has found out, as the options of this command."""
-
-    scheduler: str = option("", "slurm or pbs")
-    launcher: str = option("", "the launcher's name, or auto")
-    launcher_options: str = option("", "further options of the launcher")
-    elastic: str = option("", "as the option of training")
-    library: str = option("", "the MPI library's version text")
-    srun: str = option("", "the path of srun, if there is one")
-    mpirun: str = option("", "the path of mpirun")
-    mpiexec: str = option("", "the path of mpiexec")
-    plugins: str = option("", "Slurm: the output of srun --mpi=list")
-    mpi_default: str = option("", "Slurm: the line of MpiDefault in its configuration")
-    tasks: str = option("", "PBS: the number of ranks on each node")
-    select: str = option("", "PBS: the job's select statement")
-    min_cpus: str = option("", "PBS: not empty if its cores are only the minimum for its GPUs")
+from hpcai.submit import allocation, gpus, launchers, schedulers
+from hpcai.submit.request import HostFacts
 
 
 def main(arguments: Sequence[str]) -> None:
@@ -56,20 +36,14 @@ def statements(
     seen: allocation.Processors,
 ) -> Iterator[str]:
     """Yield the lines of bash. Raises: UsageError if the job cannot run as it was asked for."""
-    launchers.check_name(args.launcher, args.scheduler)
-    launcher = _choose(args, variables) if args.launcher == "auto" else args.launcher
-    if args.scheduler == "pbs":
-        tasks = [int(word) for word in args.tasks.split()]
-        whole_nodes = launcher == "pals"
-        job_allocation = allocation.of_pbs(
-            tasks, args.select, seen, whole_nodes, bool(args.min_cpus)
-        )
-    else:
-        job_allocation = allocation.of_slurm(variables, seen)
+    schedulers.check_launcher(args.launcher, args.scheduler)
+    scheduler = schedulers.SCHEDULERS[args.scheduler]
+    launcher = args.launcher
+    if launcher == "auto":
+        launcher = scheduler.choose_launcher(args, variables)
+    job_allocation = scheduler.allocation(args, launcher, variables, seen)
     options = args.launcher_options.split()
-    facts = launchers.JobFacts(
-        args.scheduler, args.library, job_allocation, seen, variables, options, args.elastic
-    )
+    facts = launchers.JobFacts(args.library, job_allocation, seen, variables, options, args.elastic)
     planned = launchers.plan(launcher, facts)
 
     notes = list(planned.notes)
@@ -92,6 +66,8 @@ def statements(
     yield f"nodes={job_allocation.nodes}"
     if has_gpus and job_allocation.nodes > 1:
         yield "has_gpu_nodes=1"
+    if stale_memory := launchers.stale_memory(launcher, facts):
+        yield f"stale_memory=({shlex.join(stale_memory)})"
     if module_of(command)[0] == "hpcai.torch":
         yield "tells_when_ready=1"
     for name, value in planned.variables.items():
@@ -101,18 +77,6 @@ def statements(
         yield f"export OPENBLAS_THREAD_TIMEOUT={shlex.quote(timeout)}"
     for note in notes:
         yield f"say {shlex.quote(note)}"
-
-
-def _choose(args: HostFacts, variables: Mapping[str, str]) -> str:
-    """Return the launcher that "auto" means, by the scheduler and the MPI library."""
-    if args.scheduler == "pbs":
-        return "pals" if launchers.is_pals(args.library, args.mpiexec) else "mpirun"
-    if not args.srun:
-        return "mpirun"
-    default = variables.get("SLURM_MPI_TYPE") or args.mpi_default.rpartition("=")[2].strip()
-    return launchers.for_slurm(
-        args.library, launchers.plugins(args.plugins), default, bool(args.mpirun)
-    )
 
 
 if __name__ == "__main__":

@@ -1,9 +1,12 @@
-"""What a user asks of a scheduler, in terms that all schedulers share."""
+"""What a user asks of a scheduler, and what the job finds, in terms that all schedulers share."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
+
+from hpcai.core.options import option
 
 
 class BatchJob(NamedTuple):
@@ -36,3 +39,26 @@ class BatchJob(NamedTuple):
     scheduler: str = "slurm"
     select: str = ""
     """Further resources of each of PBS's chunks."""
+    checkpoints: str = ""
+    """The pattern of a program's own checkpoints."""
+    restart_args: Sequence[str] = ()
+    save_signal: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class HostFacts:
+    """What job.sh has found out, as the options of plan.py."""
+
+    scheduler: str = option("", "slurm or pbs")
+    launcher: str = option("", "the launcher's name, or auto")
+    launcher_options: str = option("", "further options of the launcher")
+    elastic: str = option("", "as the option of training")
+    library: str = option("", "the MPI library's version text")
+    srun: str = option("", "the path of srun, if there is one")
+    mpirun: str = option("", "the path of mpirun")
+    mpiexec: str = option("", "the path of mpiexec")
+    plugins: str = option("", "Slurm: the output of srun --mpi=list")
+    mpi_default: str = option("", "Slurm: the line of MpiDefault in its configuration")
+    tasks: str = option("", "PBS: the number of ranks on each node")
+    select: str = option("", "PBS: the job's select statement")
+    min_cpus: str = option("", "PBS: not empty if its cores are only the minimum for its GPUs")

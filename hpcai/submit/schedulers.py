@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from hpcai.core import environment
+from hpcai.errors import UsageError
 from hpcai.submit import gpus, pbs, slurm
-from hpcai.submit.request import BatchJob
+from hpcai.submit.allocation import Allocation, Processors, of_slurm
+from hpcai.submit.request import BatchJob, HostFacts
 
 
 class BatchSystem(NamedTuple):
@@ -32,6 +35,10 @@ class BatchSystem(NamedTuple):
     enqueue: Callable[[Path], tuple[str, str]]
     """Returns the job's number, and what else `follow` needs to find the job."""
     follow: Callable[[str, Sequence[Path], str], int]
+    own_launcher: str
+    """The launcher that works under no other scheduler."""
+    choose_launcher: Callable[[HostFacts, Mapping[str, str]], str]
+    allocation: Callable[[HostFacts, str, Mapping[str, str], Processors], Allocation]
 
 
 SCHEDULERS = {
@@ -50,6 +57,9 @@ SCHEDULERS = {
         trial=slurm.check_with_slurm,
         enqueue=slurm.enqueue,
         follow=slurm.follow,
+        own_launcher="srun",
+        choose_launcher=slurm.choose_launcher,
+        allocation=lambda host, launcher, variables, seen: of_slurm(variables, seen),
     ),
     "pbs": BatchSystem(
         command="qsub",
@@ -66,8 +76,24 @@ SCHEDULERS = {
         trial=lambda job, script: None,  # qsub cannot test a job without queueing it
         enqueue=pbs.enqueue,
         follow=pbs.follow,
+        own_launcher="pals",
+        choose_launcher=pbs.choose_launcher,
+        allocation=pbs.granted,
     ),
 }
+
+
+def check_launcher(launcher: str, scheduler: str) -> None:
+    """Raise UsageError if there is no such launcher, or if it belongs to another scheduler."""
+    is_valid, expected = environment.VARIABLES["LAUNCHER"]
+    if not is_valid(launcher):
+        raise UsageError(f"there is no launcher {launcher}; expected {expected}")
+    for name, row in SCHEDULERS.items():
+        if name != scheduler and row.own_launcher == launcher.partition("-")[0]:
+            raise UsageError(
+                f"the launcher {launcher} needs --scheduler {name}, got {scheduler}; "
+                "take auto or mpirun"
+            )
 
 
 def detect() -> str:

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from shlex import join, quote
 
-from hpcai.submit import bash, gpus
+from hpcai.submit import bash, gpus, pattern
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
 
@@ -35,6 +35,7 @@ FIELD_LABELS = {
     "arguments": "an option of training",
     "tasks": "an option of --sweep",
     "more": "--sbatch or --qsub",
+    "restart_args": "--restart-args",
 }
 """The names of a job's fields in messages; the other fields are options of the same name."""
 
@@ -58,6 +59,9 @@ def program(job: BatchJob) -> str:
     """
     for word in job.arguments:
         bash.check("the program's command line", word)
+    if job.checkpoints:
+        purpose = "Runs a program from its newest checkpoint, in one allocation after another."
+        return _script(job, [purpose], "run_with_checkpoints")
     purpose = (
         "Runs a program, passes USR1 on to it, and asks for another allocation if it exits with 85."
     )
@@ -114,6 +118,7 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         f"elastic={elastic}",
         *([f"log_dir={quote(job.folder)}"] if job.folder else []),
         f"options=({join(job.arguments)})",
+        *_restart_settings(job),
         *_tasks(job, scheduler.task_index),
         "",
     ]
@@ -136,11 +141,22 @@ def _tasks(job: BatchJob, index: str) -> list[str]:
     if not job.tasks:
         return []
     error = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '{index}'"
+    lines = [f"case {index} in"]
+    for number, task in enumerate(job.tasks):
+        settings = [f"options+=({join(task)})", *_restart_settings(pattern.of_task(job, number))]
+        lines.append(f"    {number}) {'; '.join(settings)} ;;")
+    return [*lines, f'    *) echo "{error}" >&2; exit 2 ;;', "esac"]
+
+
+def _restart_settings(job: BatchJob) -> list[str]:
+    """Return the assignments for a program with its own checkpoints."""
+    if not job.checkpoints:
+        return []
     return [
-        f"case {index} in",
-        *(f"    {number}) options+=({join(task)}) ;;" for number, task in enumerate(job.tasks)),
-        f'    *) echo "{error}" >&2; exit 2 ;;',
-        "esac",
+        f"checkpoints={quote(job.checkpoints)}",
+        f"restart_args=({join(job.restart_args)})",
+        f"save_signal={quote(job.save_signal)}",
+        f"signal_seconds={job.signal_seconds}",
     ]
 
 

@@ -6,14 +6,14 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import allocation, bash, checks, gpus, launchers
+from hpcai.submit import allocation, bash, gpus, launchers
 from hpcai.submit.logs import LogPrinter
-from hpcai.submit.request import BatchJob
+from hpcai.submit.request import BatchJob, HostFacts
 
 GPU_VARIABLES = (
     "GRES",
@@ -72,6 +72,8 @@ States = dict[str, tuple[str, str]]
 
 def check(job: BatchJob) -> None:
     """Raise UsageError for further options that are not sbatch's, or that the script sets."""
+    from hpcai.submit import checks  # imports the trainer, which plan.py must not wait for
+
     checks.check_sbatch_options(job.more)
 
 
@@ -182,6 +184,15 @@ def trial(script: str) -> None:
     process = _sbatch("--test-only", stdin=script)
     if process.returncode:
         raise UsageError(f"Slurm refuses the job: {_error_text(process.stderr)}")
+
+
+def choose_launcher(host: HostFacts, variables: Mapping[str, str]) -> str:
+    """Return the launcher that "auto" means for the job's MPI library."""
+    if not host.srun:
+        return "mpirun"
+    default = variables.get("SLURM_MPI_TYPE") or host.mpi_default.rpartition("=")[2].strip()
+    offered = launchers.plugins(host.plugins)
+    return launchers.for_slurm(host.library, offered, default, bool(host.mpirun))
 
 
 def enqueue(path: Path) -> tuple[str, str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import statistics
 from math import ceil
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import NamedTuple
 
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
+from hpcai.submit.durations import LONGEST_S, seconds, slurm_time
 from hpcai.train.checkpoints.identity import IDENTITY, IDENTITY_OF
 from hpcai.train.options.options import RENAMED, Options
 
@@ -19,9 +19,6 @@ FEW_STEPS = 5
 
 MEASURED_STEPS = 50
 """The step time is the median over this many of a run's last steps."""
-
-LONGEST_S = 366 * 86_400
-"""The longest allocation, in seconds. Slurm's own numbers overflow at thousands of years."""
 
 TAIL_BYTES = 1 << 16
 """The most that is read from the end of a run's metrics.jsonl."""
@@ -48,42 +45,6 @@ class StepTime(NamedTuple):
     step_s: float
     folder: Path
     steps: int
-
-
-def seconds(text: str) -> int:
-    """Parse a Slurm time (M, M:S, H:M:S, D-H, D-H:M or D-H:M:S) into seconds.
-
-    >>> seconds("90"), seconds("1:30:00"), seconds("2-12")
-    (5400, 5400, 216000)
-
-    Raises: UsageError for other texts, for 0, and for more than a year.
-    """
-    match = re.fullmatch(r"(?:([0-9]+)-)?([0-9]+)(?::([0-9]+))?(?::([0-9]+))?", text)
-    if not match or len(text) > 40:
-        raise UsageError(f"--time: expected minutes, H:M:S or D-H:M:S, as in 1:00:00, got {text!r}")
-    days, *fields = match.groups()
-    numbers = [int(field) for field in fields if field is not None]
-    if days is None and len(numbers) < 3:  # M and M:S have no hours
-        numbers.insert(0, 0)
-    hours, minutes, secs = numbers + [0] * (3 - len(numbers))
-    total = 86_400 * int(days or 0) + 3600 * hours + 60 * minutes + secs
-    if not total:
-        raise UsageError(f"--time {text} is 0; expected a time above 0")
-    if total > LONGEST_S:
-        raise UsageError(
-            f"--time {text} is longer than a year; ask for less, the job is requeued by itself"
-        )
-    return total
-
-
-def slurm_time(amount_s: float) -> str:
-    """Format seconds as H:M:S, rounded up.
-
-    >>> slurm_time(3725)
-    '1:02:05'
-    """
-    minutes, rest = divmod(ceil(amount_s), 60)
-    return f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}"
 
 
 def measured(options: Options, ranks: int) -> StepTime | None:

@@ -38,6 +38,7 @@ ENDS = {
         "requeued",
     ),
     "cancelled": ("exit 85", {"state": "COMPLETING"}, 85, "", "Slurm is ending the job"),
+    "being signaled": ("exit 85", {"state": "SIGNALING"}, 0, "requeue 41\n", "requeued"),
     "too often": ("exit 85", {"SLURM_RESTART_COUNT": "3"}, 85, "", "restarted 3 times"),
     "not too often": ("exit 85", {"SLURM_RESTART_COUNT": "2"}, 0, "requeue 41\n", "restarts: 2"),
     "an error": ("exit 3", {}, 3, "", "exit code 3"),

@@ -361,3 +361,39 @@ def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(
     )
     assert (code, pbs.jobs()) == (85, ["1", "2"])
     assert "ranks or a node were lost; requeued as job 2." in out
+
+
+SAVES_BY_ITSELF = """#!/bin/bash
+step=$(cat "${1:-/dev/null}")
+[[ $step == cut ]] && exit 3
+((step == 2)) && exit 0
+echo $((++step)) > "$step.chk"
+echo cut > "$((step + 1)).chk"
+echo working
+exec sleep 100
+"""
+
+
+def test_own_checkpoints_outlive_a_preemption_and_a_walltime(pbs, submit, tmp_path):
+    (tmp_path / "work").write_text(SAVES_BY_ITSELF)
+    options = ["--checkpoints=*.chk", "--restart-args={checkpoint}"]
+    submit(*options, "--time=0:20", "--signal-seconds=10", "--", "./work")
+    wait_in(tmp_path / "logs/pbs-1.log", "working")
+    pbs.order("1", "preempt")
+    assert [exit_status(pbs, job) for job in "12"] == [85, 0]
+    assert (tmp_path / "logs/pbs-1.log").read_text().count("trying the one before") == 2
+
+
+@needs_mpirun
+@pytest.mark.parametrize("name", ["TERM", "INT"])
+def test_the_save_signal_passes_mpirun(pbs, submit, tmp_path, name):
+    (tmp_path / "work").write_text(
+        f"#!/bin/bash\n[[ $1 ]] && exit 0\ntrap 'touch $$.chk; exit 0' {name}\necho working\n"
+        "while :; do sleep 0.1; done"
+    )
+    options = ["--checkpoints=*.chk", "--restart-args=again", f"--save-signal={name}"]
+    submit(*options, "--launcher=mpirun", "--ranks-per-node=2", "--", "./work")
+    wait_in(tmp_path / "logs/pbs-1.log", "working\n", times=2)
+    pbs.order("1", "URG")
+    assert [exit_status(pbs, job) for job in "12"] == [85, 0]
+    assert len(list(tmp_path.glob("*.chk"))) == 2

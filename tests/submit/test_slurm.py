@@ -20,6 +20,8 @@ from hpcai.submit import allocation
 from hpcai.train.checkpoints import resume
 from tests.support.command import MPIRUN, OPEN_MPI, console_script, environment
 from tests.support.project.main import MODEL, add_checkout
+from tests.support.submit import solver
+from tests.support.submit.queued import QueuedProgram
 from tests.support.submit.slurm import ROOT, TINY
 from tests.support.submit.slurm_cluster import Cluster, refused, wait_for
 
@@ -514,3 +516,36 @@ def test_lightning_takes_the_ranks_of_a_plain_srun(slurm, tmp_path):
     srun = [*next(iter(LAUNCHERS.values())).split(), "-n2"]
     program = [sys.executable, "-m", "hpcai.torch", "size.py"]
     assert slurm.say(*srun, *program, env=environment(), cwd=tmp_path).split() == ["2", "2"]
+
+
+@pytest.mark.parametrize("launcher", [pytest.param("auto", marks=pytest.mark.promise), "mpirun"])
+def test_a_c_program_is_requeued_and_survives_a_truncated_checkpoint(slurm, tmp_path, launcher):
+    words = ["--nodes=2", f"--launcher={launcher}", *solver.build(tmp_path, slow_allocations=1)]
+    job = QueuedProgram(slurm, sys.executable, words, tmp_path, environment())
+    wait_for(lambda: any(tmp_path.glob("*.chk")), job.log)
+    slurm.run("scancel", "--batch", "--signal=USR1", job.job)
+    job.restart(1, truncates=True)
+    log = job.completes()
+    assert re.search(f"(?s)the one before.*2 ranks begin at step [1-9].*{solver.RESULT}", log), log
+    assert "stopped (exit code 0)" in log
+    assert not (tmp_path / "canary").exists()
+
+
+def test_a_preempted_c_program_saves_and_goes_on(slurm, tmp_path):
+    words = ["--nodes=3", *solver.build(tmp_path, slow_allocations=1)]
+    job = QueuedProgram(slurm, sys.executable, words, tmp_path, environment())
+    job.wait_for("ranks begin")
+    slurm.run("sbatch", "--partition=high", "--exclusive", "--wrap=true", cwd=tmp_path)
+    job.restart(1)
+    assert re.search(f"(?s)begin at step [1-9].*{solver.RESULT}", job.completes())
+
+
+def test_killed_ranks_start_again_on_the_node_that_has_their_shared_memory(slurm, tmp_path):
+    words = ["--ranks-per-node=2", "--sbatch=--nodelist=node1", *solver.build(tmp_path, 2)]
+    words.remove("--save-signal=USR2")
+    job = QueuedProgram(slurm, sys.executable, words, tmp_path, environment())
+    for times in (1, 2):  # from the second allocation on, the ranks have the same step
+        job.wait_for("ranks begin", times)
+        slurm.run("scancel", "--batch", "--signal=USR1", job.job)
+        slurm.starts_again(job.job, times=times)
+    assert "failed soon" not in job.completes()

@@ -152,9 +152,7 @@ def test_ranks_see_all_of_the_jobs_gpus_on_their_node(version, launcher, library
     job = Allocation(version, tasks, gpus)
     seen = allocation.Processors(64, 64, 64, 64)
     granted = allocation.of_slurm(job.variables(), seen)
-    planned = launchers.plan(
-        launcher, launchers.JobFacts("slurm", library, granted, seen, job.variables())
-    )
+    planned = launchers.plan(launcher, launchers.JobFacts(library, granted, seen, job.variables()))
     variables = {
         name: value
         for name, value in (job.variables() | planned.variables).items()

@@ -25,7 +25,7 @@ esac
 PYTHON = """#!/bin/bash
 case "$1 $2" in
 "-m hpcai.submit.job") cat {root}/hpcai/submit/job.sh ;;
-"-m hpcai.submit.plan") PYTHONPATH={root} exec {python} "$@" ;;
+"-m hpcai.submit.plan" | "-m hpcai.submit.restart") PYTHONPATH={root} exec {python} "$@" ;;
 "-m hpcai.doctor.gpus") cat {folder}/stored 2>/dev/null || exit 3 ;;
 "-m hpcai.stage") {stage} ;;
 *hpcai.submit.finished*) echo "$*" > {folder}/judged; exit {finished} ;;

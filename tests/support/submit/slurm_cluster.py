@@ -205,7 +205,7 @@ class Cluster:
 
     def ends(self, job, limit=120):
         """Wait until a job has ended; returns its state."""
-        going = {"", "PENDING", "RUNNING", "COMPLETING"}
+        going = {"", "PENDING", "RUNNING", "SIGNALING", "COMPLETING"}
         return wait_for(
             lambda: (state := self.state(job)) not in going and state,
             lambda: self.about(job),
