@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.errors import CheckpointError, UsageError
@@ -33,23 +33,11 @@ ALIKE_ROUNDS = (
     "through the same iterations in each start, no action is needed."
 )
 
-_NEW_FILE = (
+NEW_FILE_WARNING = (
     "The data file {} is not in the checkpoint, so it counts as a new one. It is trained only if "
     "it comes after all finished files: put new files last. If it is a finished file under "
     "another name, it is trained twice: restore its name, or match files by position with `for "
     "number, path in enumerate(all_paths)`."
-)
-
-_REPLACED_FILE = (
-    "The data file {} takes the place of {} in the checkpoint, although its path and content "
-    "differ. If it holds the same samples, no action is needed. If it is a new file, its batches "
-    "are skipped as far as the other was trained: put new files last."
-)
-
-_REPEATED_FILE = (
-    "The data file {} was finished before the resume, and is trained again. If this is another "
-    "pass over the files, no action is needed. Otherwise keep the files' names and order the same "
-    "in each start, and put new files last."
 )
 
 COMPARED_BYTES = 1 << 14
@@ -59,10 +47,8 @@ MAX_LISTED_FILES = 1000
 COMPARED_FILES = 8
 """A folder is compared by the sizes of its first files, and by the largest of those."""
 
-_TEMPORARY = re.compile(r"tmp(\w{8}|\.\w{10})(\..*)?")
+TEMPORARY_NAME = re.compile(r"tmp(\w{8}|\.\w{10})(\..*)?")
 """The names that Python's tempfile and the command mktemp give by default."""
-
-_FILE_NAME = re.compile(r"/|\.[A-Za-z]\w*$")
 
 
 @dataclass(eq=False)
@@ -94,8 +80,7 @@ class LoopRecord:
     batch_index: int | None = None
 
     def __str__(self) -> str:
-        over = f" over {self.file}" if self.file else ""
-        return f"loop {self.number + 1:,}, {self.call}{over}"
+        return f"loop {self.number + 1:,}, {self.call}"
 
     @property
     def call(self) -> str:
@@ -121,11 +106,6 @@ class LoopRecord:
     def paths(self) -> list[str]:
         """Its other labels."""
         return [label for label in self.labels if "/" in label]
-
-    @property
-    def file(self) -> str:
-        """Its last label that is a path or has a file's suffix; "" if there is none."""
-        return next(filter(_FILE_NAME.search, reversed(self.labels)), "")
 
     @property
     def round(self) -> Hashable:
@@ -155,22 +135,6 @@ class LoopRecord:
         return self.end is not None or self.is_behind(step + 1)
 
 
-_IfMet = Literal["skip", "warn", "refuse"]
-
-
-class _PassedFile(NamedTuple):
-    """The record of a file that a resume has not met in its turn.
-
-    Attributes:
-        instead: the loop that came in its turn.
-        if_met: what to do if the file comes later in the same pass.
-    """
-
-    saved: LoopRecord
-    instead: LoopRecord
-    if_met: _IfMet
-
-
 class LoopHistory:
     """The loops so far, the same on all ranks.
 
@@ -181,12 +145,7 @@ class LoopHistory:
         contents: by a loop's path, the result of `content_of` in the latest start that had it.
     """
 
-    def __init__(
-        self,
-        warn: Callable[[str], None],
-        contents_of: Callable[[list[str]], dict[str, str]],
-        is_saved: bool,
-    ):
+    def __init__(self, warn: Callable[[str], None], is_saved: bool):
         self.records: list[LoopRecord] = []
         self.ahead: list[LoopRecord] = []
         self.calls = 0
@@ -194,13 +153,10 @@ class LoopHistory:
         self.is_catching_up = False
         self.contents: dict[str, str] = {}
         self._warn = warn
-        self._contents_of = contents_of
         self._is_saved = is_saved
         self._rounds: set[Hashable] = set()
         self._latest_statement = ""
         self._skipped_names: dict[str, LoopRecord] = {}  # of finished loops that were not called
-        self._passed_files: dict[Hashable, _PassedFile] = {}  # by `_file_key`
-        self._recognized: tuple[LoopRecord, LoopRecord] | None = None  # the latest record and loop
 
     def resume(
         self, saved: Sequence[dict[str, Any]], contents: dict[str, str], step: int, is_branch: bool
@@ -211,12 +167,6 @@ class LoopHistory:
                 fields["place"] = f"{fields.pop('code')}@{fields.pop('lines')}/"
             self.ahead.append(LoopRecord(**fields))
         self._saved_places = {loop.place for loop in self.ahead}
-        self._saved_files = [loop for loop in self.ahead if loop.file]
-        # Paths such as a/data.npy and b/data.npy differ only before the end that they share.
-        self._shared_ends: dict[LoopRecord, int] = {}
-        for a, b in itertools.pairwise(self._saved_files):
-            if a.place == b.place and a.paths != b.paths:
-                self._shared_ends[a] = self._shared_ends[b] = _common_ends(a, b)
         self._saved_contents = contents
         self.contents = dict(contents)
         self._step = step
@@ -230,11 +180,8 @@ class LoopHistory:
         Raises: CheckpointError if it does not fit the checkpoint's loops.
         """
         loop.number = self.calls
-        saved = self._finished_out_of_turn(loop)
-        if saved is not None:
-            self.records.remove(saved)
-            loop.end = saved.end
-        elif self.ahead:
+        saved = None
+        if self.ahead:
             if loop.place not in self._saved_places:
                 self._match_by_order(loop, former_place)
             saved = self._catch_up(loop, former_place)
@@ -325,8 +272,6 @@ class LoopHistory:
             here = itertools.islice(here, 1)
         fitting = (saved for saved in here if self._is_record_of(loop, saved))
         saved = self._by_path(loop, list(fitting)) if loop.paths else next(fitting, None)
-        if loop.file and not self._is_branch:
-            saved = self._check_file(loop, saved)
         if saved is None and (loop.is_behind(self._step) or self._was_left_out(loop, statement)):
             return None
         is_unfinished = not last.has_ended(self._step)
@@ -347,8 +292,6 @@ class LoopHistory:
         index = len(self.ahead) if saved is None else self.ahead.index(saved)
         skipped = self.ahead[:index]
         self._skipped_names |= {one.name: one for one in skipped if one.name and one.end}
-        if loop.file and not self._is_branch:
-            self._pass_files(skipped, loop, saved)
         self.records += skipped
         del self.ahead[: index + 1]
         self.is_catching_up = bool(self.ahead)
@@ -382,119 +325,14 @@ class LoopHistory:
             return best
         folders = [list(map(os.path.dirname, one.paths)) for one in (best, loop)]
         is_compared = any(content) and any(map(self._saved_contents.get, best.paths))
-        is_temporary = any(_TEMPORARY.fullmatch(os.path.basename(path)) for path in loop.paths)
+        is_temporary = any(TEMPORARY_NAME.fullmatch(os.path.basename(path)) for path in loop.paths)
         may_be_copy = copies or (is_temporary and not is_compared)
         if not may_be_copy and folders[0] == folders[1] and self.ahead[-1].has_ended(self._step):
-            if self._is_branch:
-                self._warn(_NEW_FILE.format(loop.file))
+            self._warn(NEW_FILE_WARNING.format(loop.paths[-1]))
             return None
-        if (len(fitting) > 1 or best.paths) and (self._is_branch or not best.paths):
+        if len(fitting) > 1 or best.paths:
             self._warn(ALIKE_ROUNDS)
         return best
-
-    def _check_file(self, loop: LoopRecord, saved: LoopRecord | None) -> LoopRecord | None:
-        """Return the record of a loop's file, given the one in its turn; None if the file is new.
-
-        Raises: CheckpointError if files have shifted in a loop that counts the run's steps.
-        """
-        if saved is not None and self._is_same_file(saved, loop):
-            has_shifted = loop.number > saved.number and loop.total != saved.total
-            is_counted = not loop.has_batches and not any(one.end for one in self.records)
-            if has_shifted and is_counted and self._recognized and loop.outer == saved.outer:
-                raise _other_files(saved, loop)
-            self._recognized = saved, loop
-            return self._note_replacement(saved, loop)
-        of_pass = [one for one in self.ahead if one.file and _in_same_pass(one, loop)]
-        recorded = [one for one in self._saved_files if _in_same_pass(one, loop)]
-        known = next((one for one in recorded if one.labels == loop.labels), None)
-        if known is not None:
-            self._recognized = known, loop
-        if not of_pass or loop.is_behind(self._step):
-            return saved
-        first_pass = _until_repeat(recorded)
-        if len(first_pass) == len(recorded):
-            for later in of_pass:
-                if self._is_record_of(loop, later) and self._is_same_file(later, loop):
-                    return later
-        elif any(self._is_same_file(one, loop) for one in first_pass):
-            self._warn(ALIKE_ROUNDS)  # no variable counts the passes
-            return saved
-        if saved is not None and not self._is_other_file(saved, loop):
-            self._warn(ALIKE_ROUNDS)
-            return self._note_replacement(saved, loop)
-        last = self.ahead[-1]
-        may_follow = last.has_ended(self._step) and not loop.has_ended(self._step)
-        is_shifted = not may_follow or (loop.total and loop.place in self.called)
-        counts_steps = not loop.has_batches and last in of_pass
-        if counts_steps and is_shifted and self._is_other_file(last, loop):
-            raise _other_files(last, loop)
-        if known not in self.records and (loop.paths or self._recognized or not may_follow):
-            self._warn(_NEW_FILE.format(loop.file))
-        return None
-
-    def _is_same_file(self, saved: LoopRecord, loop: LoopRecord) -> bool:
-        """Return whether a loop's files have the names or the content of a record's."""
-        return (
-            saved.labels == loop.labels
-            or _file_key(saved, self._saved_contents) == _file_key(loop, self.contents)
-            or _common_ends(saved, loop) > self._shared_ends.get(saved, 0)
-        )
-
-    def _is_other_file(self, saved: LoopRecord, loop: LoopRecord) -> bool:
-        """Return whether a file of another name and content cannot be a record's, made anew."""
-        is_temporary = _is_temporary(saved, loop)
-        if self._recognized and self._recognized[1].place == loop.place:
-            return not is_temporary or _is_temporary(*self._recognized)
-        then = {path: self._saved_contents.get(path, "") for path in saved.paths}
-        is_compared = any(then.values()) and any(map(self.contents.get, loop.paths))
-        return is_compared and not is_temporary and self._contents_of(saved.paths) == then
-
-    def _note_replacement(self, saved: LoopRecord, loop: LoopRecord) -> LoopRecord:
-        """Return the record, with a warning if the loop has another path and another content."""
-        then = self._saved_contents.get(saved.file)
-        now = self.contents.get(loop.file)
-        if loop.has_batches and then and now and then != now and saved.file != loop.file:
-            self._warn(_REPLACED_FILE.format(loop.file, saved.file))
-            key = _file_key(saved, self._saved_contents)
-            self._passed_files[key] = _PassedFile(saved, loop, "refuse")
-        return saved
-
-    def _pass_files(
-        self, skipped: list[LoopRecord], loop: LoopRecord, saved: LoopRecord | None
-    ) -> None:
-        """Remember the finished files that a loop has jumped over."""
-        finished = [one for one in skipped if one.file and one.end and _in_same_pass(one, loop)]
-        if not finished:
-            return
-        # A program may leave out its finished files, and meet them in its next pass.
-        if_met: _IfMet = "warn"
-        if loop.place in self.called:
-            if_met = "skip"
-        elif all(_sorts_before(loop, one) for one in finished):
-            is_new = saved is None or saved.number == loop.number  # in this start or the last
-            if is_new or (saved and PurePath(saved.file).name != PurePath(loop.file).name):
-                if_met = "refuse"
-        for one in finished:
-            key = _file_key(one, self._saved_contents)
-            self._passed_files[key] = _PassedFile(one, loop, if_met)
-
-    def _finished_out_of_turn(self, loop: LoopRecord) -> LoopRecord | None:
-        """Return the record of a finished file that comes later than in the checkpoint.
-
-        Raises: CheckpointError if a new file has come in its turn.
-        """
-        passed = self._passed_files.pop(_file_key(loop, self.contents), None)
-        if passed is None or (self.ahead and self.ahead[0].labels == loop.labels):
-            return None
-        was_replaced = passed.saved not in self.records
-        keeps_name = PurePath(passed.saved.file).name == PurePath(loop.file).name
-        if passed.if_met == "refuse" and (was_replaced or keeps_name):
-            raise _other_files(passed.saved, passed.instead)
-        if passed.if_met == "skip":
-            return passed.saved
-        if not self.ahead:
-            self._warn(_REPEATED_FILE.format(loop.file))
-        return None
 
     def _was_left_out(self, loop: LoopRecord, statement: str) -> bool:
         """Return whether a loop without a record is a round after an early stop."""
@@ -527,45 +365,6 @@ def _sorted_walk(folder: str) -> Iterator[tuple[str, list[str], list[str]]]:
     for top, folders, names in os.walk(folder):
         folders.sort()
         yield top, folders, sorted(names)
-
-
-def _file_key(loop: LoopRecord, contents: Mapping[str, str]) -> Hashable:
-    """Return what a file has in one pass of one statement, whatever its name."""
-    return loop.place, *loop.outer, *(contents.get(label) or label for label in loop.labels)
-
-
-def _in_same_pass(a: LoopRecord, b: LoopRecord) -> bool:
-    then, now = ([word for word in one.words if word != one.file] for one in (a, b))
-    return a.place == b.place and a.outer == b.outer and then == now
-
-
-def _until_repeat(loops: Iterable[LoopRecord]) -> list[LoopRecord]:
-    """Return the loops before the first that has an earlier one's labels."""
-    by_labels: dict[tuple[str, ...], LoopRecord] = {}
-    for loop in loops:
-        if by_labels.setdefault(tuple(loop.labels), loop) is not loop:
-            break
-    return list(by_labels.values())
-
-
-def _sorts_before(loop: LoopRecord, saved: LoopRecord) -> bool:
-    """Return whether a loop's file comes before a record's, also if their directory has moved."""
-    a, b = PurePath(loop.file), PurePath(saved.file)
-    return (a.name, a) < (b.name, b) and not _is_temporary(saved, loop)
-
-
-def _is_temporary(saved: LoopRecord, loop: LoopRecord) -> bool:
-    """Return whether a loop's path differs from a record's in a temporary name."""
-    new_parts = set(PurePath(loop.file).parts) - set(PurePath(saved.file).parts)
-    return any(map(_TEMPORARY.fullmatch, new_parts))
-
-
-def _other_files(expected: LoopRecord, got: LoopRecord) -> CheckpointError:
-    return CheckpointError(
-        f"expected {expected} as in the checkpoint, got {got}, so a file was added, removed or "
-        "renamed among the finished ones; give those in their former order and put new files last, "
-        "or start afresh with --resume never"
-    )
 
 
 def _common_ends(a: LoopRecord, b: LoopRecord) -> int:

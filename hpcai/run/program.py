@@ -18,6 +18,7 @@ from hpcai.run.data_loaders import samples_of
 from hpcai.run.epoch_loop import DECIDE_LATER, EpochLoop
 from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
+from hpcai.run.file_order import FileOrder
 from hpcai.run.job import Job
 from hpcai.run.lookout import Lookout
 from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord, content_of
@@ -75,7 +76,8 @@ class LoopProgram:
         self._latest: Any = None  # the record of the latest loop over steps or batches
         self.outer: list[EpochLoop] = []
         self.steps = Steps(job, self._after_step, self._at_end)
-        self.loops = LoopHistory(self._warn, self._contents_of, is_saved=job.folder is not None)
+        self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
+        self._file_order: FileOrder | None = None
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
         self.tracked.implicit.wrappers = epochs.wrappers.state
         self._lookout = Lookout(job, self.tracked.values)
@@ -291,7 +293,11 @@ class LoopProgram:
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
         if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
             self._warn(_RUNS_AGAIN)
-        return loops.begin(loop, site.former_place), site
+        ahead = loops.ahead.copy()
+        saved = loops.begin(loop, site.former_place)
+        if self._file_order is not None:
+            self._file_order.check(loop, saved, ahead)
+        return saved, site
 
     def _begin_epochs(
         self, record: LoopRecord, items: Sequence[Any], caller: FrameType
@@ -457,6 +463,8 @@ class LoopProgram:
             paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
             contents = self._contents_of(paths)
         self.loops.resume(records, contents, job.step, is_branch=bool(job.source.origin))
+        if not job.source.origin:
+            self._file_order = FileOrder(self.loops, self._contents_of, self._warn)
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
             # Only its summary tells that a run of version 0.3 has ended in order.
             summary = Path(saved.path).parent.parent / "summary.json"

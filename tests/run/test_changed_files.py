@@ -73,53 +73,48 @@ def twice(names):
 
 
 @pytest.mark.parametrize("kind", PATHS)
-@pytest.mark.parametrize("names", ["0aceg", "abceg", "acdeg", "01abcdeg"])
-def test_an_inserted_file_is_named_and_trained_once_it_is_last(train, capsys, kind, names):
-    train("aceg", 4, path_of=PATHS[kind])
-    train(names, 6, path_of=PATHS[kind], ranks=2)
-    capsys.readouterr()
-    assert train(names + "z", path_of=PATHS[kind]) == twice("acegz")
-    new = "".join(name for name in names if name not in "aceg")
-    warnings = capsys.readouterr().err
-    assert all(f"{name}.npy" in warnings for name in new)
-    assert train("acegz" + new, path_of=PATHS[kind]) == twice("acegz" + new)
-
-
-@pytest.mark.parametrize("kind", PATHS)
-def test_a_file_before_those_of_an_ended_loop_repeats_none(train, kind):
-    train("ace", path_of=PATHS[kind])
-    for _ in range(2):
-        with pytest.raises(CheckpointError, match=r"expected .*a\.npy.* got .*0\.npy"):
-            train("0ace", path_of=PATHS[kind])
-    assert train("ace0", path_of=PATHS[kind]) == twice("ace0")
-
-
 @pytest.mark.parametrize("leave_at", [4, 5])
-@pytest.mark.parametrize("names", ["ceg", "aeg", "aCeg", "aeCg", "aegC", "aEcg", "caeg"])
-def test_finished_files_may_be_removed_or_renamed(train, names, leave_at):
-    train("aceg", leave_at)
-    train(names, 6)
+@pytest.mark.parametrize("names", ["0aceg", "abceg", "acdeg", "abcdeg"])
+def test_an_inserted_file_is_named_and_none_is_trained_twice(train, capsys, names, leave_at, kind):
+    train("aceg", leave_at, path_of=PATHS[kind])
+    new = "".join(name for name in names if name not in "aceg")
+    try:
+        trained = train(names, path_of=PATHS[kind], ranks=2)
+    except CheckpointError as error:
+        told = str(error)
+    else:
+        told = capsys.readouterr().err
+        assert trained == twice("aceg")
+    assert f"{new[0]}.npy" in told
+    if names[0] == "a" or leave_at == 4:  # else the new file was trained before the error
+        assert train("aceg" + new, path_of=PATHS[kind]) == twice("aceg" + new)
+
+
+@pytest.mark.parametrize("names", ["ceg", "aCeg", "ACEg"])
+def test_finished_files_may_be_renamed_and_the_first_ones_left_out(train, names):
+    train("aceg", 4)
     assert train(names) == twice("aceg")
 
 
-def test_the_unfinished_file_is_missed_by_name(train):
+def test_a_removed_file_is_named(train, tmp_path):
     train("aceg", 4)
-    with pytest.raises(CheckpointError, match=r"expected .*e\.npy"):
-        train("acg")
+    (tmp_path / "c.npy").unlink()
+    with pytest.raises(CheckpointError, match=r"expected the file \S*c\.npy"):
+        train("aeg")
 
 
 def test_temporary_copies_are_known_by_their_content(train):
     train("ace", 4, path_of=temporary)
     with pytest.raises(CheckpointError, match="put new files last"):
-        train("0ace", path_of=temporary)
-    assert train("abcdef", path_of=temporary) == twice("acef")
+        train("abce", path_of=temporary)
+    assert train("acef", path_of=temporary) == twice("acef")
 
 
 @pytest.mark.parametrize("loop", [counted_passes, uncounted_passes])
-def test_an_inserted_file_joins_the_next_pass(train, loop):
-    train("ace", 4, loop)
-    train("abce", 10, loop)
-    assert train("abce", None, loop) == twice("aceabce")
+def test_an_inserted_file_is_refused_in_any_pass(train, loop):
+    train("ace", 8, loop)
+    with pytest.raises(CheckpointError, match=r"b\.npy"):
+        train("abce", None, loop)
 
 
 @pytest.mark.parametrize("leave_at", range(11))
@@ -133,14 +128,13 @@ def test_a_program_that_leaves_out_finished_files_makes_its_next_pass(train, lea
     assert train("abcdef", None, loop) == twice(2 * "abcdef")
 
 
-@pytest.mark.parametrize("kind", ["str", "bare"])
 @pytest.mark.parametrize("leave_at", [4, 5])
 @pytest.mark.parametrize("loop, named", [(steps, r"e\.npy.*c\.npy"), (epochs, r"1, \S*b\.npy")])
-def test_loops_that_count_refuse_an_inserted_file(train, loop, named, leave_at, kind):
-    train("aceg", leave_at, loop, PATHS[kind])
+def test_loops_that_count_refuse_an_inserted_file(train, loop, named, leave_at):
+    train("aceg", leave_at, loop)
     with pytest.raises(CheckpointError, match=named):
-        train("abceg", None, loop, PATHS[kind])
-    assert train("acegb", None, loop, PATHS[kind]) == twice("acegb")
+        train("abceg", None, loop)
+    assert train("acegb", None, loop) == twice("acegb")
 
 
 def test_a_checkpoint_without_contents_notices_an_inserted_file(train, monkeypatch):
@@ -148,17 +142,10 @@ def test_a_checkpoint_without_contents_notices_an_inserted_file(train, monkeypat
     with monkeypatch.context() as patch:
         patch.setattr(LoopProgram, "_about", lambda self: about(self) | {"contents": None})
         train("ace", 4)
-    assert train("0abce") == twice("ace")
+    with pytest.raises(CheckpointError, match=r"b\.npy"):
+        train("abce")
 
 
-def test_enumerate_resumes_files_of_other_names_and_contents(train, capsys):
-    def numbered(run, make, files):
-        for _number, path in enumerate(files):
-            for _ in run.batches([0, 1]):
-                make(files[path])
-
+def test_files_that_each_start_makes_anew_resume_by_their_order(train):
     train("ace", 2)
-    with pytest.raises(CheckpointError):
-        train("xyz")
-    assert "enumerate" in capsys.readouterr().err
-    assert train("xyz", None, numbered) == "aacyzz"
+    assert train("xyz") == "aacyzz"
