@@ -74,6 +74,7 @@ VARIABLES: dict[str, Variable] = {
     "ALGORITHM": _TEXT,  # comm has the names, for `check_choice`
     "BARRIER": _one_of(*BARRIERS),
     "CACHE": _TEXT,
+    "CHECKPOINT_PATTERN": _TEXT,
     "CONNECTIONS": _one_of("0", "1"),
     "CUDNN": _one_of("auto", "0"),
     "EXECUTOR": _one_of("auto", "python"),

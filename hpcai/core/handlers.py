@@ -21,6 +21,7 @@ from multiprocessing import process
 from typing import Any
 
 from hpcai.core import patches
+from hpcai.core.batch_job import batch_job
 from hpcai.core.importing import after_import
 from hpcai.errors import Preempted
 
@@ -42,7 +43,7 @@ _filter_arguments: tuple[list[int], int, str] | None = None
 
 _forking = threading.local()
 
-_blocked_by_launcher = {signal.SIGTERM} if "PBS_JOBID" in os.environ else set()
+_blocked_by_launcher = {signal.SIGTERM} if batch_job().scheduler == "pbs" else set()
 """Ranks under PBS inherit a blocked TERM (job.sh). Their children need it for `terminate`."""
 
 _PRELUDE = """\

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from hpcai.comm.gpu.mpi_aware import SETTINGS
 from hpcai.comm.launch import launcher
+from hpcai.core.batch_job import batch_job
 
 ALLOCATION_VARIABLES = (
     *("SLURM_CLUSTER_NAME", "SLURM_NETWORK"),
@@ -64,7 +65,7 @@ def node_name(launched_by: str, variables: Mapping[str, str]) -> str:
     if launched_by == launcher.SRUN.name and "SLURMD_NODENAME" in variables:
         return variables["SLURMD_NODENAME"]
     host = socket.gethostname()
-    return host.partition(".")[0] if "SLURM_JOB_ID" in variables else host
+    return host.partition(".")[0] if batch_job(variables).scheduler == "slurm" else host
 
 
 def command(

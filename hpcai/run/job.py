@@ -13,21 +13,28 @@ from functools import partial
 from time import time
 from typing import Any, TypeVar
 
+from hpcai.checkpoint import naming
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator, job, machine, name_ranks, timeouts
 from hpcai.core import torch_groups
 from hpcai.core.xp import Array
-from hpcai.errors import HpcaiError, RankFailed, StallError
+from hpcai.errors import HpcaiError, Preempted, RankFailed, StallError
 from hpcai.run import signals
 from hpcai.run.events import Events
 from hpcai.run.folder import RunFolder, leave_branch
 from hpcai.run.lock import Locks
 from hpcai.run.progress_line import ProgressLine
+from hpcai.run.requeue import RequeueGuard
 from hpcai.run.saving import Saver
 from hpcai.run.settings import RunSettings, folder_of, validate
 from hpcai.run.state import RunState
 
 T = TypeVar("T")
+
+HOW_TO_RESUME = (
+    "give the run the same directory at each start, and set resume to auto. Under Hydra, pass "
+    "hydra.run.dir=DIRECTORY"
+)
 
 _FLAG = re.compile(
     r"(?<![\w/-])--(run-dir|checkpoint-dir|keep-checkpoints|resume|tensorboard|metrics-[a-z]+)"
@@ -59,6 +66,7 @@ class Job:
         self.settings = settings
         with self.errors_of_all_ranks():
             self.settings = validate(settings)
+            self._signals = signals.with_sites(self.settings.signals)
             self.folder = folder_of(settings.run_dir, settings.checkpoint_dir, settings.resume)
         self.path = None if self.folder is None else self.folder.path
         self.source = self.folder or RunFolder("", resume=os.fspath(settings.resume))
@@ -73,6 +81,8 @@ class Job:
         self.options: dict[str, Any] = {}
         self.has_resumed = False
         self.is_concluded = False
+        self._location = "" if self.folder is None else str(self.folder.location)
+        self._requeue = RequeueGuard(self._location, HOW_TO_RESUME, comm.rank)
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[Job]:
@@ -85,22 +95,29 @@ class Job:
                 locations = {} if self.folder is None else self.folder._asdict()
                 self.require_same_call("with Run(...)", **locations, **settings.shared())
                 if self.folder is not None:
-                    stack.enter_context(signals.recording(settings.signals))
+                    stack.enter_context(signals.recording(self._signals))
+                    if not self._requeue.may_start():
+                        signals.repeat_last()
                     self.locks.token = comm.on_root(self._lock, slow=True)
                     if self.origin:
                         self.source = comm.on_root(self.folder.after_restart)
                     store = self.source.prepare(comm)
                     self.saver = Saver(comm, store, settings.keep_checkpoints, self.votes)
+                    self.saver.retention.origin = self.origin
                 elif self.origin:
                     comm.on_root(self.source.require_checkpoint)
                 comm.on_root(partial(settings.monitoring.require_possible, self.path))
             with self.events.closing(lambda: self.step):
                 try:
                     yield self
-                except BaseException:
+                except BaseException as error:
+                    if isinstance(error, Preempted):
+                        self._requeue.conclude(error)
                     if self.saver is not None:
                         self.saver.abandon()
                     raise
+            if self.folder is not None:
+                self._requeue.finish()
 
     def resume(self, read: Callable[[CheckpointReader], T]) -> T | None:
         """Return `read` of the checkpoint to resume, and continue after its step.
@@ -114,6 +131,8 @@ class Job:
             return None
         step, result = found
         self.has_resumed = True
+        if self.folder is not None:
+            self._requeue.begin(step)
         self.step = self.saved_step = self.reported_step = step
         return result
 
@@ -163,7 +182,7 @@ class Job:
         if self.folder is None:
             yield
             return
-        with signals.voting(self.votes, self.settings.signals, self.comm.rank == 0):
+        with signals.voting(self.votes, self._signals, self.comm.rank == 0):
             yield
 
     def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:
@@ -193,6 +212,7 @@ class Job:
         self.is_concluded = last
         if self.saver is None:
             return
+        self._requeue.begin(0)  # unless it has resumed
         if (checkpoint or last or preempted) and self.saved_step < self.step:
             self.events.flush()
             self.saver.save(self.state, self.step)
@@ -217,10 +237,12 @@ class Job:
         """
         assert self.folder is not None
         self.locks.token = token
+        self._requeue.begin(step)
         self.step = self.saved_step = self.reported_step = step
         self.saver = Saver(
             self.comm, self.folder.open_store(), self.settings.keep_checkpoints, self.votes
         )
+        self.saver.retention.origin = self.origin
         with contextlib.closing(self.locks), self.events.closing(lambda: self.step):
             yield self
 
@@ -277,6 +299,8 @@ class Job:
         if self.saver is not None and self.saver.durable > self.reported_step:
             self.reported_step = self.saver.durable
             self.events.emit("checkpoint", self.step, {"saved": self.reported_step})
+            path = f"{self._location}/{naming.name_of(self.reported_step)}"
+            self._requeue.note_checkpoint(self.reported_step, path)
 
     def require_same_call(self, call: str, **values: Any) -> None:
         """Raise UsageError unless all ranks make this call, with these values. Collective."""

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.core import log, strict_json
+from hpcai.core.batch_job import batch_job
 from hpcai.core.text import one_line
 from hpcai.errors import FolderTaken, UsageError
 
@@ -240,8 +241,7 @@ def _remove_unused(created: list[Path]) -> None:
 
 def patience() -> float:
     """Return how many seconds a run waits for a folder here."""
-    in_batch_job = "SLURM_JOB_ID" in os.environ or "PBS_JOBID" in os.environ
-    return PATIENCE_IN_JOB_S if in_batch_job else PATIENCE_S
+    return PATIENCE_IN_JOB_S if batch_job().id else PATIENCE_S
 
 
 def token_of(folder: Path) -> str:
@@ -290,17 +290,11 @@ def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
 
 def _write_holder(handle: int, token: str) -> None:
     """Write the identity of the lock's holder into the file, for other runs to read."""
-    job = (
-        os.environ.get("SLURM_ARRAY_JOB_ID")
-        or os.environ.get("SLURM_JOB_ID")
-        or os.environ.get("PBS_JOBID", "")
-    )
-    task = os.environ.get("SLURM_ARRAY_TASK_ID", "")
     since = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     holder = {
         "host": socket.gethostname(),
         "pid": os.getpid(),
-        "job": f"{job}_{task}" if task else job,
+        "job": batch_job().name,
         "since": since,
         "token": token,
     }

@@ -10,6 +10,7 @@ from time import perf_counter
 
 from hpcai.comm.launch import processes
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.batch_job import batch_job
 from hpcai.core.integers import ceil_div
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import duration
@@ -146,9 +147,7 @@ def terminal() -> int | str | None:
     a terminal made by the launcher although the output goes to a file. So this function looks at
     the launcher's stderr. Nobody watches a batch job, and a dumb terminal cannot redraw a line.
     """
-    in_slurm_batch = "SLURM_JOB_ID" in os.environ and "SLURM_PTY_PORT" not in os.environ
-    in_pbs_batch = os.environ.get("PBS_ENVIRONMENT") == "PBS_BATCH"
-    if os.environ.get("TERM", "dumb") in ("dumb", "unknown") or in_slurm_batch or in_pbs_batch:
+    if os.environ.get("TERM", "dumb") in ("dumb", "unknown") or not batch_job().is_interactive:
         return None
     if not launch().name:
         return sys.stderr.fileno() if sys.stderr.isatty() else None

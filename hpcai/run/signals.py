@@ -15,18 +15,19 @@ import contextlib
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 
 from hpcai.comm import Communicator, heartbeat, signal_log
-from hpcai.core.handlers import handling, sparing_children
+from hpcai.core.handlers import Handler, handling, sparing_children
 from hpcai.core.output import write_stderr
 from hpcai.core.xp import Array
 from hpcai.errors import Preempted
+from hpcai.run import site_signals
+from hpcai.run.requeue import REQUEUE, RequeueGuard
 
-REQUEUE = 85
-"""The exit code by which a job asks for a restart."""
+DEFAULT = ("USR1", "TERM")
 
 INTERRUPTED = 130
 """The exit code after Ctrl-C."""
@@ -80,11 +81,43 @@ def recording(names: Sequence[str], answer: str = RUN_ANSWERS) -> Iterator[None]
     _early.update(_unanswered.intersection(_signal_numbers(names)))
     _unanswered.clear()
     _recorders.append((_signal_numbers(names), answer))
+    guard = RequeueGuard()  # for a stop before the training has one
+    of_submitit = site_signals.submitit_handlers()
     try:
         with handling(dict.fromkeys(_signal_numbers(names), record)), sparing_children():
             yield
+    except (Preempted, SystemExit) as stop:
+        if isinstance(stop, Preempted):
+            guard.conclude(stop)
+        if _hand_back(of_submitit):  # it would record an Exception as the job's result
+            raise SystemExit(REQUEUE) from stop
+        raise
+    else:
+        _hand_back(of_submitit)
     finally:
         _recorders.pop()
+
+
+def _hand_back(handlers: Mapping[signal.Signals, Handler]) -> bool:
+    """Call those of submitit's handlers whose signal has come, and return whether there was one."""
+    numbers = [number for number in handlers if number in _received]
+    for number in numbers:
+        _received.remove(number)
+        handlers[number](number, None)
+    return bool(numbers)
+
+
+def with_sites(names: Sequence[str]) -> Sequence[str]:
+    """Return the signals that a run answers: the site's too, unless the user has chosen others."""
+    if tuple(names) != DEFAULT:
+        return names
+    recorded = [signal.Signals(number).name for numbers, _ in _recorders for number in numbers]
+    return site_signals.added_to([*names, *(name.removeprefix("SIG") for name in recorded)])
+
+
+def repeat_last() -> None:
+    """Let the signal that has stopped an earlier run of this process count for this one too."""
+    _early.add(signal.SIGUSR1)
 
 
 def record(number: int, frame: object) -> None:
@@ -98,6 +131,11 @@ def record(number: int, frame: object) -> None:
 def was_recorded() -> bool:
     """Return whether `recording` has got a signal."""
     return bool(_early)
+
+
+def has_received(numbers: Iterable[int]) -> bool:
+    """Return whether this rank has got one of these signals."""
+    return not _received.isdisjoint(numbers)
 
 
 def forget_recorded() -> None:

@@ -98,7 +98,6 @@ class Steps:
         makes_first_step = self.first < 0 and makes_step
         with job.errors_of_all_ranks():
             if makes_first_step and job.saver is not None:
-                job.saver.retention.origin = job.origin
                 job.prepare_checkpoints(job.saver.checkpoints_to_fit(job.step))
             if not self._has_begun:
                 job.comm.on_root(self._open_files)

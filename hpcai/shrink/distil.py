@@ -17,7 +17,7 @@ from hpcai.data.language import text
 from hpcai.data.sources import TABLE_OPTIONS
 from hpcai.errors import Preempted, UsageError
 from hpcai.nn import pruning
-from hpcai.run.signals import REQUEUE
+from hpcai.run.requeue import REQUEUE, RequeueGuard
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.train.api import fit
 
@@ -103,6 +103,7 @@ def _without_requeue() -> Iterator[None]:
     try:
         yield
     except Preempted as stop:
+        RequeueGuard().withdraw()
         code = 128 + signal.SIGTERM if stop.exit_code == REQUEUE else stop.exit_code
         error = Preempted(
             "stopped by a signal while the model learned; nothing was kept, so start again from "

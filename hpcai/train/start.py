@@ -36,7 +36,10 @@ from hpcai.train.training import Training
 @contextlib.contextmanager
 def checked_settings(options: Options, comm: Communicator) -> Iterator[TrainingSettings]:
     """Yield the settings, with their signals, timeout and threads in force. Collective."""
-    with signals.recording(options.signals), ignoring_write_errors("stdout", "stderr"):
+    with (
+        signals.recording(signals.with_sites(options.signals)),
+        ignoring_write_errors("stdout", "stderr"),
+    ):
         settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
         if settings.stall_timeout is not None:
             comm.set_timeout(settings.stall_timeout)

@@ -60,17 +60,18 @@ import os, threading, numpy, torch, torch.distributed as dist, hpcai
 from mpi4py import MPI
 dist.init_process_group("gloo")
 other = 1 - dist.get_rank()
+
+def count_threads(*_):
+    print(sum(thread.name.endswith("messages") for thread in threading.enumerate()), flush=True)
+
+MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=count_threads), True)  # last in MPI_Finalize
 dist.irecv(torch.ones(1), other)
 comm = hpcai.init()
 comm.send(numpy.ones(1 << 20), other)
 comm.barrier()
 comm.recv(numpy.ones(1 << 20), other)
 
-def count_threads(*_):
-    print(sum(thread.name.endswith("messages") for thread in threading.enumerate()), flush=True)
-
 count_threads()
-MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=count_threads), True)  # in MPI_Finalize
 dist.barrier()
 os._exit(0)
 """

@@ -132,7 +132,7 @@ INDISPENSABLE = {
 }
 """Names that a class would inherit, or that their own library needs. They are hidden, not deleted."""
 
-BREAK_THE_PROGRAM = {"spawn", "Intel's bindings", "Horovod's modules"}
+BREAK_THE_PROGRAM = {"spawn", "hidden mpi4py", "Intel's bindings", "Horovod's modules"}
 """The rows without which their scenario's program starts, but cannot finish."""
 
 

@@ -41,7 +41,7 @@ from hpcai.errors import (
     StallError,
     UsageError,
 )
-from hpcai.ops import pools
+from hpcai.ops import native, pools
 
 if TYPE_CHECKING:
     from hpcai.comm.launch.programs import Program
@@ -87,6 +87,8 @@ class _Job:
     """See the function of this name."""
     aborts = False
     """Whether an uncaught error aborts the job."""
+    failure_code = 1
+    """See `replace_failure_code`."""
     placed = False
     """Whether `_place` has set the threads."""
     prepared = False
@@ -542,6 +544,8 @@ def _install_hooks(world: Communicator) -> None:
         if _job.farewell is not None and is_main_thread and is_early_end(error):
             raise SystemExit(fail(_job.farewell, error))  # `leave` waits for the others
         _report(kind, error, trace, rank, _label(rank))
+        if is_main_thread and wraps_preemption(error) and not _job.has_other_programs:
+            raise SystemExit(_job.failure_code)  # srun would lose the code of an abort
         ending.set()
         _abort(_code_of_uncaught(error))
 
@@ -684,8 +688,24 @@ def _report(
     time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
 
 
+def replace_failure_code(code: int) -> None:
+    """Exit, or abort the job, with this code in place of 1. The exit needs the kernels."""
+    _job.failure_code = code
+    if replace := getattr(native.kernels(), "replace_failure_code", None):
+        replace(code)
+
+
+def wraps_preemption(error: BaseException) -> bool:
+    """Return whether a framework has made this error of a Preempted that all ranks have."""
+    cause = error.__context__
+    while cause is not None and not isinstance(cause, Preempted):
+        cause = cause.__context__
+    return cause is not None and _job.farewell is not None and cause.run_size == init().size
+
+
 def _abort(code: int) -> None:
     """Abort the job with this exit code."""
+    code = _job.failure_code if code == 1 else code
     signal_log.wait_for_lines()
     if library.load().Is_finalized():  # the other ranks may still be saving
         flush()
@@ -784,7 +804,7 @@ def _code_of_uncaught(error: BaseException) -> int:
         return exit_code(error)
     if type(error) is KeyboardInterrupt:
         return INTERRUPTED
-    return 1
+    return _job.failure_code
 
 
 def exit_code(error: BaseException) -> int:

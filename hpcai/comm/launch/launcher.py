@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from hpcai.comm.launch import processes
 from hpcai.core import log
+from hpcai.core.batch_job import batch_job
 
 Variables = Mapping[str, str]
 
@@ -88,7 +89,7 @@ def _is_flux(variables: Variables) -> bool:
 
 
 def _is_pals(variables: Variables) -> bool:
-    if variables.get("PALS_APID", "").startswith(f"{variables.get('SLURM_JOB_ID')}."):
+    if variables.get("PALS_APID", "").startswith(f"{batch_job(variables).id}."):
         # srun's plugin: JOB.STEP
         return False
     return PALS.local_size in variables or not _agrees_with_pmi(variables, SRUN)

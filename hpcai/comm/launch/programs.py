@@ -18,6 +18,7 @@ from typing import NamedTuple
 from hpcai.comm.launch import host, processes
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment
+from hpcai.core.batch_job import batch_job
 from hpcai.core.commands import module_of
 from hpcai.errors import UsageError
 
@@ -109,14 +110,14 @@ def _launcher_commands(size: int) -> list[tuple[int, str]]:
     for pid in host.ancestors(os.getppid()):
         if host.name(pid).startswith(LAUNCHERS):
             return _commands_of(pid)
-    slurm_job = os.environ.get("SLURM_JOB_ID")
-    if not launch().name.startswith("MPICH") or not slurm_job:
+    job = batch_job()
+    if not launch().name.startswith("MPICH") or job.scheduler != "slurm":
         return []
     candidates = set()
     pids = [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
     for pid in pids:
         is_launcher = host.name(pid).startswith(LAUNCHERS)
-        if is_launcher and f"SLURM_JOB_ID={slurm_job}" in processes.words(pid, "environ"):
+        if is_launcher and f"SLURM_JOB_ID={job.id}" in processes.words(pid, "environ"):
             commands = _commands_of(pid)
             counts = [count for count, _ in commands]
             if sum(counts) == size or counts == [0]:

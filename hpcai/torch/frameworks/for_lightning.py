@@ -20,7 +20,7 @@ from typing import Any
 from hpcai.core import environment, patches
 from hpcai.core.batch_job import batch_job
 from hpcai.core.importing import after_import
-from hpcai.run import signals
+from hpcai.run import signals, site_signals
 from hpcai.torch.backend import backends
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import (
@@ -200,6 +200,7 @@ class _Fit(WatchedTraining):
         self._step = trainer.global_step
         self._has_warned = False
         self._finishes_epoch = False
+        self._submitit_signals = site_signals.submitit_handlers().keys()
         self._signal = _requeue_signal(trainer)
         self._handler: Any = signal.getsignal(self._signal)
         device = trainer.strategy.root_device
@@ -278,8 +279,13 @@ class _Fit(WatchedTraining):
             self.warn(text)
 
     def _lightning_requeues(self) -> bool:
-        """Return whether the signal goes back to Lightning. `hpcai submit` requeues by itself."""
-        return _is_of_lightning(self._handler) and not environment.value_of("JOB_FILE")
+        """Return whether the signal goes back to Lightning, since nothing else requeues.
+
+        Collective.
+        """
+        is_of_submitit = self.on_any_rank(signals.has_received(self._submitit_signals))
+        has_other = environment.value_of("JOB_FILE") or is_of_submitit
+        return _is_of_lightning(self._handler) and not has_other
 
     def _save_and_leave(self, within_epoch: bool) -> None:
         call = self._call

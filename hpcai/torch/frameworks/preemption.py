@@ -3,8 +3,7 @@
 A signal is only recorded. After each step the ranks vote on it, the framework saves, and all exit
 with 85. for_lightning.py and for_transformers.py tie this into the frameworks' loops.
 
-A job of `hpcai submit` names a file in HPCAI_JOB_FILE. It tells the next allocation at which step
-the preempted training began, so that a program which never resumes is not requeued for ever.
+run/requeue.py decides whether the job is requeued.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import os
 import signal
 import sys
 import time
@@ -25,11 +23,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import environment, files, handlers
+from hpcai.core import environment, handlers
 from hpcai.core.importing import after_import
 from hpcai.core.log import advisory
 from hpcai.errors import UsageError
-from hpcai.run import signals
+from hpcai.run import signals, site_signals
+from hpcai.run.requeue import RequeueGuard
 from hpcai.torch.backend import backends, signal_handlers, start
 
 TRAINER_MODULES = (
@@ -89,7 +88,8 @@ def hold_signal(world: Communicator) -> None:
     if job_file and world.rank == 0:
         with contextlib.suppress(OSError):  # the job does not wait for it for long
             Path(f"{job_file}.ready").touch()
-        _warn_unless_answered()
+        if not environment.value_of("CHECKPOINT_PATTERN"):
+            _warn_unless_answered()
 
 
 def _warn_unless_answered() -> None:
@@ -139,22 +139,20 @@ class WatchedTraining(contextlib.ExitStack):
         self.is_leaving = False
         self._ranks = ranks
         self._device = device
-        self._folder = folder
         self._first_step = step
-        self._how_to_resume = how_to_resume
+        self._requeue = RequeueGuard(folder, how_to_resume)
         self._is_root = ranks == 1 or dist.get_rank() == 0
         self._job_file = environment.value_of("JOB_FILE")
         self.answers = False
-        self._has_stepped = False
-        self._repeats = False
         self._warned: set[str] = set()
 
-    def answer_signals(self, replaces_handler: bool = False) -> None:
-        """Take the signals, unless the program has a handler of USR1 to keep. Collective."""
+    def answer_signals(self, replaces_handler: bool = False, number: int = signal.SIGUSR1) -> None:
+        """Take the signals, unless the program has a handler of `number` to keep. Collective."""
         signal_handlers.install()  # which logs the signals that the program's own handlers get
-        handler = signal.getsignal(signal.SIGUSR1)
+        handler = signal.getsignal(number)
         is_free = handler in (signal.SIG_DFL, None, signals.record) or replaces_handler
-        if handlers.dumps_stacks(signal.SIGUSR1) and not self._job_file:  # there USR1 preempts
+        is_free = is_free or number in site_signals.submitit_handlers()
+        if handlers.dumps_stacks(number) and not self._job_file:  # there USR1 preempts
             is_free = False
         if self._ranks == 1 and (launched := start.world_size()) > 1:
             if not launch().rank:
@@ -166,14 +164,19 @@ class WatchedTraining(contextlib.ExitStack):
                 )
         elif not self.on_any_rank(not is_free):
             self.answers = True
-            names = ["USR1", "TERM"] if self._job_file else ["USR1"]
-            self.enter_context(signals.recording(names, TRAINER_ANSWERS))
+            names = [signal.Signals(number).name.removeprefix("SIG")]
+            if signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, None, signals.record):
+                names.append("USR1")
+            names += signals.DEFAULT if self._job_file else ()
+            self.enter_context(signals.recording(site_signals.added_to(names), TRAINER_ANSWERS))
+            self.callback(self._requeue.finish)
+            if not self._requeue.may_start():
+                signals.repeat_last()
 
     def vote(self) -> None:
         """Set `is_leaving`, at the end of a step. Collective."""
-        if self.answers and not self._has_stepped and self._job_file and self._is_root:
-            self._compare_with_last_allocation()
-        self._has_stepped = True
+        if self.answers:
+            self._requeue.begin(self._first_step)
         self.is_leaving = self.answers and self.on_any_rank(signals.was_recorded())
 
     def has_time_for(self, seconds: float) -> bool:
@@ -195,36 +198,16 @@ class WatchedTraining(contextlib.ExitStack):
 
         It raises SystemExit, since a program such as Hydra turns any Exception into exit code 1.
         """
-        if self._job_file and self._is_root and not self._repeats:
-            with contextlib.suppress(OSError), files.atomic_write(Path(self._job_file)) as path:
-                path.write_bytes(os.fsencode(f"{self._first_step} {self._folder}"))
-        if self.on_any_rank(self._repeats):
-            self.say(
-                f"error: expected the program to resume, but it began at step {self._first_step:,} "
-                f"again, so the job is not requeued; {self._how_to_resume}"
-            )
+        self.on_any_rank(True)  # as a barrier
+        self._requeue.note_checkpoint(step, checkpoint)
+        if reason := self._requeue.stop():
+            self.say(f"error: {reason}")
             sys.exit(UsageError.exit_code)
         self.say(
             f"preempted: saved {checkpoint} after step {step:,}; to resume, start the program "
             f"again, which hpcai submit does by itself (exit code {signals.REQUEUE})"
         )
         sys.exit(signals.REQUEUE)
-
-    def _compare_with_last_allocation(self) -> None:
-        """Warn if this training begins no later than the one that was preempted. On rank 0."""
-        path = Path(self._job_file)
-        with contextlib.suppress(OSError, ValueError):
-            step, _, folder = os.fsdecode(path.read_bytes()).partition(" ")
-            self._repeats = self._first_step <= int(step)
-            if self._repeats:
-                self.say(
-                    f"warning: this job saved a checkpoint in the directory {folder} before it was "
-                    f"requeued, but this training begins at step {self._first_step:,}, so it "
-                    "repeats finished steps. If it is preempted too, the job is not requeued. To "
-                    f"resume, {self._how_to_resume}"
-                )
-            elif folder == self._folder:
-                path.unlink()
 
     def on_any_rank(self, flag: bool) -> bool:
         """Return whether the flag is set on any rank. Collective."""

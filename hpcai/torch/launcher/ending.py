@@ -272,7 +272,8 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
 
         Errors that are no crash, hpcai's own, and those of a lone rank go to `end_job` at once.
         """
-        if job.farewell() is not None and farewell.is_early_end(error):
+        is_early_end = job.farewell() is not None and farewell.is_early_end(error)
+        if is_early_end or job.wraps_preemption(error):
             end_job(kind, error, trace)
             return
         if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _has_other_ranks():

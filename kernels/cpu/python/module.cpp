@@ -16,6 +16,7 @@
 #include "../codecs/compress.hpp"
 #include "../fold/copy.hpp"
 #include "deadline.hpp"
+#include "exit_code.hpp"
 #include "signature.hpp"
 #include "tensors.hpp"
 #include "../base/float_mode.hpp"
@@ -355,6 +356,7 @@ NB_MODULE(_native, m) {
                 reinterpret_cast<std::int64_t*>(lengths), reinterpret_cast<Cell*>(cells));
         },
         nb::call_guard<nb::gil_scoped_release>());
+    m.def("replace_failure_code", &replace_failure_code);
     nb::class_<Deadline>(m, "Deadline")
         .def(nb::init<double, int, std::string, int>())
         .def("call_off", &Deadline::call_off);

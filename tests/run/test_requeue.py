@@ -1,0 +1,100 @@
+"""When a job is requeued, over several allocations. test_contract.py launches the clients."""
+
+import signal
+
+import pytest
+
+from hpcai.core import job_record
+from hpcai.errors import UsageError
+from hpcai.run import requeue, signals
+
+
+@pytest.fixture(autouse=True)
+def codes(monkeypatch, tmp_path):
+    """The exit codes that were asked for in place of 1."""
+    monkeypatch.setenv("HPCAI_JOB_FILE", str(tmp_path / "job"))
+    monkeypatch.setattr(requeue.job, "replace_failure_code", (asked := []).append)
+    yield asked
+    requeue._allocation_of.cache_clear()
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    monkeypatch.setattr(requeue.log, "warn", (lines := []).append)
+    return lines
+
+
+def allocation(text):
+    """Run trainings such as "a:0:5", in directory a from step 0 to 5. The last one is stopped.
+
+    With "!" at the end it is killed instead, and "-" is stopped while it starts.
+    """
+    requeue._allocation_of.cache_clear()
+    guard = requeue.RequeueGuard()
+    for training in text.strip("-!").split():
+        guard.finish()
+        directory, began, saved = training.split(":")
+        guard = requeue.RequeueGuard(directory)
+        guard.begin(int(began))
+        guard.note_checkpoint(int(saved), "path")
+    if not text.endswith("!"):
+        guard.stop()
+
+
+HISTORIES = {
+    "resumes": ("a:0:5, a:5:9, a:9:12, a:12:13", [85, 85, 85, 85], 0),
+    "resumes in a new directory": ("a:0:5, b:5:9 c:0:3, d:3:4", [85, 85, 85], 0),
+    "never resumes": ("a:0:5, a:0:6", [85, 2], 1),
+    "branches anew": ("a:50:55, b:50:56", [85, 2], 1),
+    "begins anew after a kill": ("a:0:5!, b:0:5", [2], 1),
+    "begins anew after an idle allocation": ("a:0:5, -, b:0:5", [85, 85, 2], 1),
+    "folds": ("a:0:9 b:0:5, a:9:9 b:5:9 c:0:2, a:9:9 b:9:9 c:2:3", [85, 85, 85], 0),
+    "repeated warm-up": ("w:0:2 a:0:5, w:0:2 a:5:9", [85, 85], 1),
+    "one damaged checkpoint": ("a:0:5, a:5:9, a:5:9, a:9:12", [85, 85, 85, 85], 1),
+    "always the same checkpoint": ("a:5:9, a:5:9, a:5:9, a:5:9", [85, 85, 85, 2], 3),
+    "never starts": ("-, -, -", [85, 85, 2], 0),
+    "never saves": ("a:0:5, a:5:5, a:5:5, a:5:5", [85, 85, 85, 2], 0),
+    "bad luck": ("a:0:0, -, a:0:5, -, -, a:5:6", [85] * 6, 0),
+}
+
+
+@pytest.mark.parametrize("name", HISTORIES)
+def test_history(codes, warnings, name):
+    history, expected_codes, expected_warnings = HISTORIES[name]
+    for text in history.split(", "):
+        allocation(text)
+    assert (codes, len(warnings)) == (expected_codes, expected_warnings)
+
+
+@pytest.mark.parametrize("text, code", [("0 /out dir", 2), ("", 85), ('{"saved": "9"}', 85)])
+def test_an_old_record_counts_and_a_damaged_one_does_not(codes, tmp_path, text, code):
+    (tmp_path / "job").write_text(text)
+    allocation("a:0:5")
+    assert codes == [code]
+
+
+def test_a_program_may_take_its_stopped_training_up_again(codes, tmp_path):
+    allocation("a:0:5")
+    assert not requeue.RequeueGuard("b").may_start()
+    assert requeue.RequeueGuard("a").may_start()
+    assert codes == [85, 1]
+    assert not job_record.read(str(tmp_path / "job")).is_preempted
+
+
+def test_a_job_without_a_record_is_only_warned(codes, warnings, monkeypatch):
+    monkeypatch.delenv("HPCAI_JOB_FILE")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    allocation("a:0:5 b:0:5")
+    assert (codes, len(warnings)) == ([85], 1)
+
+
+def test_signals_that_the_program_has_chosen_or_handles_stay(monkeypatch):
+    assert signals.with_sites(["USR1"]) == ["USR1"]
+    before = signal.signal(signal.SIGUSR2, print)
+    try:
+        assert "USR2" not in signals.with_sites(signals.DEFAULT)
+    finally:
+        signal.signal(signal.SIGUSR2, before)
+    monkeypatch.setenv("HPCAI_SIGNALS", "KILL")
+    with pytest.raises(UsageError, match="HPCAI_SIGNALS is 'KILL'"):
+        signals.with_sites(signals.DEFAULT)
