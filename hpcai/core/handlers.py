@@ -72,8 +72,11 @@ def handling(handlers: Mapping[int, Handler]) -> Iterator[None]:
         yield
     finally:
         while len(_installed) > count:
-            number, _, previous = _installed.pop()
-            signal.signal(number, previous)
+            number, handler, previous = _installed.pop()
+            # hpcai only borrows these two, so a handler that the program has set meanwhile stays.
+            is_borrowed = number in (signal.SIGUSR2, signal.SIGXCPU)
+            if not is_borrowed or signal.getsignal(number) is handler:
+                signal.signal(number, previous)
 
 
 def ignore(numbers: Iterable[int]) -> None:

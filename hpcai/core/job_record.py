@@ -22,6 +22,7 @@ class JobRecord(NamedTuple):
 
     Attributes:
         is_preempted: whether it has stopped for a signal, and asks for another allocation.
+        is_refused: whether it has stopped, but must get none. job.sh reads these two as text.
         directory, checkpoint: where it saves, and its newest checkpoint.
         began, saved: its step when it began in that allocation, and that of the checkpoint.
         idle_allocations: how many allocations in a row have got no further.
@@ -31,6 +32,7 @@ class JobRecord(NamedTuple):
     """
 
     is_preempted: bool = False
+    is_refused: bool = False
     directory: str = ""
     checkpoint: str = ""
     began: int = 0

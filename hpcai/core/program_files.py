@@ -52,8 +52,8 @@ def find(name: str, prefers_command: bool = False) -> str:
     if path is None:
         raise UsageError(
             f"expected a Python file or an installed command, got {short_repr(name)}, which is "
-            "not a file and not on PATH. Check its spelling, or install its package; for a module "
-            "use -m"
+            "not a file and not on PATH. Check its spelling and chmod +x, or install its package; "
+            "for a module use -m"
         )
     if not os.access(path, os.R_OK):
         raise UsageError(f"expected a Python file, got {short_repr(path)}, which you may not read")

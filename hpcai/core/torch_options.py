@@ -89,7 +89,7 @@ def parse(arguments: Sequence[str], description: str | None, prints_help: bool) 
     if unknown and unknown[0].replace("_", "-").startswith(TORCHRUN_OPTIONS):
         parser.error(
             f"{unknown[0]} is an option of torchrun: omit it, and give the number of ranks to "
-            "mpirun -n"
+            "mpirun -n, or to hpcai submit --ranks-per-node"
         )
     if unknown:
         parser.error(f"unrecognized argument: {unknown[0]}{parser.suggest_option(unknown[0])}")

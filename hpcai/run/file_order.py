@@ -47,7 +47,7 @@ class FileOrder:
         for key in keys:
             if pair := self._displaced.get((_pass_of(loop), key)):
                 raise _shifted(*pair)
-        if not keys or not ahead:
+        if not keys or not ahead or not _is_beside(ahead[-1], loop):  # a finished pass may shift
             return
         passed = ahead[: len(ahead) - len(self._history.ahead)]
         if not keys & self._known:

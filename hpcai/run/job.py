@@ -132,7 +132,7 @@ class Job:
         step, result = found
         self.has_resumed = True
         if self.folder is not None:
-            self._requeue.begin(step)
+            self._requeue.begin(step, has_own_checkpoint=not self.source.origin)
         self.step = self.saved_step = self.reported_step = step
         return result
 
@@ -182,7 +182,10 @@ class Job:
         if self.folder is None:
             yield
             return
-        with signals.voting(self.votes, self._signals, self.comm.rank == 0):
+        # The program may have taken one of the site's signals since the run's start.
+        chosen = self.settings.signals
+        names = [name for name in self._signals if name in chosen or not signals.is_taken(name)]
+        with signals.voting(self.votes, names, self.comm.rank == 0):
             yield
 
     def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:

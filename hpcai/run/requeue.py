@@ -86,7 +86,7 @@ class RequeueGuard:
         self.withdraw()
         return True
 
-    def begin(self, step: int) -> None:
+    def begin(self, step: int, has_own_checkpoint: bool = False) -> None:
         """Note the training's first step, and warn if it repeats steps. It acts once."""
         if self._record is not None:
             return
@@ -94,7 +94,8 @@ class RequeueGuard:
         allocation = self._allocation
         earlier = allocation.earlier
         is_same_directory = earlier.directory == self._directory
-        if step < earlier.saved and step in (0, earlier.began):
+        is_other_training = has_own_checkpoint and not is_same_directory
+        if step < earlier.saved and step in (0, earlier.began) and not is_other_training:
             self._repeats = True
             # In the same directory, the newest checkpoint may only have been damaged.
             self._never_resumes = not (step and is_same_directory)
@@ -123,8 +124,11 @@ class RequeueGuard:
 
     def finish(self) -> None:
         """Note that the training has ended, so that the program's next one may begin at step 0."""
+        if self._repeats:  # a sweep may have given up its stopped trial, and yet gets further
+            self._allocation.earlier = JobRecord()
+            self._allocation.idle_allocations = 0
         if os.path.exists(self._allocation.path):
-            self._write(self._allocation.earlier._replace(is_preempted=False))
+            self._write(self._allocation.earlier._replace(is_preempted=False, is_refused=False))
 
     def stop(self) -> str:
         """Ask for another allocation, after a signal. Return the reason if the job gets none."""
@@ -144,7 +148,8 @@ class RequeueGuard:
                 "that its checkpoints are written and resumed"
             )
         if allocation.stopped is None:
-            self._write(record._replace(is_preempted=not reason, idle_allocations=idle))
+            record = record._replace(is_preempted=not reason, is_refused=bool(reason))
+            self._write(record._replace(idle_allocations=idle))
             allocation.stopped = self._directory
             allocation.refusal = reason
         job.replace_failure_code(UsageError.exit_code if allocation.refusal else REQUEUE)

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import numpy as np
 
 from hpcai.comm import Communicator, heartbeat, signal_log
-from hpcai.core.handlers import Handler, handling, sparing_children
+from hpcai.core.handlers import Handler, dumps_stacks, handling, sparing_children
 from hpcai.core.output import write_stderr
 from hpcai.core.xp import Array
 from hpcai.errors import Preempted
@@ -113,6 +113,14 @@ def with_sites(names: Sequence[str]) -> Sequence[str]:
         return names
     recorded = [signal.Signals(number).name for numbers, _ in _recorders for number in numbers]
     return site_signals.added_to([*names, *(name.removeprefix("SIG") for name in recorded)])
+
+
+def is_taken(name: str) -> bool:
+    """Return whether the program has set its own handler for a signal."""
+    (number,) = _signal_numbers([name])
+    handler = signal.getsignal(number)
+    is_ours = handler == signal.SIG_DFL or getattr(handler, "__module__", "") == __name__
+    return not is_ours or dumps_stacks(number)
 
 
 def repeat_last() -> None:

@@ -273,6 +273,8 @@ signal_handlers() { # SIGNAL PID [shells]: signal it, or the first processes bel
     local field mask pid children missed=1 bit=$((1 << ($(kill -l "$1") - 1)))
     if [[ -n $3 || (! /proc/$2/exe -ef /bin/sh && ! /proc/$2/exe -ef $BASH) ]]; then
         while read -r field mask; do
+            # With a trap on EXIT, bash catches all fatal signals, even VTALRM, and dies of them.
+            [[ $field == SigCgt: && /proc/$2/exe -ef $BASH ]] && ((0x$mask >> 25 & 1)) && break
             [[ $field =~ ^Sig(Blk|Cgt) ]] && ((0x$mask & bit)) && kill "-$1" "$2" && return 0
         done <"/proc/$2/status"
     fi
@@ -362,7 +364,11 @@ run_recorded() { # COMMAND: as run_ranks; set new_record to the record, if these
     shielded rm -f -- "$HPCAI_JOB_FILE".{ready,deadline}
     new_record=$(shielded cat -- "$HPCAI_JOB_FILE" 2>/dev/null) # before stat, which NFS caches
     if [[ $(record_version) == "$before" ]]; then new_record=; fi
-    if [[ $new_record == *'"is_preempted": true'* && $code != 85 ]]; then
+    if [[ $new_record == *'"is_refused": true'* ]]; then
+        say "not requeued: $work gets no further, since it begins anew or saves nothing; see the lines above"
+        code=2
+        finish
+    elif [[ $new_record == *'"is_preempted": true'* && $code != 85 ]]; then
         say "$work has saved a checkpoint for a preemption, so its exit code $code counts as 85"
         code=85
     fi

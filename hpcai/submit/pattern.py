@@ -119,9 +119,22 @@ def check(job: BatchJob) -> list[str]:
             f"{job.checkpoints!r}; put {{task}} into it, or {{OPTION}} for each swept option"
         )
     notes = []
-    if not any(PLACEHOLDER in word for word in job.restart_args):
+    if re.search(r"\$[{A-Za-z_]", job.checkpoints):
         notes.append(
-            "the program must find its newest checkpoint by itself; to pass it, write "
+            f"warning: --checkpoints {job.checkpoints!r} keeps its $ as text, so it may match "
+            "nothing. To expand a variable, put the pattern in double quotes"
+        )
+    if not glob.has_magic(job.checkpoints) and re.search("[0-9]", Path(job.checkpoints).stem):
+        notes.append(
+            f"warning: --checkpoints {job.checkpoints!r} matches only this one checkpoint. If "
+            "your shell has expanded a *, put the pattern in quotes"
+        )
+    if not any(PLACEHOLDER in word for word in job.restart_args):
+        words = (of_task(job, 0) if job.tasks else job).restart_args
+        unknown = re.search(r"\{\w*\}", " ".join(words))
+        cause = f"warning: {unknown[0]} in --restart-args stays text, so " if unknown else ""
+        notes.append(
+            f"{cause}the program must find its newest checkpoint by itself; to pass it, write "
             f"--restart-args='--YOUR-OPTION {PLACEHOLDER}'"
         )
     if found := next(filter(None, map(find, patterns or [job.checkpoints])), None):

@@ -149,3 +149,8 @@ def test_a_checkpoint_without_contents_notices_an_inserted_file(train, monkeypat
 def test_files_that_each_start_makes_anew_resume_by_their_order(train):
     train("ace", 2)
     assert train("xyz") == "aacyzz"
+
+
+def test_a_file_may_join_the_rest_of_a_later_pass(train):
+    train("bdfh", 10, counted_passes)
+    assert train("bdfgh", None, counted_passes) == twice("bdfhbdfgh")

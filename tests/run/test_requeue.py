@@ -4,6 +4,8 @@ import signal
 
 import pytest
 
+from hpcai import Run
+from hpcai.comm import alone
 from hpcai.core import job_record
 from hpcai.errors import UsageError
 from hpcai.run import requeue, signals
@@ -50,6 +52,7 @@ HISTORIES = {
     "begins anew after an idle allocation": ("a:0:5, -, b:0:5", [85, 85, 2], 1),
     "folds": ("a:0:9 b:0:5, a:9:9 b:5:9 c:0:2, a:9:9 b:9:9 c:2:3", [85, 85, 85], 0),
     "repeated warm-up": ("w:0:2 a:0:5, w:0:2 a:5:9", [85, 85], 1),
+    "sweep of new trials": ("a:0:5, b:0:9 c:0:9 d:0:5", [85, 85], 1),
     "one damaged checkpoint": ("a:0:5, a:5:9, a:5:9, a:9:12", [85, 85, 85, 85], 1),
     "always the same checkpoint": ("a:5:9, a:5:9, a:5:9, a:5:9", [85, 85, 85, 2], 3),
     "never starts": ("-, -, -", [85, 85, 2], 0),
@@ -98,3 +101,21 @@ def test_signals_that_the_program_has_chosen_or_handles_stay(monkeypatch):
     monkeypatch.setenv("HPCAI_SIGNALS", "KILL")
     with pytest.raises(UsageError, match="HPCAI_SIGNALS is 'KILL'"):
         signals.with_sites(signals.DEFAULT)
+
+
+def test_the_finished_origin_of_a_branch_repeats_nothing(warnings):
+    allocation("a:0:10 b:10:15")
+    requeue._allocation_of.cache_clear()
+    requeue.RequeueGuard("a").begin(10, has_own_checkpoint=True)
+    assert not warnings
+
+
+def test_a_handler_that_is_set_within_the_run_stays(tmp_path):
+    calls = []
+    with Run(tmp_path / "run", comm=alone()) as run:
+        run.track(calls=calls)
+        signal.signal(signal.SIGUSR2, lambda *_: calls.append(1))
+        for _ in run.steps(3):
+            signal.raise_signal(signal.SIGUSR2)
+    assert len(calls) == 3
+    assert signal.signal(signal.SIGUSR2, signal.SIG_DFL) != signal.SIG_DFL

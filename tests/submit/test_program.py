@@ -147,6 +147,13 @@ def test_a_preemption_in_this_allocations_record_requeues(
     assert outcome[::2] == ((0, "requeue 41\n") if is_new else (code, ""))
 
 
+@pytest.mark.parametrize("code", [0, 85])
+def test_a_refusal_in_the_record_ends_the_job_with_any_exit_code(monkeypatch, tmp_path, code):
+    job_record.write("new", job_record.JobRecord(is_refused=True))
+    does = f'mv new "$HPCAI_JOB_FILE"; exit {code}'
+    assert script_run(monkeypatch, tmp_path, does, text=PROGRAM)[::2] == (2, "")
+
+
 def test_a_client_that_refuses_a_requeue_is_not_told_to_handle_usr1(monkeypatch, tmp_path):
     job_record.write("new", job_record.JobRecord(directory='"is_preempted": true'))
     does = (
@@ -319,4 +326,20 @@ def test_the_program_of_hpcai_torch_is_checked(capsys, tmp_path, words, site, co
     (tmp_path / "site.sh").write_text(site)
     result, _, err = run(capsys, "--dry-run", "--site=site.sh", "--", "hpcai", *words.split())
     assert (result, bool(err)) == (code, bool(phrase))
+    assert phrase in err
+
+
+@pytest.mark.parametrize(
+    "pattern, restart, phrase",
+    [
+        ("$SCRATCH/*.pt", "{checkpoint}", "double quotes"),
+        ("out/step-1.pt", "{checkpoint}", "only this one"),
+        ("*.pt", "{ckpt}", "{ckpt} in --restart-args stays text"),
+        ("last.h5", "{checkpoint}", ""),
+    ],
+)
+def test_mistakes_that_would_show_after_a_day_are_warned_of(capsys, pattern, restart, phrase):
+    options = (f"--checkpoints={pattern}", f"--restart-args={restart}")
+    code, _, err = run(capsys, "--dry-run", *options, "--", "mine.py")
+    assert (code, bool(err)) == (0, bool(phrase))
     assert phrase in err

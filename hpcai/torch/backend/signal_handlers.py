@@ -27,7 +27,7 @@ from types import FrameType
 from typing import Any
 
 from hpcai.comm import signal_log, stacks
-from hpcai.core import patches
+from hpcai.core import environment, patches
 from hpcai.core.handlers import Handler
 
 UNINTERRUPTED = (
@@ -182,10 +182,12 @@ def _accept(number: int, handler: Handler) -> None:
     if is_preempting and _signals.pipe is not None:
         named = handler if hasattr(handler, "__qualname__") else type(handler)
         name = f"{named.__module__}.{named.__qualname__}".removeprefix("__main__.")
+        has_pattern = environment.value_of("CHECKPOINT_PATTERN")  # then any exit code will do
+        advice = "" if has_pattern else ". To have the job requeued, call sys.exit(85) after saving"
         signal_log.announce(
             number,
             f"the program's handler {name}() answers it. hpcai leaves the checkpoint to your "
-            "code. To have the job requeued, call sys.exit(85) after saving",
+            f"code{advice}",
         )
 
 
