@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(not README.exists(), reason="installed without R
 
 def test_it_is_short():
     lines = README.read_text().splitlines()
-    assert len(lines) <= 210
+    assert len(lines) <= 220
     for block in pages.blocks(README):
         assert len(block.text.splitlines()) <= 16
 

@@ -132,7 +132,12 @@ STOPS = {
     "saves with 1": (f"trap 'touch 1.chk; exit 1' TERM; {WORKS}", "TERM", 0, True),
     "saves and runs on": (f"trap 'touch 1.chk' HUP; {WORKS}", "HUP", 0, True),
     "behind a shell": (PYTHON, "INT", 0, True),
-    "behind a trap on EXIT": ("trap : EXIT; " + PYTHON.replace("INT", "USR2"), "USR2", 0, True),
+    "behind a trap on EXIT": (
+        f"trap : EXIT; (trap 'touch 1.chk; exit' USR2; {WORKS}); exit",
+        "USR2",
+        0,
+        True,
+    ),
     "never saves": (WORKS, "", 2, False),
     "finishes": ("touch 1.chk bin/ready; until [ -e bin/struck ]; do :; done", "", 0, False),
 }

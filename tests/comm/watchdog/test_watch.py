@@ -533,7 +533,7 @@ def test_of_two_empty_answers_the_one_that_says_more_is_kept(asking, first, seco
     assert asking.ask_twice([1])[1].state == kept
 
 
-@pytest.mark.parametrize("error, left, ports", [(None, [], [1, 5]), (OSError, [1], [5, 5])])
+@pytest.mark.parametrize("error, left, ports", [(None, [], [1, 5]), (OSError, [1], [1, 1, 5, 5])])
 def test_an_ending_rank_tries_two_addresses_of_each_neighbor(asking, dial, error, left, ports):
     dial.side_effect = error
     dial.return_value.recv = bytes

@@ -240,7 +240,7 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
             saver.process_votes(counted)
         calls = comm.calls
         assert bool(saver.finish()) == fails
-        assert (comm.calls == calls) != fails
+        assert comm.calls == calls
 
     monkeypatch.setattr(LocalStore, "commit", commit)
     threads.run(2, program)
