@@ -20,6 +20,9 @@ SET_ASIDE = {"0.6.0": Fault("it did not resume a whole checkpoint", is_in_resume
 ABORTED = {"0.6.0": Fault("it aborted the job, one timeout after a command had returned")}
 COUNTED_AGAIN = {"0.5.0": Fault("Fabric's loader began at epoch 0 again", is_in_resume=True)}
 NO_ON_SAVE = {"0.5.0": Fault("at a preemption it left before on_save", is_in_resume=True)}
+REPEATED = dict.fromkeys(
+    ("0.5.0", "0.6.0"), Fault("it repeated the start of the epoch", is_in_resume=True)
+)
 
 
 class Program(NamedTuple):
@@ -57,7 +60,7 @@ PROGRAMS = {
     "loop-accelerate-mover": Program(loop(loops.prepared_on_device), RENUMBERED),
     "loop-fabric": Program(loop(loops.of_fabric), COUNTED_AGAIN),
     "lightning-preempted": Program(with_lightning),
-    "lightning-preempted-plain": Program(partial(with_lightning, is_stateful=False)),
+    "lightning-preempted-plain": Program(partial(with_lightning, is_stateful=False), REPEATED),
     "lightning-exception": Program(partial(with_lightning, leave=by_exception)),
     "trainer-preempted": Program(with_trainer),
     "trainer-preempted-average": Program(with_average, NO_ON_SAVE),
