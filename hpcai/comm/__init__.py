@@ -8,7 +8,7 @@ calls/           arrays of any library, `out`, roots, uneven parts, numbers, obj
 gpu/             peer access, CUDA-aware MPI, NCCL, and the GPU executor
 executors/       dispatch.py compares, plans, runs and fails every collective
 transport/       MPI, shared memory, a TCP ring, TLS and threads
-watchdog/        timeouts, stall reports, ended ranks, signals, the heartbeat, threads that call
+watchdog/        timeouts, stalls, slow and ended ranks, signals, the heartbeat, threads that call
 checking/        the record of a call, and the checks of its arguments
 algorithms/      pure functions that build schedules, and their counter
 launch/          the launcher, the host, its caches, and a rank's share of its cores

@@ -55,6 +55,7 @@ from hpcai.comm.watchdog import heartbeat as heartbeat
 from hpcai.comm.watchdog import liveness as liveness
 from hpcai.comm.watchdog import signal_log as signal_log
 from hpcai.comm.watchdog import stacks as stacks
+from hpcai.comm.watchdog import stragglers as stragglers
 from hpcai.comm.watchdog import streams as _gpu_streams
 from hpcai.comm.watchdog import timeouts as timeouts
 from hpcai.comm.watchdog import watch as watch

@@ -41,7 +41,7 @@ INTERRUPT: Ctrl-C did.
 WRITTEN: this rank's shard of the checkpoint is on disk.
 FAILED: it could not be written.
 COMMITTED: rank 0 has committed the checkpoint.
-COMPARE: rank 0 asks all ranks for their metrics (see train/reporting/rank_stats.py).
+COMPARE: rank 0 asks all ranks for their metrics (see steps.py and train/reporting/rank_stats.py).
 """
 
 CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]

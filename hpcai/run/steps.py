@@ -7,12 +7,14 @@ import math
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from time import monotonic, perf_counter
+from typing import Any
 
 from hpcai.checkpoint.retention import lacks_room
-from hpcai.comm import Communicator, stacks, timeouts, votes
+from hpcai.comm import Communicator, stacks, stragglers, timeouts, votes
 from hpcai.comm import job as processes
+from hpcai.core import torch_groups
 from hpcai.errors import UsageError
-from hpcai.run import recovery, step_log
+from hpcai.run import recovery, signals, step_log
 from hpcai.run.exchange import CHECKPOINT, STOP, StepExchange, StepOutcome
 from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
@@ -22,6 +24,9 @@ from hpcai.run.step_log import StepLog
 
 StepFunction = Callable[[int, Communicator], object]
 """Makes one step, given its number and the ranks that are left."""
+
+FIRST_COMPARISON_S = 60.0
+"""Ranks look for a straggler after so many seconds of steps, and whenever that time has doubled."""
 
 
 class Steps:
@@ -55,6 +60,7 @@ class Steps:
         self._at_end = at_end
         self._owes_checkpoint = False
         self._log = StepLog(job.events)
+        self._reset_waits()
         self._has_begun = False
         self._outcome: StepOutcome | None = None
         self._recovery: StepRecovery | None = None
@@ -106,6 +112,8 @@ class Steps:
                 job.events.line.steps = expected
             if makes_first_step:
                 self.first = job.step
+                if parting := processes.farewell():
+                    parting.stragglers.timer = None  # else `hpcai torch` would repeat the report
                 job.leave_branch()
                 self._schedule_checkpoint()
 
@@ -132,8 +140,9 @@ class Steps:
             job.step += 1
             self._log.release()
             self._log.end_step(job.step, {}, holds=True)
+            self._time_step()
         self._log.add(means)
-        job.process_votes()
+        self._process_votes()
         self._owes_checkpoint = True
         return bool(job.summed_votes[STOP])
 
@@ -144,7 +153,7 @@ class Steps:
         if self._owes_checkpoint:
             self._schedule_checkpoint()
         self._owes_checkpoint = False
-        self._log.start_clock()
+        self._start_clocks()
 
     def repeat(self, step: StepFunction, total: int | None, elastic: bool | None) -> None:
         """Make a loop as `Run.repeat`."""
@@ -189,7 +198,7 @@ class Steps:
                 job.is_concluded = True
             else:  # a signal may have come in the last step of the loop before
                 self.conclude_between_steps(last=job.step >= self._total)
-            self._log.start_clock()
+            self._start_clocks()
             due_step = 0.0
             while not job.is_concluded:
                 self.is_in_step = True
@@ -217,6 +226,42 @@ class Steps:
         job.summed_votes, means = outcome
         job.step += 1
         self._log.end_step(job.step, means, holds=self.is_in_epoch and self._is_last())
+        self._time_step()
+
+    def _reset_waits(self) -> None:
+        self._waits = stragglers.WaitTimer(self.job.comm)
+        self._comparison_due_s = FIRST_COMPARISON_S if self.job.comm.rank == 0 else math.inf
+
+    def _start_clocks(self) -> None:
+        self._log.start_clock()
+        self._waits.start_lap()
+
+    def _time_step(self) -> None:
+        """Count a step's waits, and vote for comparing them if that is due."""
+        waits = self._waits
+        waits.end_step()
+        if waits.spent_s > self._comparison_due_s:
+            self._comparison_due_s = 2 * waits.spent_s
+            self.exchange.request(signals.COMPARE)
+
+    def _process_votes(self) -> None:
+        """Advance a checkpoint; name a straggler if that is due or the job leaves. Collective."""
+        job = self.job
+        job.process_votes()
+        if job.summed_votes[signals.COMPARE] or job.summed_votes[signals.LEAVE]:
+            self._name_straggler()
+
+    def _name_straggler(self) -> dict[str, Any] | None:
+        """Log the straggler if there is one, and return its summary, on rank 0. Collective."""
+        self._waits.settle()
+        waiting = self._waits.summary
+        if waiting is None or not waiting["significant"]:
+            return None
+        if torch_groups.longest_timeout_s():  # a rank that waits for NCCL would seem slow
+            return None
+        self.job.events.erase_line()
+        stragglers.announce(waiting, self.job.settings.monitoring.quiet)
+        return waiting
 
     def _is_last(self) -> bool:
         return self.job.step >= self._total or bool(self.job.summed_votes[STOP])
@@ -229,7 +274,7 @@ class Steps:
         is_last = self._is_last()
         is_due = bool(job.summed_votes[CHECKPOINT]) or job.step % interval == 0
         self._after_step(made, is_last)
-        job.process_votes()
+        self._process_votes()
         if is_last and self.is_in_epoch:
             job.is_concluded = True
             self._owes_checkpoint = is_due
@@ -237,7 +282,7 @@ class Steps:
         job.conclude_step(is_due, is_last)
         if is_due or is_last:
             self._schedule_checkpoint()
-        self._log.start_clock()
+        self._start_clocks()
         return 0 if made == 1 else min(self._total, (job.step // interval + 1) * interval)
 
     def _schedule_checkpoint(self) -> None:
@@ -269,6 +314,7 @@ class Steps:
         job.is_concluded = is_concluded
         self.is_in_step = False
         self.exchange = StepExchange(job.votes)
+        self._reset_waits()
         if regrouped.outcome is not None and regrouped.step > job.step:
             # Another rank has seen the end of a step that this rank has not.
             self._count_step(regrouped.outcome)
@@ -297,7 +343,8 @@ class Steps:
             job.report_checkpoint()
             if job.step > job.saved_step or self.is_in_step:
                 self._warn_of_unsaved_steps()
-        comm.on_root(self._write_summary)
+        waiting = self._name_straggler()
+        comm.on_root(partial(self._write_summary, waiting))
 
     def _warn_of_unsaved_steps(self) -> None:
         self.job.events.warn(
@@ -306,7 +353,7 @@ class Steps:
             "run.request_stop() instead of `break` or `return`."
         )
 
-    def _write_summary(self) -> None:
+    def _write_summary(self, waiting: dict[str, Any] | None) -> None:
         """Close the metrics file, write summary.json, and emit the "end" event. On rank 0."""
         job = self.job
         job.events.close_metrics()
@@ -314,6 +361,8 @@ class Steps:
         earlier = {} if path is None else step_log.read_summary(path)
         summary = self._log.summary(job.step, job.comm, earlier)
         summary["options"] = job.options
+        if waiting is not None:
+            summary["waiting"] = waiting
         if job.recoveries:
             summary["recoveries"] = job.recoveries
         if path is not None:

@@ -118,6 +118,7 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         )
     program.print_lines_at_once()
     program.warn_if_ranks_train_alone(world)
+    program.name_straggler_at_exit(world)
     local_rank_flag = "" if options.no_local_rank else user_program.local_rank_option()
     if options.pass_local_rank:
         local_rank_flag = local_rank_flag or "--local_rank"

@@ -31,6 +31,7 @@ from hpcai.comm.transport.mpi import library
 from hpcai.comm.watchdog import election, findings, signal_log, stacks, timeouts, watch
 from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
 from hpcai.comm.watchdog.ended_peers import is_reported, state
+from hpcai.comm.watchdog.stragglers import ExitComparison
 from hpcai.core import handlers, log
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError
@@ -79,7 +80,8 @@ class Farewell:
         # The program's exit code and whether the world is out of step: here, and their maxima.
         self._own = np.zeros(2, np.int64)
         self._largest = np.zeros(2, np.int64)
-        self._request: Any = None
+        self.stragglers = ExitComparison(world.rank, world.size)
+        self._requests: list[Any] = []
         self._testing = threading.Lock()
         self._limited_since = math.inf
         self._is_supervised = False
@@ -120,7 +122,13 @@ class Farewell:
             signal_log.wait_for_lines()
             state.has_ended = True
             self._own[:] = state.exit_code, is_out_of_step
-            self._request = self._mpi_comm.Iallreduce(self._own, self._largest, library.load().MAX)
+            sums, minima = self._waits = self.stragglers.operands()  # MPI uses them after an error
+            MPI = library.load()
+            self._requests = [
+                self._mpi_comm.Iallreduce(self._own, self._largest, MPI.MAX),
+                self._mpi_comm.Iallreduce(MPI.IN_PLACE, sums, MPI.SUM),
+                self._mpi_comm.Iallreduce(MPI.IN_PLACE, minima, MPI.MIN),
+            ]
             self._world.limit_waits(timeouts.ENDLESS_S)  # as when only rank 0 evaluates
             self._start_supervising()
             if is_out_of_step:
@@ -131,6 +139,7 @@ class Farewell:
             self._await_all(math.inf)
             self._is_over.set()
             self._end_other_waits()
+            self.stragglers.report(sums, minima)
 
     def exit_as_others(self) -> None:
         """After MPI's end, let no other code hide the largest one that a program chose.
@@ -216,7 +225,8 @@ class Farewell:
 
     def _have_all_ended(self) -> bool:
         with self._testing:
-            return self._request is not None and (not self._request or self._request.Test())
+            requests = self._requests
+            return bool(requests) and all(not request or request.Test() for request in requests)
 
     def _start_supervising(self) -> None:
         if self._is_supervised:

@@ -93,7 +93,7 @@ def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: fl
         if is_done(work):
             return
         _move_messages(transport)
-    with timeouts.TimedWait(transport) as wait:
+    with timeouts.TimedWait(transport, for_gpu=True) as wait:
         while not is_done(work):
             if wait.seconds() > (limit_s or transport.timeout_s):
                 raise gpu_stalled(transport, activity, limit_s)

@@ -25,6 +25,7 @@ from hpcai.comm.watchdog import (
     findings,
     foreign_waits,
     stacks,
+    stragglers,
     watch,
 )
 from hpcai.comm.watchdog.answers import detail
@@ -131,10 +132,15 @@ class TimedWait:
     another is in a collective. Then `transport.waiting_since` shows the older wait.
     """
 
-    def __init__(self, transport: Any, for_late: bool = False):
-        """for_late: whether ranks are awaited, not a transfer; `transport.waited_s` sums those."""
+    def __init__(self, transport: Any, for_late: bool = False, for_gpu: bool = False):
+        """By default a message is awaited.
+
+        for_late: whether ranks are awaited, not a transfer; `transport.waited_s` sums those.
+        for_gpu: whether this rank's own GPU is.
+        """
         self.transport = transport
         self.for_late = for_late
+        self.for_gpu = for_gpu
 
     def __enter__(self) -> TimedWait:
         now = time.monotonic()
@@ -147,6 +153,8 @@ class TimedWait:
     def __exit__(self, *error: object) -> None:
         if self.for_late:
             self.transport.waited_s += time.monotonic() - self._began
+        elif not self.for_gpu:
+            stragglers.count_message_wait(self.transport, self._polled - self._began)
         if self.transport.waiting_since == self._since:
             self.transport.waiting_since = 0.0
 

@@ -21,17 +21,23 @@ from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoad
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.compiler import is_compiling
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
-from hpcai.comm import Communicator
+from hpcai.comm import Communicator, job, stragglers
+from hpcai.comm.launch import identity
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import patches, program_files
+from hpcai.core import patches, program_files, torch_groups
 from hpcai.core.log import advisory
 from hpcai.core.text import short_repr
 from hpcai.core.torch_options import TorchOptions
 from hpcai.errors import UsageError
 from hpcai.reduce import has_made_reducer
 from hpcai.torch.backend import backends, start
+from hpcai.torch.backend.group import exclude_from_tracing
 
 CCL_BINDINGS = ("oneccl_bindings_for_pytorch", "torch_ccl")
 """The names of Intel's module for the backend "ccl"."""
@@ -225,6 +231,24 @@ def _with_local_rank(option: str, parse: Callable[..., Any]) -> Callable[..., An
         return parse(parser, args, namespace)
 
     return parse_known_args
+
+
+def name_straggler_at_exit(world: Communicator) -> None:
+    """Time this rank's waits between the steps of optimizers, for a comparison at the job's end."""
+    parting = job.farewell()
+    if parting is None or identity.encrypts():  # the times would travel outside of TLS
+        return
+    timer = parting.stragglers.timer = stragglers.WaitTimer(world)
+
+    def end_step(*_: Any) -> None:
+        if is_compiling():  # a clock would break the graph
+            return
+        if not timer.steps and torch_groups.longest_timeout_s():
+            parting.stragglers.timer = None  # a rank that waits for NCCL would seem slow
+        timer.end_step()
+
+    exclude_from_tracing(end_step)
+    register_optimizer_step_post_hook(end_step)
 
 
 def warn_if_ranks_train_alone(world: Communicator) -> None:

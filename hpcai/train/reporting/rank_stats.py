@@ -17,13 +17,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import Communicator
+from hpcai.comm import Communicator, stragglers
 from hpcai.comm.launch import host
 from hpcai.core.xp import namespace
 from hpcai.monitor import energy
 from hpcai.strategies.strategy import find_state
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import stragglers
 
 INTERVAL_S = 10.0
 """Seconds between two gatherings of the statistics."""

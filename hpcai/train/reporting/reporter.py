@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from hpcai.comm import Communicator
+from hpcai.comm import Communicator, stragglers
 from hpcai.core import strict_json
 from hpcai.core.integers import ceil_div
 from hpcai.core.log import advisory, notice
@@ -37,7 +37,6 @@ from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
 from hpcai.train.reporting.overfitting import describe_overfitting
 from hpcai.train.reporting.rank_stats import RankStats
-from hpcai.train.reporting.stragglers import WaitTimer
 from hpcai.train.settings import TrainingSettings
 
 RECENT_STEPS = 10
@@ -72,7 +71,7 @@ class Reporter:
         self.reports: list[StepReport] = []
         # The last reports of a rank that prints nothing, in case it becomes rank 0.
         self.standby_reports: deque[StepReport] = deque(maxlen=KEPT_STEPS)
-        self.waiting = WaitTimer(job.comm, replica.role.servers)
+        self.waiting = stragglers.WaitTimer(job.comm, replica.role.servers)
         self.rank_stats = RankStats(replica, self.settings.folder)
         self.has_warned = False
         self.has_warned_of_evaluation = False
@@ -119,7 +118,7 @@ class Reporter:
         """
         self.replica = replica
         self.progress = progress
-        self.waiting = WaitTimer(self.comm, replica.role.servers)
+        self.waiting = stragglers.WaitTimer(self.comm, replica.role.servers)
         self.rank_stats.restart()
         if self.comm.rank == 0:
             self.reports += self.standby_reports

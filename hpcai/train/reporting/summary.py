@@ -6,7 +6,7 @@ import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcai.comm import has_two_levels
+from hpcai.comm import has_two_levels, stragglers
 from hpcai.comm.launch import placement
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
@@ -15,7 +15,6 @@ from hpcai.strategies.strategy import find_state, get_state
 from hpcai.strategies.wrappers import redundant
 from hpcai.train.options.options import RENAMED
 from hpcai.train.replica import Replica
-from hpcai.train.reporting import stragglers
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_account
 

@@ -1,15 +1,16 @@
 """The rank that the others wait for is named, and what it cost is what it took."""
 
+import socket
 import threading
 
 import pytest
 
-from hpcai.comm import threads
+from hpcai.comm import stragglers, threads
 from hpcai.comm.communicator import Communicator
 from hpcai.train import loop
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.reporting import stragglers, summary
+from hpcai.train.reporting import summary
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -63,8 +64,10 @@ def test_a_late_rank_is_named_with_its_cost(tmp_path, late, flags):
         "late_rank": 1,
         "cost_s": lost_s,
         "share": LATE_S / STEP_S,
+        "host": socket.gethostname(),
+        "significant": True,
     }
-    assert stragglers.row({"waiting": summary})[0][1].endswith("for rank 1")
+    assert stragglers.row({"waiting": summary})[0][1].endswith(f"1 on {socket.gethostname()}")
 
 
 class Clock:
@@ -83,9 +86,11 @@ class Comm:
     """
 
     def __init__(self, *others):
-        self.others = others
+        self.others = [stragglers.RankTimes(*times, times[0] ** 2, "other") for times in others]
         self.size = 1 + len(others)
         self.waited_s, self.family = 3.0, [self, type("Split", (), {"waited_s": 4.0})()]
+        for member in self.family:
+            member.transport = member
 
     def gather_object(self, own_times):
         return [own_times, *self.others]
@@ -157,10 +162,19 @@ def test_the_share_is_of_the_slowest_ranks_time(clock):
         "late_rank": 1,
         "cost_s": 1.0,
         "share": 0.25,
+        "host": "other",
+        "significant": False,
     }
     two = make_steps(Comm((1.0, 2.5)), clock, FIRST, SECOND)
     two.settle()
-    assert two.summary == {"waited_s": [0.75, 1.0], "late_rank": 0, "cost_s": 0.25, "share": 0.1}
+    assert two.summary == {
+        "waited_s": [0.75, 1.0],
+        "late_rank": 0,
+        "cost_s": 0.25,
+        "share": 0.1,
+        "host": socket.gethostname(),
+        "significant": False,
+    }
 
 
 @pytest.mark.parametrize(

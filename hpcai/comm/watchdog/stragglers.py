@@ -1,0 +1,260 @@
+"""Stragglers: the rank for which the others waited in a loop's steps, and the time that this cost.
+
+Each rank times its own waits with a `WaitTimer`, which sends nothing. The straggler waits least.
+The trainer and `Run` compare the timers by `settle`. A PyTorch program has no step that all ranks
+are known to reach, so its times travel with the exit codes (`ExitComparison`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import socket
+import weakref
+from collections.abc import Iterator
+from time import perf_counter
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.comm.base.levels import is_level
+from hpcai.core import log
+from hpcai.core.log import advisory
+
+MIN_SHOWN_FRACTION = 0.05
+"""A rank that costs less than this fraction of the steps' time is not named."""
+
+MIN_COST_PER_STEP_S = 1e-3
+"""Nor is one that costs less in each step, as rank 0 does by writing the metrics."""
+
+MIN_DEVIATIONS = 3.5
+"""Nor is one whose cost is within so many standard deviations of what chance gives equal ranks.
+
+n equal delays are sqrt(n) deviations, so it takes 13, and no single pause is enough.
+"""
+
+NOTICE_S = 10.0
+"""A smaller cost is logged only with HPCAI_LOG=info."""
+
+LAP_S = 0.01
+"""`end_step` reads the waits at most this often, since that takes as long as a short all-reduce."""
+
+MIN_COMMON_SPAN = 0.8
+"""Ranks are not in one loop if one's steps took less than this fraction of another's."""
+
+
+class _MessageWaits:
+    """A communicator's waits in sends and receives, which its `waited_s` leaves out.
+
+    Without them, the stage of a pipeline that ends last would seem slow.
+    """
+
+    def __init__(self, comm: Any):
+        self.comm = weakref.ref(comm)
+        self.seconds = 0.0
+
+
+_message_waits = weakref.WeakKeyDictionary[Any, _MessageWaits]()
+"""By transport, from the first time that a timer has read its communicator."""
+
+
+@advisory()
+def count_message_wait(transport: Any, seconds: float) -> None:
+    """Count a wait for a message, unless that is a part of a collective."""
+    waits = _message_waits.get(transport)
+    if waits and (comm := waits.comm()) and not comm.guard.inside:
+        waits.seconds += seconds
+
+
+def _waited_in_s(comm: Any) -> float:
+    """Return the seconds that this rank has waited in a communicator's collectives and messages."""
+    if comm.transport not in _message_waits:
+        _message_waits[comm.transport] = _MessageWaits(comm)
+    return comm.waited_s + _message_waits[comm.transport].seconds
+
+
+class RankTimes(NamedTuple):
+    """What `WaitTimer.settle` gathers of each rank."""
+
+    waited_s: float
+    spent_s: float
+    squares: float
+    host: str
+
+
+class WaitTimer:
+    """The time that this rank waited in all steps but the first, which compiles kernels.
+
+    servers: the number of parameter servers. They are the last ranks and always wait, so they are
+        not compared.
+    squares: the sum of the squares of the steps' waits.
+    """
+
+    def __init__(self, comm: Any, servers: int = 0):
+        self.comm = comm
+        self.servers = servers
+        self.steps = 0
+        self.waited_s = 0.0
+        self.spent_s = 0.0
+        self.squares = 0.0
+        self.summary: dict[str, Any] | None = None
+        self._lap_start_time = 0.0
+        self._waited_before_s = math.nan
+
+    @contextlib.contextmanager
+    def timing_step(self) -> Iterator[None]:
+        """Measure the step that runs within this context."""
+        self.start_lap()
+        yield
+        self._end_lap()
+
+    def start_lap(self) -> None:
+        """Measure the next step from now, and not from the end of the step before."""
+        self._waited_before_s = self._waited_s()
+        self._lap_start_time = perf_counter()
+
+    def end_step(self) -> None:
+        """End a step and begin the next. Steps shorter than LAP_S are measured together."""
+        if self.steps and perf_counter() - self._lap_start_time < LAP_S:
+            self.steps += 1
+        else:
+            self._end_lap()
+
+    def _end_lap(self) -> None:
+        waited_before_s = self._waited_before_s
+        start_time = self._lap_start_time
+        self.start_lap()
+        waited_s = self._waited_before_s - waited_before_s
+        is_known = waited_s >= 0  # a freed communicator takes its waits with it
+        self.add_step(waited_s if is_known else 0.0, self._lap_start_time - start_time)
+
+    def add_step(self, waited_s: float, spent_s: float) -> None:
+        """Count a step that took `spent_s` seconds, of which this rank waited `waited_s`."""
+        if self.steps:
+            self.waited_s += waited_s
+            self.spent_s += spent_s
+            self.squares += waited_s**2
+        self.steps += 1
+
+    @advisory(lambda: math.nan)  # another thread may be making a communicator
+    def _waited_s(self) -> float:
+        """Return the seconds that this rank has waited on all communicators of the run."""
+        # Ranks meet before they compress by node. On their node they then wait for a rail's
+        # transfer, not for a late rank.
+        return sum(_waited_in_s(comm) for comm in self.comm.family if not is_level(comm))
+
+    def settle(self) -> None:
+        """Compare the ranks, and set `summary` on rank 0. Collective.
+
+        It stays None with one rank or only one step.
+        """
+        own = RankTimes(self.waited_s, self.spent_s, self.squares, socket.gethostname())
+        by_rank = (self.comm.gather_object(own) or [])[: self.comm.size - self.servers]
+        if len(by_rank) < 2 or not all(times.spent_s for times in by_rank):
+            return
+        spent_s = max(times.spent_s for times in by_rank)
+        found = find_straggler([times.waited_s for times in by_rank], spent_s)
+        late = by_rank.pop(found["late_rank"])
+        variance = late.squares + sum(times.squares for times in by_rank) / len(by_rank)
+        is_significant = _is_significant(found["cost_s"], spent_s, self.steps, variance)
+        self.summary = found | {"host": late.host, "significant": is_significant}
+
+
+class ExitComparison:
+    """Compares the ranks' timers while they wait for each other's end (jobs/farewell.py).
+
+    Every rank sends the same few numbers, with or without a timer, however its program has ended.
+
+    timer: times the program's steps on all ranks of the job; None if there is nothing to report.
+    """
+
+    def __init__(self, rank: int, size: int):
+        self.timer: WaitTimer | None = None
+        self._rank = rank
+        self._size = size
+
+    def operands(self) -> tuple[Any, Any]:
+        """Return the array to sum over all ranks, and the array of which to take the minimum."""
+        timer = self.timer or WaitTimer(None)
+        wait_then_rank = round(1e3 * timer.waited_s) * self._size + self._rank
+        return (
+            np.array([timer.waited_s, timer.squares], np.float64),
+            np.array([wait_then_rank, timer.spent_s, -timer.spent_s], np.float64),
+        )
+
+    @advisory()
+    def report(self, sums: Any, minima: Any) -> None:
+        """Let the straggler name itself, given the reduced `operands`."""
+        timer = self.timer
+        total_s, total_squares = sums
+        wait_then_rank, shortest_s, negated_longest_s = minima
+        spent_s = -negated_longest_s
+        is_late = wait_then_rank % self._size == self._rank
+        if timer is None or not is_late or shortest_s <= MIN_COMMON_SPAN * spent_s:
+            return
+        cost_s = straggler_cost_s(total_s, timer.waited_s, self._size)
+        variance = timer.squares + (total_squares - timer.squares) / (self._size - 1)
+        if _is_significant(cost_s, spent_s, timer.steps, variance):
+            found = {"late_rank": self._rank, "cost_s": cost_s, "share": cost_s / spent_s}
+            announce(found | {"host": socket.gethostname()})
+
+
+def _is_significant(cost_s: float, spent_s: float, steps: int, variance: float) -> bool:
+    """Return whether a straggler's cost matters, and is more than chance.
+
+    variance: the straggler's `squares` plus the others' mean, which bounds the cost's variance.
+    """
+    chance_s = MIN_DEVIATIONS * math.sqrt(variance)
+    return cost_s >= max(MIN_SHOWN_FRACTION * spent_s, MIN_COST_PER_STEP_S * steps, chance_s)
+
+
+def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:
+    """Return the straggler and its cost.
+
+    The straggler is the rank that waited least, since the others waited for it.
+
+    >>> find_straggler([3.0, 1.0, 3.5], 20.0)
+    {'waited_s': [3.0, 1.0, 3.5], 'late_rank': 1, 'cost_s': 2.25, 'share': 0.1125}
+    """
+    min_waited_s = min(waited_s)
+    cost_s = straggler_cost_s(sum(waited_s), min_waited_s, len(waited_s))
+    return {
+        "waited_s": waited_s,
+        "late_rank": waited_s.index(min_waited_s),
+        "cost_s": cost_s,
+        "share": cost_s / spent_s,
+    }
+
+
+def straggler_cost_s(total_s: float, min_s: float, ranks: int) -> float:
+    """Return how much longer the other ranks waited, on average, than the straggler.
+
+    total_s, min_s: the sum and the minimum of all ranks' waiting times.
+    """
+    return (total_s - min_s) / (ranks - 1) - min_s
+
+
+def row(summary: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the final table's row about waiting; an empty list if no rank was slow."""
+    waiting = summary.get("waiting")
+    # Summaries of version 0.6 and earlier lack "significant" and "host".
+    if waiting is None or not waiting.get("significant", waiting["share"] >= MIN_SHOWN_FRACTION):
+        return []
+    return [("waiting", _describe(waiting))]
+
+
+def announce(waiting: dict[str, Any], quiet: bool = False) -> None:
+    """Log the straggler of a `WaitTimer.summary`. If `quiet`, only with HPCAI_LOG=info."""
+    if quiet or waiting["cost_s"] < NOTICE_S:
+        log.info(_describe(waiting), speaks=True)
+        return
+    advice = "Check that host for other processes, and that rank for extra work"
+    log.notice(f"{_describe(waiting)}. {advice}")
+
+
+def _describe(waiting: dict[str, Any]) -> str:
+    cost_s = waiting["cost_s"]
+    cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"
+    share = min(waiting["share"], 1.0)  # several groups may wait at once, in the background
+    text = f"ranks waited {cost} ({share:.0%} of the steps' time) for rank {waiting['late_rank']}"
+    return f"{text} on {waiting['host']}" if "host" in waiting else text
