@@ -255,6 +255,6 @@ def announce(waiting: dict[str, Any], quiet: bool = False) -> None:
 def _describe(waiting: dict[str, Any]) -> str:
     cost_s = waiting["cost_s"]
     cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"
-    share = min(waiting["share"], 1.0)  # several groups may wait at once, in the background
-    text = f"ranks waited {cost} ({share:.0%} of the steps' time) for rank {waiting['late_rank']}"
+    percent = min(round(100 * waiting["share"]), 100)  # several groups may wait at once
+    text = f"ranks waited {cost} ({percent}% of the steps' time) for rank {waiting['late_rank']}"
     return f"{text} on {waiting['host']}" if "host" in waiting else text
