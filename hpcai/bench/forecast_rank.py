@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from hpcai.comm import threads
-from hpcai.comm.algorithms import schedule
+from hpcai.comm.algorithms import schedule, to_owners
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
@@ -70,6 +70,7 @@ class RecordingRank(SilentRank):
         super().__init__(0, shape.ranks, shape.layout())
         self.shape = shape
         self.log = log
+        self.gains_by_rounding = to_owners.needs_rounding(self.layout)
         self.transport = threads.alone().transport
         self._constants = constants
         self._is_rail = is_rail
@@ -120,6 +121,11 @@ class RecordingRank(SilentRank):
         """Record a reduce-scatter."""
         with self._recording("reduce_scatter", x, op):
             return super().reduce_scatter(x, op)
+
+    def reduce_rounding(self, kind: str, x: Array, op: str, algorithm: str = "auto") -> None:
+        """Record a reduction that may round partial sums to 16 bits."""
+        with self._recording(kind, x, op, algorithm, may_round=True):
+            pass
 
     def allgather(self, x: Array) -> Array:
         """Record an all-gather."""
@@ -176,7 +182,7 @@ class RecordingRank(SilentRank):
 
     @contextmanager
     def _recording(
-        self, kind: str, x: Array, op: str = "", algorithm: str = "auto"
+        self, kind: str, x: Array, op: str = "", algorithm: str = "auto", may_round: bool = False
     ) -> Iterator[None]:
         """Log a collective on `x`, for which the body of the `with` stands in.
 
@@ -188,6 +194,6 @@ class RecordingRank(SilentRank):
         if self.size > 1:
             widens = bool(op) and self.size > 2 and accumulation_dtype(x.dtype) != x.dtype
             sharers = self.log.busy_rails if self._is_rail else 1.0
-            call = Call(kind, x.size, x.itemsize, widens)
+            call = Call(kind, x.size, x.itemsize, widens, may_round=may_round)
             self.log.calls.append(RecordedCall(call, self.shape, algorithm, sharers))
         self.log.spent_s += perf_counter() - start_s

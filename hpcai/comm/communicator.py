@@ -522,9 +522,12 @@ class Communicator:
             raise
         return not status or self.dispatch.complete(status, kind, x, op, root, out)
 
-    def reduce_rounding(self, kind: str, x: Array, op: str, out: Array | None = None) -> None:
+    def reduce_rounding(
+        self, kind: str, x: Array, op: str, out: Array | None = None, algorithm: str = "auto"
+    ) -> None:
         """Internal: an all-reduce or a reduce-scatter that may round partial sums to 16 bits."""
-        algorithm = self._preferred if kind == "allreduce" else "auto"
+        if algorithm == "auto" and kind == "allreduce":
+            algorithm = self._preferred
         self.collective(kind, x, op, self._rounding(x, op), algorithm, out)
 
     def repeat_rounding(self, kind: str, x: Array, op: str, root: int, out: Any) -> bool:

@@ -30,6 +30,7 @@ from hpcai.nn.layers import Addends, Params
 from hpcai.nn.models import Model, per_layer
 from hpcai.optim.optimizers import Optimizer, State
 from hpcai.optim.scale import Scale
+from hpcai.parallel import gradient_sums
 from hpcai.parallel.transfers import UnitTransfers
 
 UNIT_BYTES = 1 << 22
@@ -217,7 +218,7 @@ class ShardedGradients:
             self.compress(unit, sent)
             chunk = sent[self.comm.chunk(sent.size)]
         else:
-            chunk = self.comm.reduce_scatter(sent)
+            chunk = gradient_sums.reduce_scatter(self.comm, sent)
         shard = self.flat[self.owned[unit].shard]
         with np.errstate(all="ignore"):  # a later check reports overflow
             np.add(shard, chunk.astype(shard.dtype, copy=False), out=shard)

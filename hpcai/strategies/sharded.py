@@ -20,7 +20,7 @@ from hpcai.nn.layers import Params
 from hpcai.optim import clip
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.scale import Scale
-from hpcai.parallel import zero
+from hpcai.parallel import gradient_sums, zero
 from hpcai.parallel.transfers import UnitTransfers
 from hpcai.parallel.zero import (
     FullGradients,
@@ -224,11 +224,11 @@ def _allreduce_bucket(state: Sharded, i: int) -> None:
         values = state.buffers.prefixed[: setup.prefix + bucket.stop]
     else:
         values = state.buffers.grads[bucket]
-    state.collectives.allreduce(values, algorithm=setup.algorithm)
+    gradient_sums.allreduce(state.collectives, values, setup.algorithm)
 
 
 def _reduce_scatter_bucket(state: Sharded, i: int) -> None:
-    state.setup.mesh.dp.reduce_scatter(state.buffers.grads[state.setup.buckets[i]])
+    gradient_sums.reduce_scatter(state.setup.mesh.dp, state.buffers.grads[state.setup.buckets[i]])
 
 
 def _skip_bucket(state: Sharded, i: int) -> None:

@@ -35,7 +35,7 @@ class SummedPiece(NamedTuple):
 def needs_rounding(layout: NodeLayout) -> bool:
     """Return whether 16 bits travel between these nodes only if partial sums are rounded."""
     nodes = len(layout.nodes)
-    return nodes > RADIX or (nodes > 1 and layout.smallest > 1)
+    return nodes > RADIX or (nodes > 1 and layout.largest > 1)
 
 
 def has_equal_groups(layout: NodeLayout) -> bool:
@@ -49,7 +49,9 @@ def has_equal_groups(layout: NodeLayout) -> bool:
 
 def serves(layout: NodeLayout, call: Call) -> bool:
     """Return whether a long call takes this way between the nodes."""
-    if not call.widens or layout.smallest == 1 < layout.largest:
+    if not call.widens:
+        return False
+    if call.divisor > 1 and layout.smallest == 1 < layout.largest:
         return False  # a lone rank has no step that divides as the other nodes do
     return call.may_round or not needs_rounding(layout)
 

@@ -266,12 +266,7 @@ class Device:
 
         is_published: whether `begin` got this array with these values; equal on all ranks.
         """
-        may_round = algorithm == "nccl" or self.winners == winners.ALL_NCCL  # the user's choice
-        may_round &= kind == "allreduce"  # ZeRO and tensor parallelism keep their sums in f32
-        if algorithm == "auto" and kind in checks.NCCL_KINDS:
-            winner = self._winner(flat.nbytes)
-            if kind == "allreduce" or winner == "nccl":  # the others are halves of an all-reduce
-                algorithm = winner
+        algorithm, may_round = self.resolve(kind, flat.nbytes, algorithm)
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         self._last_work.begin()
         if self.comm.dispatch.log.was_on:
@@ -288,6 +283,16 @@ class Device:
         elif not self._run_on_node(kind, flat, op, root, is_published):
             self._by_hosts(kind, flat, op, root, algorithm)
         self._last_work.watch(kind)
+
+    def resolve(self, kind: str, nbytes: int, algorithm: str) -> tuple[str, bool]:
+        """Return a call's algorithm after tuning, and whether NCCL may round its partial sums."""
+        may_round = algorithm == "nccl" or self.winners == winners.ALL_NCCL  # the user's choice
+        may_round &= kind == "allreduce"  # ZeRO and tensor parallelism keep their sums in f32
+        if algorithm == "auto" and kind in checks.NCCL_KINDS:
+            winner = self._winner(nbytes)
+            if kind == "allreduce" or winner == "nccl":  # the others are halves of an all-reduce
+                algorithm = winner
+        return algorithm, may_round
 
     def _log_call(
         self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_on_node: bool

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from hpcai.comm import Background, Communicator, Deferred, all_or_none, votes
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
+from hpcai.parallel import gradient_sums
 from hpcai.parallel.mesh import replica_mesh
 from hpcai.strategies import sync_points
 from hpcai.strategies.strategy import (
@@ -138,7 +139,8 @@ def diverging(
     def filled(state: DivergedReplicas, i: int) -> None:
         inner.filled(state.inner, i)
         if state.local_steps <= 0:
-            state.across.allreduce(state.buffers.grads[state.buckets[i]], algorithm=state.algorithm)
+            bucket = state.buffers.grads[state.buckets[i]]
+            gradient_sums.allreduce(state.across, bucket, state.algorithm)
 
     def restored(state: DivergedReplicas) -> None:
         if state.local_params is not None:

@@ -29,13 +29,13 @@ KINDS = ["allreduce", "reduce_scatter"]
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
 @pytest.mark.parametrize(
-    "sizes", [[1] * 3, [1] * 7, [1] * 11, [2, 2], [3, 2, 2, 4], [2, 1]], ids=str
+    "sizes", [[1] * 3, [1] * 7, [1] * 11, [2, 2], [3, 2, 2, 4], [2, 1], [1, 3, 1, 2]], ids=str
 )
 def test_each_term_is_added_once_and_divided_once(monkeypatch, kind, algorithm, sizes):
     monkeypatch.setattr(to_owners, "RADIX", 3)
     layout = NodeLayout.of_sizes(sizes)
-    for length in (2, 101):
-        call = Call(kind, length, 2, widens=True, divisor=layout.size, may_round=True)
+    for length, divisor in ((2, layout.size), (101, layout.size), (101, 1)):
+        call = Call(kind, length, 2, widens=True, divisor=divisor, may_round=True)
         pacing = Pacing(segment_bytes=12, depth=2)
         built = [table.build(layout, rank, call, algorithm, pacing) for rank in range(layout.size)]
         symbolic.check(layout, call, built)
