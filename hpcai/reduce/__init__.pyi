@@ -12,12 +12,15 @@ from hpcai.reduce.buckets.compression import FOR_SHARDS as FOR_SHARDS
 from hpcai.reduce.buckets.compression import BucketCompression as BucketCompression
 from hpcai.reduce.buckets.compression import bucket_reducers as bucket_reducers
 from hpcai.reduce.buckets.counting import Counting as Counting
+from hpcai.reduce.buckets.counting import ExactCall as ExactCall
 from hpcai.reduce.buckets.counting import Sent as Sent
 from hpcai.reduce.buckets.counting import SilentRank as SilentRank
 from hpcai.reduce.buckets.counting import bytes_between_nodes as bytes_between_nodes
 from hpcai.reduce.buckets.counting import node_bytes as node_bytes
 from hpcai.reduce.buckets.counting import sent_bytes as sent_bytes
 from hpcai.reduce.buckets.residuals import ResidualSpan as ResidualSpan
+from hpcai.reduce.buckets.traffic import scheduled_bytes as scheduled_bytes
+from hpcai.reduce.engine.engine import Caller as Caller
 from hpcai.reduce.engine.engine import EngineState as EngineState
 from hpcai.reduce.engine.engine import GradientEngine as GradientEngine
 from hpcai.reduce.engine.engine import checked_codec as checked_codec

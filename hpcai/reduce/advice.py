@@ -11,7 +11,8 @@ are timed along all rails at once, since the rails share a node's link.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import lru_cache, partial
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -27,7 +28,7 @@ from hpcai.comm.gpu.device import device_of
 from hpcai.comm.watchdog.background import Background
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
-from hpcai.ops import wire
+from hpcai.ops import native, wire
 from hpcai.ops.blocks import BLOCK
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
 from hpcai.reduce.buckets.compression import BUCKET_BYTES
@@ -107,6 +108,14 @@ class Prediction(NamedTuple):
     def seconds(self) -> float:
         """Return the seconds by which the reduction makes a step longer."""
         return self.coding_s + self.wire_s - self.hidden_s
+
+    def followed_by(self, later: Prediction) -> Prediction:
+        """Return the cost of these buckets and later ones, without overlap."""
+        return later._replace(
+            coding_s=self.coding_s + later.coding_s,
+            wire_s=self.wire_s + later.wire_s,
+            sent=self.sent + later.sent,
+        )
 
 
 def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> LinkModel:
@@ -254,43 +263,67 @@ def best(predictions: Sequence[Prediction], gain: float = 1.05) -> Prediction:
     return fastest if baseline.seconds > gain * fastest.seconds else baseline
 
 
-def fastest_format(comm: Communicator, elements: int, xp: Any = np, dtype: Any = np.float32) -> str:
-    """Time the means of about so many elements, and return the best of SAFE_CODECS. Collective.
+@contextmanager
+def beside_backward_cores() -> Iterator[None]:
+    """Give this thread's kernels the one core that they have while a backward pass runs."""
+    if (kernels := native.kernels()) is None:
+        yield
+        return
+    was_solo = kernels.set_solo(True)
+    try:
+        yield
+    finally:
+        kernels.set_solo(was_solo)
 
-    dtype: in which they travel without compression.
+
+def fastest_format(
+    comm: Communicator,
+    elements: int,
+    xp: Any,
+    dtype: Any,
+    prepare: Callable[[str, int], Work],
+    overlaps: bool,
+) -> str:
+    """Time the caller's reduction with each of SAFE_CODECS, and return the best. Collective.
+
+    Args:
+        elements: of a bucket.
+        dtype: in which they travel without compression.
+        prepare: `prepare(codec, n)` returns the reduction of a step, on n synthetic elements.
+        overlaps: whether steps will make that call beside the backward pass.
     """
     shortest, longest = TIMED_ELEMENTS
     if xp is not np:  # in shorter arrays than a GPU's buckets, launches would hide the gain
         bucket_bytes = efficient_bytes(comm.layout, device_of(comm, xp).constants)
         longest = max(longest, int(min(bucket_bytes, BUCKET_BYTES)) // 4)
     n = int(np.clip(elements, shortest, longest))
-    empty = np.empty if xp is np else partial(comm.symmetric_empty, xp=xp)
-    x = empty(n, np.float32)
-    _fill(x)
-    uncompressed = empty(n, dtype)
-    uncompressed[:] = x
-    residual = xp.zeros_like(x)
 
-    def mean(call: CompressedCall) -> None:
-        if call.form == "none":
-            comm.allreduce(uncompressed, "mean")
-        else:
-            comm.compressed_mean(call, [x], residual)
-        float(x[0])  # waits for a GPU
+    def finish(reduce: Work) -> None:
+        reduce()
+        if xp is not np:
+            xp.cuda.get_current_stream().synchronize()
 
     predictions = []
     for name in SAFE_CODECS:
-        if wire.BITS.get(name) == 8 * uncompressed.itemsize:  # saves nothing
+        if wire.BITS.get(name) == 8 * np.dtype(dtype).itemsize:  # saves nothing
             continue
-        seconds = measure_seconds(comm, partial(mean, flat_call(name, (), n)))
+        with beside_backward_cores() if overlaps else nullcontext():
+            seconds = measure_seconds(comm, partial(finish, prepare(name, n)))
         predictions.append(Prediction(name, 0.0, seconds, 0.0))
     return best(predictions).name
+
+
+def synthetic_gradient(allocate: Callable[..., Array], n: int, dtype: Any) -> Array:
+    """Return `allocate(n, dtype)`, filled with values like a gradient's."""
+    x = allocate(n, dtype)
+    _fill(x)
+    return x
 
 
 def _fill(x: Array) -> None:
     """Fill x with values like a gradient's. The lossless codec would send zeros in no time."""
     values = np.random.default_rng(0).standard_normal(1 << 12, np.float32)
-    x[...] = to_library(np.resize(values, x.shape), namespace(x))
+    x[...] = to_library(np.resize(values.astype(x.dtype), x.shape), namespace(x))
 
 
 def _measure_curve(

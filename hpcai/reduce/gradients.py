@@ -20,7 +20,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.reduce.buckets import residuals
 from hpcai.reduce.buckets.compression import BUCKET_BYTES, MIN_ELEMENTS
 from hpcai.reduce.engine import saved
-from hpcai.reduce.engine.engine import EngineState, GradientEngine, checked_codec
+from hpcai.reduce.engine.engine import Caller, EngineState, GradientEngine, checked_codec
 from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec
 from hpcai.reduce.engine.gradient_means import flat_layout, raise_first_problem
 from hpcai.reduce.engine.gradient_pytree import ROOT, GradientPytree
@@ -237,9 +237,11 @@ class GradientReducer:
         try:
             if root not in self._parts:
                 raise_first_problem(self.comm, call.problem)
-                with call.gradients.device:
-                    self._engine.add(root, call.gradients.specs, self.comm, call.gradients.xp)
-                self._parts[root] = call.gradients
+                part = call.gradients
+                caller = Caller(overlaps=root != ROOT and self.comm.transport.serves_threads())
+                with part.device:
+                    self._engine.add(root, part.specs, self.comm, part.xp, caller)
+                self._parts[root] = part
             with self._parts[root].device, np.errstate(all="ignore"):
                 self._engine.groups[root].reduce(call.arrays, call.weight, call.problem)
         except UsageError as error:

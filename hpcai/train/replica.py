@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -245,23 +245,11 @@ def new_replica(
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(settings, model, device.library_of(settings.device))
 
-    # The gradient's buckets, and whether their reduction overlaps backward.
-    overlap = parts.overlaps(settings, mesh)
-    bucket_bytes = settings.bucket_bytes or bucket_sizes.choose_size(
-        mesh.world, overlap, bucket_bytes, xp
-    )
-    buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
-    units = buckets if settings.zero < 2 else zero_units(model, storage, settings.bucket_bytes)
+    bucket_bytes, buckets, units, overlap = plan_buckets(settings, model, mesh, xp, bucket_bytes)
     if settings.own_optimizer:
         from hpcai.train.builders import optimizer_probe
 
         optimizer_probe.check(settings, model, mesh, units, xp)
-    if overlap and settings.overlap == "auto" and settings.zero < 2:
-        sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
-        overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
-    if xp is not np and mesh.world.size > 1 and settings.overlap != "never":
-        # On a GPU, backward needs no core, so the thread costs nothing.
-        overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
     background = Background() if overlap else None
 
     # The initial parameters and buffers. Other strategies and users' objects need them at once.
@@ -438,6 +426,39 @@ def _balance(settings: TrainingSettings, dataset: Dataset, mesh: Mesh) -> Balanc
         targets=samples * dataset.targets_a_sample,
         replica_ranks=mesh.world.size // dp.size,
     )
+
+
+class BucketPlan(NamedTuple):
+    """How the gradient is sent.
+
+    units: the slices that travel at once; the buckets, except with ZeRO 2 and 3.
+    overlaps: whether a background thread is there to send them.
+    """
+
+    bucket_bytes: int
+    buckets: list[slice]
+    units: list[slice]
+    overlaps: bool
+
+
+def plan_buckets(
+    settings: TrainingSettings, model: Model, mesh: Mesh, xp: Any, bucket_bytes: int | None = None
+) -> BucketPlan:
+    """Cut the gradient, and decide on overlap. Collective. bucket_bytes: as for `new_replica`."""
+    storage = settings.storage_dtype
+    overlap = parts.overlaps(settings, mesh)
+    bucket_bytes = settings.bucket_bytes or bucket_sizes.choose_size(
+        mesh.world, overlap, bucket_bytes, xp
+    )
+    buckets = arena.buckets(model.layout, settings.compute_dtype.itemsize, bucket_bytes)
+    units = buckets if settings.zero < 2 else zero_units(model, storage, settings.bucket_bytes)
+    if overlap and settings.overlap == "auto" and settings.zero < 2:
+        sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
+        overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
+    if xp is not np and mesh.world.size > 1 and settings.overlap != "never":
+        # On a GPU, backward needs no core, so the thread costs nothing.
+        overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
+    return BucketPlan(bucket_bytes, buckets, units, overlap)
 
 
 def may_overlap_units(settings: TrainingSettings, nodes: int) -> bool:

@@ -6,16 +6,21 @@ from unittest import mock
 import numpy as np
 import pytest
 
+import hpcai
+from hpcai import ops
 from hpcai.comm import threads
 from hpcai.compress import quantize
 from hpcai.reduce import advice
 from hpcai.reduce.advice import LinkModel, Prediction, TimeCurve
 from hpcai.reduce.buckets.counting import Sent, SilentRank
+from hpcai.reduce.engine.gradient_means import GradientGroup
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.combine import by_gather, error_feedback, exact
 from hpcai.reduce.reducers.reducer import Reduced, Reducer
 from tests.support.nodes import on_nodes
 from tests.support.reduce.counting import Clock
+from tests.support.reduce.trials import watch_cores
+from tests.support.teams import watched_team
 
 
 @pytest.fixture
@@ -70,11 +75,10 @@ def test_the_fastest_format_among_those_that_save_bytes(monkeypatch, dtype, seco
     left = iter(seconds)
     monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: call() or next(left))
     monkeypatch.setattr(advice, "TIMED_ELEMENTS", (100, 200))
-    comm = mock.Mock()
-    assert advice.fastest_format(comm, 1000, np, dtype) == name
-    ((x, _),) = (call.args for call in comm.allreduce.call_args_list)
-    assert (x.size, x.dtype, round(x.std())) == (200, dtype, 1)
-    assert comm.compressed_mean.call_count == len(seconds) - 1
+    prepare = mock.Mock()
+    assert advice.fastest_format(None, 1000, np, dtype, prepare, overlaps=False) == name
+    assert [call.args[1] for call in prepare.call_args_list] == [200] * len(seconds)
+    assert prepare.return_value.call_count == len(seconds)
 
 
 def test_one_busy_rail_of_two_has_the_whole_link():
@@ -225,3 +229,38 @@ def test_another_choice_must_be_five_percent_faster(seconds, name):
         advice.best([Prediction("none", 0.5, 0.5, 0.0), Prediction("int8", seconds, 0.0, 0.0)]).name
         == name
     )
+
+
+def test_kernels_beside_backward_take_no_threads():
+    x = np.ones(1 << 20, np.float32)
+    workers = []
+    with watched_team(2, workers.append):
+        with advice.beside_backward_cores():
+            ops.cast_into(np.empty(x.size, np.float16), x)
+        assert not workers
+        ops.cast_into(np.empty(x.size, np.float16), x)
+        assert workers
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "c8"])
+@pytest.mark.parametrize("method", ["mean", "start"])
+def test_a_reducer_times_its_own_path_on_the_cores_that_it_gets(monkeypatch, method, dtype):
+    cores = watch_cores(monkeypatch)
+    codecs = set()
+    reduce = GradientGroup.reduce
+
+    def record(group, *arguments):
+        codecs.update(reducer.name for reducer in group.reducers)
+        reduce(group, *arguments)
+
+    def program(comm):
+        reducer = hpcai.GradientReducer(comm, compress="auto", warmup_steps=9)
+        grads = [np.full(shape, comm.rank, dtype) for shape in (0, 3, (70, 70))]
+        getattr(reducer, method)(grads)
+        reducer.wait()
+        return all((x == 1).all() for x in grads)
+
+    monkeypatch.setattr(GradientGroup, "reduce", record)
+    assert all(on_nodes("aab", program))
+    assert cores == {method == "start"}
+    assert {name.split(",")[0] for name in codecs} == {"bf16", "fp8"}

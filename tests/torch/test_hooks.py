@@ -19,6 +19,7 @@ from hpcai.reduce import (  # noqa: E402
 from hpcai.torch.gradients import compressed, symmetric  # noqa: E402
 from tests.support.nodes import on_nodes  # noqa: E402
 from tests.support.pytorch.training import data_parallel, parameters, train  # noqa: E402
+from tests.support.reduce.trials import watch_cores  # noqa: E402
 
 CODECS = (
     "none",
@@ -383,7 +384,7 @@ def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, optio
         assert 0.001 < (gradient - exact).norm() / exact.norm() < 0.04
         assert torch.equal(gradient, resumed)
     # "auto" is exact on one node, and takes the fastest format between nodes
-    monkeypatch.setattr(advice, "fastest_format", lambda *arguments, dtype: "fp8")
+    monkeypatch.setattr(advice, "fastest_format", lambda *arguments: "fp8")
     expected = gradient if len(world.comm.layout.nodes) > 1 else exact
     assert (sharded_gradient("auto", **options)[0] - expected).norm() < 0.005 * exact.norm()
     with pytest.raises(UsageError, match="keeps no residuals"):
@@ -415,3 +416,25 @@ def test_dcp_loads_residuals_as_its_warning_advises(world, comm, tmp_path, capsy
     assert comm.allreduce(capsys.readouterr().err.count("no residuals were loaded")) == 1
     fresh.load_state_dict(*state["hook"])
     assert repr(fresh.state_dict()) == repr(used.state_dict())
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("bucket_cap_mb", [0.01, 25])
+def test_auto_times_on_one_thread_if_buckets_overlap_backward(world, monkeypatch, bucket_cap_mb):
+    if len(world.comm.layout.nodes) == 1:
+        pytest.skip("auto times nothing on one node")
+    cores = watch_cores(monkeypatch)
+    layers = torch.nn.Sequential(*(torch.nn.Linear(99, 99) for _ in range(3)))
+    net = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=bucket_cap_mb)
+    hpcai.torch.hook(net, "auto")
+    net(torch.ones(2, 99)).sum().backward()
+    assert cores == {world.queue.overlaps and bucket_cap_mb < 1}
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_trial_of_a_sharded_model_leaves_its_gradient_alone(world, monkeypatch, dtype):
+    cores = watch_cores(monkeypatch)
+    exact, _ = sharded_gradient(None, dtype)
+    assert (sharded_gradient("auto", dtype)[0] - exact).norm() < 0.005 * exact.norm()
+    assert bool(cores) == (len(world.comm.layout.nodes) > 1)

@@ -51,6 +51,17 @@ class Sent(NamedTuple):
     level: Level = "all"
 
 
+class ExactCall(NamedTuple):
+    """An all-reduce or a reduce-scatter without a wire format. may_round: as for `Call`."""
+
+    kind: str
+    length: int
+    dtype: np.dtype
+    op: str = "sum"
+    algorithm: str = "auto"
+    may_round: bool = False
+
+
 def sent_bytes(sent: Sent, ranks: int) -> float:
     """Return the bytes that each rank sends in this collective, on a ring or pairwise.
 
@@ -151,6 +162,9 @@ class Counting:
         comm: the communicator to wrap.
         algorithm: used for all-reduces.
         gradient: all-reduces of this array or its parts are recorded as kind "gradient".
+
+    Attributes:
+        reductions: the all-reduces and reduce-scatters of all ranks, for `scheduled_bytes`.
     """
 
     def __init__(self, comm: Collectives, algorithm: str = "auto", gradient: Array | None = None):
@@ -160,6 +174,7 @@ class Counting:
         self.algorithm = algorithm
         self.gradient = gradient
         self.calls: list[Sent] = []
+        self.reductions: list[ExactCall | CompressedCall] = []
         self.level: Level = "all"
 
     @property
@@ -181,6 +196,7 @@ class Counting:
         """Call Communicator.allreduce and record it."""
         begin = perf_counter()
         self.comm.allreduce(x, op, algorithm=self.algorithm)
+        self.reductions.append(ExactCall("allreduce", x.size, x.dtype, op, self.algorithm))
         is_gradient = self.gradient is not None and np.may_share_memory(x, self.gradient)
         return self._record("gradient" if is_gradient else "allreduce", x, begin)
 
@@ -194,6 +210,7 @@ class Counting:
         """Call Communicator.reduce_scatter and record it."""
         begin = perf_counter()
         chunk: Array = self.comm.reduce_scatter(x, op)
+        self.reductions.append(ExactCall("reduce_scatter", x.size, x.dtype, op))
         self._record("reduce_scatter", x, begin)
         return chunk
 
@@ -206,6 +223,7 @@ class Counting:
         nbytes = compressed.payload_bytes(self.layout, call)
         kind = call.form if call.kind == "allreduce" else call.kind
         self.calls.append(Sent(kind, nbytes, seconds, level=self.level))
+        self.reductions.append(call)
         return coding_s
 
     allgather_each = pipelined.allgather_in_turn
@@ -242,12 +260,13 @@ class CostRecord:
     Attributes:
         count: the number of reductions.
         coding_s: their total seconds of coding.
-        calls: the calls of the last one.
+        calls, reductions: those of `Counting` in the last one.
     """
 
     count: int = 0
     coding_s: float = 0.0
     calls: list[Sent] = field(default_factory=list)
+    reductions: list[ExactCall | CompressedCall] = field(default_factory=list)
 
     @contextmanager
     def of(self, comm: Collectives, algorithm: str) -> Iterator[Counting]:
@@ -258,6 +277,7 @@ class CostRecord:
         self.count += 1
         self.coding_s += perf_counter() - begin - sum(call.seconds for call in counting.calls)
         self.calls = counting.calls
+        self.reductions = counting.reductions
 
 
 class SilentRank:

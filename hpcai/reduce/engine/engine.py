@@ -12,13 +12,16 @@ at `BucketReducer`, as all do; an uncompressed bucket of the trainer is one call
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from math import prod
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.compress.codec import Codec
+from hpcai.core import arena
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array, to_host
 from hpcai.errors import UsageError
@@ -27,8 +30,8 @@ from hpcai.reduce.buckets import residuals
 from hpcai.reduce.buckets.bucket import BucketReducer
 from hpcai.reduce.buckets.compression import BucketCompression
 from hpcai.reduce.buckets.residuals import ResidualSpan
-from hpcai.reduce.engine.gradient_arrays import GradientSpec, assign
-from hpcai.reduce.engine.gradient_means import GradientGroup
+from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec, assign
+from hpcai.reduce.engine.gradient_means import GradientGroup, flat_layout
 from hpcai.reduce.engine.gradient_pytree import MISSING_ADVICE
 from hpcai.reduce.reducers.codec_table import by_name
 
@@ -53,6 +56,21 @@ class EngineState:
     shared: dict[str, Array] = field(default_factory=dict)
 
 
+class Caller(NamedTuple):
+    """How a group will be called, which the trial of "auto" imitates.
+
+    Attributes:
+        overlaps: whether it runs beside the backward pass.
+        is_symmetric: whether its arrays lie in symmetric memory; equal on all ranks.
+    """
+
+    overlaps: bool = False
+    is_symmetric: bool = False
+
+
+BLOCKING = Caller()
+
+
 def checked_codec(compress: Any, seed: int = 0) -> str | Codec:
     """Return a user's argument `compress`, with "none" for None. Raises: UsageError."""
     if compress is None:
@@ -68,6 +86,17 @@ def checked_codec(compress: Any, seed: int = 0) -> str | Codec:
     except (UsageError, ValueError) as error:
         raise UsageError(str(error).removeprefix("--")) from None
     return compress
+
+
+def _trial_specs(specs: Sequence[GradientSpec], n: int) -> list[GradientSpec]:
+    """Return flat arrays like the first of these, with the last resized to a total of n."""
+    taken = []
+    for spec in specs:
+        length = n if spec is specs[-1] else min(n, prod(spec.shape))
+        if length:
+            taken.append(spec._replace(shape=(length,)))
+        n -= length
+    return taken
 
 
 class GradientEngine:
@@ -103,17 +132,55 @@ class GradientEngine:
         if state.settings not in (None, self.settings):
             self.restored = EngineState(shapes=state.shapes, residuals=self.restored.residuals)
 
-    def _codec(self, comm: Communicator, elements: int, xp: Any) -> str | Codec:
+    def _new_group(
+        self,
+        codec: str | Codec,
+        specs: Sequence[GradientSpec],
+        comm: Communicator,
+        xp: Any,
+        **counts: int,
+    ) -> GradientGroup:
+        """Return a group without state. Collective. counts: those that replace the engine's."""
+        codecs = {
+            spec.name: codec if prod(spec.shape) >= self._shortest else "none" for spec in specs
+        }
+        compression = BucketCompression(codecs.__getitem__, **self._counts | counts)
+        return GradientGroup(comm, specs, xp, compression, self._bucket_bytes)
+
+    def _codec(
+        self, specs: Sequence[GradientSpec], comm: Communicator, xp: Any, caller: Caller
+    ) -> str | Codec:
         """Return the codec. Collective the first time that "auto" meets several nodes."""
         if self._compress != "auto":
             return self._compress
-        if len(comm.layout.nodes) == 1:
+        if len(comm.layout.nodes) == 1 or not specs:
             return "none"
-        self.restored.choice = self.restored.choice or advice.fastest_format(comm, elements, xp)
+        allocate = comm.symmetric_empty if caller.is_symmetric and xp is np else xp.empty
+        dtype = max(specs, key=lambda spec: prod(spec.shape)).dtype
+        alike = [spec._replace(dtype=dtype, on_gpu=xp is not np) for spec in specs]
+
+        def prepare(codec: str, n: int) -> Callable[[], None]:
+            timed = _trial_specs(alike, n)
+            layout = flat_layout(timed)
+            arrays = arena.views(advice.synthetic_gradient(allocate, layout.size, dtype), layout)
+            group = self._new_group(codec, timed, comm, xp, min_elements=0, warmup_steps=0)
+            return lambda: group.reduce(GradientArrays(list(arrays), list(arrays.values())))
+
+        if not self.restored.choice:
+            elements = sum(prod(spec.shape) for spec in specs)
+            # Its exact means of 16-bit floats may send f32, so bf16 is always worth a trial.
+            self.restored.choice = advice.fastest_format(
+                comm, elements, xp, np.float32, prepare, caller.overlaps
+            )
         return self.restored.choice
 
     def add(
-        self, key: Hashable, specs: Sequence[GradientSpec], comm: Communicator, xp: Any
+        self,
+        key: Hashable,
+        specs: Sequence[GradientSpec],
+        comm: Communicator,
+        xp: Any,
+        caller: Caller = BLOCKING,
     ) -> None:
         """Make a group of these arrays. If another has one of them, drop all others. Collective.
 
@@ -129,12 +196,8 @@ class GradientEngine:
         )
         comm.require_same(f"give the same arrays on all ranks; {MISSING_ADVICE}", **descriptions)
 
-        codec = self._codec(comm, sum(prod(spec.shape) for spec in specs), xp)
-        codecs = {
-            spec.name: codec if prod(spec.shape) >= self._shortest else "none" for spec in specs
-        }
-        compression = BucketCompression(codecs.__getitem__, **self._counts)
-        group = GradientGroup(comm, specs, xp, compression, self._bucket_bytes)
+        codec = self._codec(specs, comm, xp, caller)
+        group = self._new_group(codec, specs, comm, xp)
         if isinstance(codec, Codec) and any(reducer.shared_arrays() for reducer in group.reducers):
             raise UsageError(
                 f"compress: expected None or integers as the state of {codec.name}, got arrays; "

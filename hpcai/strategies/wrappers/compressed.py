@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from hpcai import ops
-from hpcai.comm import NodeLayout, votes
+from hpcai.comm import Collectives, Communicator, NodeLayout, votes
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import GatheredParameters, ShardedGradients
@@ -134,16 +134,28 @@ def _reduce_bucket(state: CompressionState, i: int) -> None:
     reducer = state.reducers[i]
     x = base.buffers.gradients.flat[state.buckets[i]]
     if skips_overflow(state):
-        # What overflows f16 is still finite here, and would outlast its step in the residuals.
-        fits = largest_magnitude(x) < F16_MAX * state.nodes.size
-        all_fit = votes.all_true(base.setup.mesh.dp, fits)
-        x /= state.loss_scale  # so that the residuals are valid at every scale
-        reducer.reduce_and_record(x, base.collectives, base.setup.algorithm, all_fit)
-        x *= state.loss_scale
+        dp = base.setup.mesh.dp
+        reduce_scaled(reducer, x, state.loss_scale, dp, base.collectives, base.setup.algorithm)
     else:
         reducer.reduce_and_record(x, base.collectives, base.setup.algorithm)
     if x.dtype != base.buffers.grads.dtype:
         ops.cast_into(base.buffers.grads[state.buckets[i]], x)
+
+
+def reduce_scaled(
+    reducer: BucketReducer,
+    x: Array,
+    loss_scale: float,
+    dp: Communicator,
+    collectives: Collectives,
+    algorithm: str,
+) -> None:
+    """Reduce a bucket under f16's loss scale, exactly if it overflows on any rank. Collective."""
+    # What overflows f16 is still finite here, and would outlast its step in the residuals.
+    all_fit = votes.all_true(dp, largest_magnitude(x) < F16_MAX * dp.size)
+    x /= loss_scale  # so that the residuals are valid at every scale
+    reducer.reduce_and_record(x, collectives, algorithm, all_fit)
+    x *= loss_scale
 
 
 def _reduce_unit(state: CompressionState, i: int, x: Array) -> None:

@@ -25,6 +25,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError
 from hpcai.reduce import (
     BUCKET_BYTES,
+    Caller,
     EngineState,
     ErrorFeedbackState,
     Factors,
@@ -105,6 +106,7 @@ class ParameterReducers:
             make: creates a parameter's reducer.
             smallest: parameters with fewer elements are not compressed.
         """
+        self.caller = Caller()
         self._enter = enter
         self._comm: Communicator | None = None  # of the engine's groups
         self._empty_state: dict[str, Any] = {}  # the latest `state_dict` that had no residuals
@@ -164,7 +166,7 @@ class ParameterReducers:
         arrays = GradientArrays(names, list(gradients.values()))
         key = (*names, *(x.dtype for x in gradients.values()))
         if key not in self._engine.groups:
-            self._engine.add(key, arrays.describe(), comm, namespace(arrays.arrays[0]))
+            self._engine.add(key, arrays.describe(), comm, namespace(arrays.arrays[0]), self.caller)
         with np.errstate(all="ignore"):
             self._engine.groups[key].reduce(arrays)
 

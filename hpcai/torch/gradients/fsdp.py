@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -55,20 +56,30 @@ class ShardedHook:
                 stacklevel=1,
             )
             return dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
-        call = partial(self._reduce_scatter, output_tensor, input_tensor, group.comm, op)
+        overlaps = async_op and group.queue.overlaps
+        call = partial(self._reduce_scatter, output_tensor, input_tensor, group.comm, op, overlaps)
         return group.queue.submit(call, [output_tensor]) if async_op else group.queue.run(call)
 
     def _reduce_scatter(
-        self, output_tensor: Any, input_tensor: Any, comm: Communicator, op: Any
+        self,
+        output_tensor: Any,
+        input_tensor: Any,
+        comm: Communicator,
+        op: Any,
+        overlaps: bool = False,
     ) -> None:
         n = input_tensor.numel()
         codec = self._compress
-        if codec == "auto" and len(comm.layout.nodes) > 1:
-            dtype = array(input_tensor).dtype
-            codec = self._choice = self._choice or advice.fastest_format(comm, n, dtype=dtype)
-
         x = input_tensor
-        if codec in ("none", "auto") or x.dtype == torch.float64 or x.is_complex() or not n:
+        if x.dtype == torch.float64 or x.is_complex() or not n:
+            codec = "none"
+        if codec == "auto" and len(comm.layout.nodes) > 1:
+            if not self._choice:
+                prepare = partial(self._prepare_trial, comm, x.dtype)
+                self._choice = advice.fastest_format(comm, n, np, array(x).dtype, prepare, overlaps)
+            codec = self._choice
+
+        if codec in ("none", "auto"):
             comm.reduce_rounding("reduce_scatter", array(x), "mean")
         else:
             x = x.float()
@@ -80,6 +91,15 @@ class ShardedHook:
         if op == dist.ReduceOp.PREMUL_SUM:
             factor *= op.__getstate__()[1]
         torch.mul(x[comm.chunk(n)], factor, out=output_tensor)
+
+    def _prepare_trial(
+        self, comm: Communicator, dtype: torch.dtype, codec: str, n: int
+    ) -> Callable[[], None]:
+        """Return the call of another hook with this codec, on n synthetic elements."""
+        x = torch.from_numpy(advice.synthetic_gradient(np.empty, n, np.float32)).to(dtype)
+        chunk = torch.empty_like(x[comm.chunk(n)])
+        hook = ShardedHook(codec, smallest=0, seed=self._seed)
+        return partial(hook._reduce_scatter, chunk, x, comm, dist.ReduceOp.AVG)
 
     def _new_reducer(self, codec: str, n: int, ranks: int) -> BucketReducer:
         compression = BucketCompression(

@@ -26,6 +26,7 @@ from hpcai.compress.codec import Codec
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, wire
+from hpcai.reduce import Caller
 from hpcai.torch.backend import ddp, reductions
 from hpcai.torch.backend.calls import profiled, refusals_as_invalid_call
 from hpcai.torch.backend.group import SUM, ProcessGroupHpcai
@@ -133,6 +134,7 @@ class Hook:
         self._skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)
         self._group = group
         self._compressed = compressed
+        compressed.caller = Caller(group.queue.overlaps, is_symmetric=True)
         self._is_uncompressed = plain
         self._buckets = BucketMover(model)
         self._regroups = regroups and not self._skips_buckets
@@ -200,6 +202,8 @@ class Hook:
         """Start all buckets of compression. The order of their first means numbers their states."""
         if not self._own_buckets:
             self._own_buckets = self._compressed.buckets(self._ready)
+            if len(self._own_buckets) == 1:  # it is full only when backward has ended
+                self._compressed.caller = self._compressed.caller._replace(overlaps=False)
             for number, parameters in enumerate(self._own_buckets):
                 self._bucket_of |= dict.fromkeys(parameters, number)
         for parameters in self._own_buckets:

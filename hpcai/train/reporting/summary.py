@@ -27,6 +27,9 @@ SHOWN_BUCKETS = 8
 LARGE_BYTES = 1 << 27
 """With more memory than this, the table says what it is used for."""
 
+COPYING_KINDS = ("allgather", "alltoall", "broadcast")
+"""The collectives that send their arrays' bytes as they are."""
+
 Row = tuple[str, str]
 """A row of the final table: its name, and its text."""
 
@@ -249,7 +252,7 @@ def compression(replica: Replica) -> dict[str, Any]:
     exact_bytes: what the update sends, such as ZeRO's parameters. Both totals include it.
     """
     from hpcai.parallel import matrices
-    from hpcai.reduce import Sent, node_bytes, sent_bytes
+    from hpcai.reduce import ExactCall, Sent, node_bytes, scheduled_bytes, sent_bytes
     from hpcai.strategies.wrappers import compressed
 
     buckets: list[dict[str, Any]] = []
@@ -261,15 +264,21 @@ def compression(replica: Replica) -> dict[str, Any]:
     def sent(call: Sent) -> float:
         return node_bytes(call, dp.layout) if by_node else sent_bytes(call, dp.size)
 
+    xp = namespace(replica.params)
     collective = "reduce_scatter" if replica.settings.zero else "allreduce"
-    itemsize = buffers.stored.itemsize if replica.role.groups == 1 else 4  # replicas exchange f32
+    algorithm = "auto" if replica.settings.zero else replica.settings.allreduce_algorithm
+    # Replicas exchange their master parameters.
+    dtype = buffers.stored.dtype if replica.role.groups == 1 else buffers.params.dtype
     for i, (span, reducer) in enumerate(zip(state.buckets, state.reducers, strict=True)):
         elements = span.stop - span.start
         repeats = state.repeats.get(i, 1)
-        if by_node and not reducer.scatters:
-            nbytes = reducer.bytes_between_nodes(dp.layout, namespace(replica.params))
+        plain = ExactCall(collective, elements, dtype, "sum", algorithm, may_round=True)
+        calls = reducer.cost.calls
+        if any(call.level != "all" for call in calls):  # this rank has seen only its own rail
+            nbytes = reducer.bytes_between_nodes(dp.layout, xp)
         else:
-            nbytes = sum(map(sent, reducer.cost.calls))
+            nbytes = sum(scheduled_bytes(dp, call, xp) for call in reducer.cost.reductions)
+            nbytes += sum(sent(call) for call in calls if call.kind in COPYING_KINDS)
         error = None
         if not replica.settings.zero and (residual_norm := reducer.residual_norm(dp)) is not None:
             gradient_norm = reducer.encoded_norm(buffers.gradients.flat[span], dp)
@@ -278,7 +287,7 @@ def compression(replica: Replica) -> dict[str, Any]:
             {
                 "elements": elements,
                 "sent_bytes": repeats * nbytes,
-                "plain_bytes": repeats * sent(Sent(collective, itemsize * elements)),
+                "plain_bytes": repeats * scheduled_bytes(dp, plain, xp),
                 "coding_ms": 1e3 * repeats * reducer.cost.coding_s / max(1, reducer.cost.count),
                 "error": error,
             }

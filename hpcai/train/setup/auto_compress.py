@@ -4,24 +4,31 @@ from __future__ import annotations
 
 import statistics
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from time import perf_counter
 from typing import Any
 
 import numpy as np
 
-from hpcai.comm import Background, Communicator, has_two_levels
+from hpcai import ops
+from hpcai.comm import Background, Communicator, has_two_levels, votes
+from hpcai.core import arena
 from hpcai.core.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.reduce import FOR_SHARDS, Prediction, advice, exact
+from hpcai.ops import threads
+from hpcai.parallel import gradient_sums
+from hpcai.parallel import mesh as meshes
+from hpcai.reduce import FOR_SHARDS, BucketCompression, Prediction, advice, bucket_reducers, exact
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import get_state
+from hpcai.strategies.wrappers.compressed import reduce_scaled
 from hpcai.train.builders import device
 from hpcai.train.builders.parts import build_model, build_reducers
 from hpcai.train.options.own_name import is_own_codec
-from hpcai.train.replica import Replica, new_replica
+from hpcai.train.replica import Replica, may_overlap_units, new_replica, plan_buckets
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import memory_check
 from hpcai.train.step import cut_micro_batches
@@ -82,9 +89,7 @@ def choose(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> 
         name = "none"
     elif settings.zero or settings.is_half or settings.device != "cpu":
         reason = "the fastest in a trial"
-        elements = build_model(settings, dataset).layout.size
-        xp = device.library(settings, comm)
-        name = advice.fastest_format(comm, elements, xp, settings.storage_dtype)
+        name = _fastest_in_trial(settings, dataset, comm)
     else:
         replica = new_replica(settings.with_codec("none"), dataset, comm)
         predictions = predicted(settings, replica, candidates(settings))
@@ -100,6 +105,62 @@ def choose(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> 
             file=sys.stderr,
         )
     return str(name)
+
+
+def _fastest_in_trial(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> str:
+    """Time an average bucket with each safe codec, without allocating the model. Collective."""
+    model = build_model(settings, dataset)
+    xp = device.library(settings, comm)
+    mesh = meshes.mesh(comm, settings.axes)
+    plan = plan_buckets(settings, model, mesh, xp)
+    overlaps = plan.overlaps and len(plan.units) > 1
+    if settings.zero > 1:
+        overlaps &= may_overlap_units(settings, len(comm.layout.nodes))
+    elements = model.layout.size // max(1, len(plan.units))
+    prepare = partial(_prepare_trial, settings, comm, xp)
+    return advice.fastest_format(comm, elements, xp, settings.storage_dtype, prepare, overlaps)
+
+
+def _prepare_trial(
+    settings: TrainingSettings, comm: Communicator, xp: Any, codec: str, n: int
+) -> Callable[[], object]:
+    """Return a step's reduction of a bucket of n synthetic elements. Collective."""
+    algorithm = settings.allreduce_algorithm
+    symmetric = partial(comm.symmetric_empty, xp=xp)
+    is_whole = settings.zero < 2
+    is_rounded = settings.is_half and (is_whole or codec == "none")
+    x = advice.synthetic_gradient(xp.empty if is_rounded else symmetric, n, np.float32)
+    stored = symmetric(n, settings.storage_dtype) if is_rounded else x
+
+    def sum_exactly() -> None:
+        if is_rounded:
+            ops.cast_into(stored, x)
+        if settings.zero:
+            gradient_sums.reduce_scatter(comm, stored)
+        else:
+            gradient_sums.allreduce(comm, stored, algorithm)
+
+    if codec == "none":
+        return sum_exactly
+    compression = BucketCompression(
+        lambda name: codec,
+        min_elements=0,
+        error_feedback=is_whole and not settings.no_error_feedback,
+        is_sharded=settings.zero > 0,
+    )
+    layout = arena.layout({"gradients": (n,)})
+    (reducer,) = bucket_reducers(compression, layout, [slice(0, n)], comm.size)
+    reducer.init(x, comm=comm)
+
+    def compress() -> None:
+        if is_whole and settings.storage_dtype == np.float16:
+            reduce_scaled(reducer, x, 1.0, comm, comm, algorithm)
+        else:
+            reducer.reduce_and_record(x, comm, algorithm)
+        if is_rounded:
+            ops.cast_into(stored, x)
+
+    return compress
 
 
 def predicted(
@@ -122,12 +183,23 @@ def predicted(
     compression = settings.replace(compress_warmup_steps=0)
     sizes = [bucket.stop - bucket.start for bucket in baseline.buckets]
     exact_sums: Sequence[Any] = [exact()] * len(sizes)
-    predictions = []
-    for name in names:
+
+    def predict(name: str, which: slice, link: advice.LinkModel) -> Prediction:
         reducers = build_reducers(compression.with_codec(name), baseline.model, baseline.buckets)
         buckets = list(zip(sizes, reducers or exact_sums, strict=True))
-        predictions.append(advice.predict(buckets, comm, link)._replace(name=name))
-    if not isinstance(baseline.executor, Background) or len(sizes) == 1:
+        return advice.predict(buckets[which], comm, link)._replace(name=name)
+
+    overlaps = isinstance(baseline.executor, Background) and len(sizes) > 1
+    if overlaps and not votes.all_true(comm, threads.team.threads == 1):
+        # Backward keeps the rank's threads until the last bucket is full.
+        with advice.beside_backward_cores():
+            early_link = advice.measure_link(comm, largest_bytes, settings.allreduce_algorithm)
+            early = [predict(name, slice(-1), early_link) for name in names]
+        last = [predict(name, slice(-1, None), link) for name in names]
+        predictions = list(map(Prediction.followed_by, early, last))
+    else:
+        predictions = [predict(name, slice(None), link) for name in names]
+    if not overlaps:
         return predictions
     backward_s = BACKWARD_FRACTION * computing_s(baseline, steps=5)
     return advice.with_overlap(predictions, advice.measure_overlap(comm, largest_bytes), backward_s)

@@ -10,6 +10,7 @@
 
 #include "float_mode.hpp"
 #include "pool.hpp"
+#include "solo.hpp"
 
 namespace hpcai::cpu {
 namespace {
@@ -116,7 +117,7 @@ bool has_started_openmp() {
 
 // False if this thread cannot have the team now.
 bool try_team(Region& region) {
-    if (is_in_region || (is_background && is_computing)) return false;
+    if (is_in_region || is_solo || (is_background && is_computing)) return false;
     const std::unique_lock lock(team_in_use, std::try_to_lock);
     if (!lock || region.most_threads == 1) return false;
     for (int thread = 0; thread < region.most_threads; ++thread)

@@ -12,6 +12,7 @@
 #include <cstring>
 #include <stdexcept>
 #include <type_traits>
+#include <utility>
 
 #include "../codecs/compress.hpp"
 #include "../fold/copy.hpp"
@@ -38,6 +39,7 @@
 #include "../base/parallel.hpp"
 #include "signal_filter.hpp"
 #include "../base/simd.hpp"
+#include "../base/solo.hpp"
 #include "../layers/sparse.hpp"
 #include "../codecs/wire.hpp"
 
@@ -246,6 +248,7 @@ NB_MODULE(_native, m) {
     });
     m.def("use_team", &use_functions, nb::call_guard<nb::gil_scoped_release>());
     m.def("mark_as_background", &mark_as_background);
+    m.def("set_solo", [](bool solo) { return std::exchange(is_solo, solo); });
     add_node(m);
     add_executor(m);
     add_fused(m);

@@ -3,6 +3,7 @@ have their own codec.
 """
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,6 +11,7 @@ from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.ops import wire
+from hpcai.ops.threads import Team
 from hpcai.reduce import advice
 from hpcai.reduce.advice import KINDS, LinkModel, TimeCurve
 from hpcai.strategies.strategy import find_state
@@ -17,6 +19,7 @@ from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options import parser
 from hpcai.train.setup import auto_compress
 from hpcai.train.setup.data import broadcast_dataset
+from tests.support.reduce.trials import watch_cores
 from tests.support.train import planned
 from tests.support.train.loop import final, options, train
 from tests.support.train.planned import new_replica
@@ -207,3 +210,35 @@ def test_a_run_reports_bytes_coding_and_error_for_each_bucket(tmp_path, capsys):
     shown = capsys.readouterr().out
     assert "by bucket" in shown
     assert "bytes a step instead of" in shown
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "flags, are_solo, kind",
+    [
+        ("--overlap never", {False}, "allreduce"),
+        ("--overlap always", {True, False}, "allreduce"),  # the last bucket gets all threads
+        ("--dtype bf16 --overlap never", {False}, "allreduce"),
+        ("--dtype f16 --overlap always", {True}, "allreduce"),
+        ("--zero 1 --overlap always", {True}, "reduce_scatter"),
+        ("--zero 2 --overlap never", {False}, "reduce_scatter"),
+        ("--zero 3 --dtype bf16", {True}, "reduce_scatter"),
+    ],
+)
+def test_auto_times_the_collective_and_the_cores_of_a_step(
+    tmp_path, monkeypatch, flags, are_solo, kind
+):
+    cores = watch_cores(monkeypatch)
+    kinds = set()
+    mean = Communicator.compressed_mean
+
+    def record(comm, call, *arguments):
+        kinds.add(call.kind)
+        return mean(comm, call, *arguments)
+
+    monkeypatch.setattr(Communicator, "compressed_mean", record)
+    monkeypatch.setattr(auto_compress, "threads", SimpleNamespace(team=Team(2)))
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    flags += " --compress auto --steps 1 --hidden 64,64 --bucket-bytes 2000"
+    train(4, options(tmp_path, *flags.split()))
+    assert (cores, kinds) == (are_solo, {kind})
