@@ -20,7 +20,7 @@ from hpcai.train.settings import TrainingSettings
 from tests.support import device
 from tests.support.command import environment
 from tests.support.train.device import GPT, MLP, STEPS, run
-from tests.support.train.loop import final, options
+from tests.support.train.loop import final, options, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
@@ -334,3 +334,14 @@ def test_options_that_need_the_cpu_are_refused_by_name(tmp_path):
         UsageError, match="--device cuda is for layers of hpcai; model external has its own device"
     ):
         require_supported(own, False, "f32", "cuda")
+
+
+@pytest.mark.parametrize("zero", "01")
+def test_gpus_on_nodes_time_and_count_bf16(tmp_path, cupy, monkeypatch, zero):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    monkeypatch.setattr("hpcai.reduce.advice.TIMED_ELEMENTS", (1000, 1000))
+    monkeypatch.setattr("hpcai.reduce.advice.REPEATS", 1)
+    monkeypatch.setattr("hpcai.reduce.advice.best", lambda predictions: predictions[-1])
+    flags = f"--hidden 512 --dtype bf16 --zero {zero} --compress auto --device cuda --steps 1"
+    report = train(4, options(tmp_path, *flags.split()))["compression"]
+    assert report["plain_bytes"] == pytest.approx(2 * report["elements"], rel=0.02)

@@ -138,7 +138,7 @@ class GradientEngine:
         specs: Sequence[GradientSpec],
         comm: Communicator,
         xp: Any,
-        **counts: int,
+        **counts: Any,
     ) -> GradientGroup:
         """Return a group without state. Collective. counts: those that replace the engine's."""
         codecs = {
