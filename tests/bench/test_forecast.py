@@ -85,6 +85,11 @@ def real_step(options, shape, monkeypatch):
 
         return listed
 
+    def listed_rounding(comm, kind, x, op, **keywords):
+        listing(kind, lambda comm, x: reduce_rounding(comm, kind, x, op, **keywords))(comm, x)
+
+    reduce_rounding = Communicator.reduce_rounding
+    monkeypatch.setattr(Communicator, "reduce_rounding", listed_rounding)
     monkeypatch.setattr(ThreadTransport, "send", counting_send)
     for kind in KINDS:
         monkeypatch.setattr(Communicator, kind, listing(kind, getattr(Communicator, kind)))
