@@ -342,6 +342,6 @@ def test_gpus_on_nodes_time_and_count_bf16(tmp_path, cupy, monkeypatch, zero):
     monkeypatch.setattr("hpcai.reduce.advice.TIMED_ELEMENTS", (1000, 1000))
     monkeypatch.setattr("hpcai.reduce.advice.REPEATS", 1)
     monkeypatch.setattr("hpcai.reduce.advice.best", lambda predictions: predictions[-1])
-    flags = f"--hidden 512 --dtype bf16 --zero {zero} --compress auto --device cuda --steps 1"
+    flags = f"--hidden 2048 --dtype bf16 --zero {zero} --compress auto --device cuda --steps 1"
     report = train(4, options(tmp_path, *flags.split()))["compression"]
     assert report["plain_bytes"] == pytest.approx(2 * report["elements"], rel=0.02)
