@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms import halving, opening
+from hpcai.comm.algorithms import halving, opening, running_chain
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import (
     FABRIC,
@@ -167,7 +167,8 @@ def build(
     opening.agree(builder, Place(layout, rank))
     place = place_of(layout, rank, call)
     if call.kind == "allreduce":
-        _pipeline(builder, place, call, _allreduce_stages(place, call, pacing))
+        with running_chain.throughout(builder, place.layout):
+            _pipeline(builder, place, call, _allreduce_stages(place, call, pacing))
     else:
         _reduce_scatter(builder, place, call)
     return builder.finish(widens=False)._replace(form=call.form)

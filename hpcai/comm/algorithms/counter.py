@@ -57,7 +57,7 @@ def work_of(schedule: Schedule, domains: Domains = ()) -> Work:
     on_node = [step for step in steps if isinstance(step, OnNode)]
     fetches = [step for step in steps if isinstance(step, Fetch)]
     opening = itertools.takewhile(lambda step: not isinstance(step, Check), steps)
-    collective_bytes = sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node)
+    collective_bytes = sum(bytes_on_node(step.kind, step.nbytes) for step in on_node)
     fetched_bytes = sum(step.nbytes for step in fetches)
     node_counts = [node_counter.count(step, domains) for step in on_node if domains]
     return Work(

@@ -6,6 +6,8 @@ that half begins, and folds what it receives into the nearer half, until only it
 The same rounds backwards are the all-gather. Every rank sends N - 1 chunks a lap, even if N is not
 a power of two.
 
+A node may sum the nearer half during the first round, and spread it during the last (columns.py).
+
 Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms", arXiv:2410.14234.
 """
 
@@ -14,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from hpcai.comm.algorithms.columns import Column, NodeSide
 from hpcai.comm.algorithms.ring import Arrival, stream
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span
 from hpcai.core.integers import ceil_div
@@ -33,9 +36,26 @@ def rounds(size: int, radix: int = 2) -> list[tuple[int, int]]:
     return counts
 
 
-def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+def column_count(nodes: int) -> int:
+    """As ring.column_count: two halves, one of which may wrap around."""
+    return min(nodes, 3)
+
+
+def reduce_scatter(
+    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
+) -> None:
     """Leave position c with the fold of chunk c. The chunks are adjacent."""
     cut = partial(builder.segments, itemsize=call.fold_itemsize)
+    near, far = _halves(rail)
+
+    def sum_near_half(index: int) -> None:
+        if node is not None and index == builder.pacing.depth - 1:
+            for column in near:
+                node.sum(column)
+
+    if node is not None:
+        for column in far:
+            node.sum(column)
     for kept_chunks, sent_chunks in rounds(rail.size):
         divisor = call.divisor if kept_chunks == 1 else 1
         outgoing = _messages(chunks, rail.position + kept_chunks, sent_chunks, cut)
@@ -48,21 +68,35 @@ def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Sp
             rail.peer(-kept_chunks),
             arrivals,
             builder.pacing.depth,
+            sum_near_half if kept_chunks + sent_chunks == rail.size else None,
         )
 
 
-def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+def allgather(
+    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
+) -> None:
     """Copy chunk c from position c to all. The chunks are adjacent."""
     _doubling(builder, rail, chunks, call.itemsize)
+    if node is not None:
+        near, far = _halves(rail)
+        for column in near:
+            node.spread(column)
+        for column in far:
+            node.spread_later(column)
 
 
 def allreduce(
-    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]
+    builder: Builder,
+    rail: Rail,
+    call: Call,
+    chunks: Sequence[Span],
+    results: Sequence[Span],
+    node: NodeSide | None = None,
 ) -> None:
     """As ring.allreduce."""
-    reduce_scatter(builder, rail, call, chunks)
+    reduce_scatter(builder, rail, call, chunks, node)
     builder.copy(results[rail.position], chunks[rail.position])
-    _doubling(builder, rail, results, call.itemsize)
+    allgather(builder, rail, call, results, node)
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
@@ -121,11 +155,21 @@ def _messages(
 
     cut: cuts a span of adjacent chunks into messages.
     """
-    first %= len(chunks)
-    last = first + count - 1
-    if last < len(chunks):
-        runs = [(first, last)]
-    else:  # the chunks wrap around
-        runs = [(first, len(chunks) - 1), (0, last - len(chunks))]
-    spans = [chunks[begin]._replace(stop=chunks[end].stop) for begin, end in runs]
+    runs = _runs(len(chunks), first, count)
+    spans = [chunks[run[0]]._replace(stop=chunks[run[-1]].stop) for run in runs]
     return [segment for span in spans for segment in cut(span)]
+
+
+def _runs(size: int, first: int, count: int) -> list[range]:
+    """Return `count` positions from `first` on: two ranges if they wrap around the ring."""
+    first %= size
+    runs = range(first, min(first + count, size)), range(first + count - size)
+    return [run for run in runs if run]
+
+
+def _halves(rail: Rail) -> tuple[list[Column], list[Column]]:
+    """Return the columns that a node keeps in the first round, and those that it sends."""
+    kept = ceil_div(rail.size, 2)
+    near = _runs(rail.size, rail.position, kept)
+    far = _runs(rail.size, rail.position + kept, rail.size - kept)
+    return list(map(Column, near)), list(map(Column, far))

@@ -8,6 +8,8 @@ whatever the number of ranks on a node. There are at most as many rails as the s
 ranks. If their messages would be short there are fewer, spread over the NUMA domains. With one rank
 on every node only the rail is left.
 
+On a fast fabric the node's work takes as long as the rails', so the two overlap (columns.py).
+
 Source: the two-level scheme of Jia et al., arXiv:1807.11205, with reduce-scatter and all-gather in
     place of its master rank.
 """
@@ -18,7 +20,10 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from hpcai.comm.algorithms import to_owners
+import numpy as np
+
+from hpcai.comm.algorithms import node_counter, ring, running_chain, to_owners
+from hpcai.comm.algorithms.columns import Grid, NodeSide
 from hpcai.comm.algorithms.schedule import (
     Builder,
     Call,
@@ -39,6 +44,12 @@ BYTES_PER_PEER = 1 << 20
 BLOCK_BYTES = 32 << 20
 """The longest block that passes through scratch memory."""
 
+SHORTEST_WINDOW = 3 / 16
+"""Where each rail sums its own part of a column, that part has this share of `column_bytes`.
+
+A shorter part would keep too few of the rank's threads busy.
+"""
+
 # Up to both sizes, two copies through shared segments are faster than a system call for each piece
 # of a `Fetch`.
 SHORT_PIECE_BYTES = 32 << 10
@@ -46,14 +57,32 @@ SHORT_OFFER_BYTES = 8 << 20
 
 
 class RailAlgorithm(Protocol):
-    """The collectives along one rail, which ring.py and halving.py implement."""
+    """The collectives along one rail, which ring.py and halving.py implement.
+
+    With `node`, they have it sum each chunk before its first use, and spread each result.
+    """
+
+    def column_count(self, nodes: int) -> int:
+        """Return in how many parts a node sums or spreads, at least."""
 
     def reduce_scatter(
-        self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]
+        self,
+        builder: Builder,
+        rail: Rail,
+        call: Call,
+        chunks: Sequence[Span],
+        node: NodeSide | None = None,
     ) -> None:
         """Leave position c with the fold of chunk c."""
 
-    def allgather(self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+    def allgather(
+        self,
+        builder: Builder,
+        rail: Rail,
+        call: Call,
+        chunks: Sequence[Span],
+        node: NodeSide | None = None,
+    ) -> None:
         """Copy chunk c from position c to all."""
 
     def allreduce(
@@ -63,6 +92,7 @@ class RailAlgorithm(Protocol):
         call: Call,
         chunks: Sequence[Span],
         results: Sequence[Span],
+        node: NodeSide | None = None,
     ) -> None:
         """Fold the chunks, and leave all ranks with the results."""
 
@@ -99,6 +129,25 @@ class Place:
         if self.rail_index is None:
             return None
         return Rail([ranks[self.local_rank] for ranks in self.layout.nodes], self.node)
+
+    @property
+    def followed_rail(self) -> Rail:
+        """This rank's rail. If it is on none, the first, whose steps it takes with empty chunks."""
+        return self.rail or Rail([ranks[0] for ranks in self.layout.nodes], self.node)
+
+    def node_side(
+        self, builder: Builder, nbytes: int, rail_algorithm: RailAlgorithm
+    ) -> NodeSide | None:
+        """Return what overlaps the node's work on so many bytes; None where that does not pay."""
+        layout = self.layout
+        pacing = builder.pacing
+        shortest: float = pacing.column_bytes
+        if node_counter.suits_attach("reduce_scatter", layout.domains):
+            shortest *= max(1, self.rails * SHORTEST_WINDOW)
+        column_bytes = nbytes / rail_algorithm.column_count(len(layout.nodes))
+        if pacing.overlaps and layout.largest > 1 and 0 < shortest <= column_bytes:
+            return NodeSide(builder, self.rail_ranks, self.rail_index, self.local_size == 1)
+        return None
 
     def on_node(
         self,
@@ -160,44 +209,63 @@ class Place:
 def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
     """Reduce on the node, all-reduce along the rails, and all-gather on the node.
 
-    While the last messages of a block travel, the node spreads the block before it, and sums the
-    next.
+    The node works column by column where that pays. Otherwise it spreads the block before, and sums
+    the next, while the last messages of a block travel.
     """
     sends_16_bits = to_owners.serves(place.layout, call)
     node_divisor = _node_divisor(place, call)
     nodes = len(place.layout.nodes)
-    rail = place.rail
-    block_bytes = BYTES_PER_PEER * nodes * place.rails
-    if nodes == 2 and place.layout.largest > 1:
-        block_bytes //= 4  # a finer pipeline; on two nodes the blocks change no sum
-    if sends_16_bits and place.layout.largest == 1:
-        block_bytes *= 2  # it counts f32, and here no block is widened
-    elif call.widens:
-        block_bytes = min(block_bytes, BLOCK_BYTES)
-    block_bytes = max(block_bytes, builder.pacing.block_bytes)
+    rail = place.followed_rail
+    block_bytes = max(_block_bytes(place, call), builder.pacing.block_bytes)
+    node = place.node_side(builder, min(call.array.nbytes, block_bytes), rail_algorithm)
     block_count = ceil_div(call.length * call.fold_itemsize, block_bytes)
     blocks = call.array.cut(block_count, call.itemsize)
-    for index, block in enumerate(blocks):
+
+    def add_block(block: Span) -> None:
         sums = block
         if call.widens and (place.local_size > 1 or not sends_16_bits):
             longest_block = ceil_div(call.length, block_count)
             as_f32 = builder.scratch("block", longest_block * call.fold_itemsize)
             sums = as_f32.at(0, 2 * block.nbytes)  # an f32 for each 16-bit float
             builder.copy(sums, block)
-        place.reduce_to_rails(builder, sums, call.fold_itemsize, node_divisor)
+        if node is None or sends_16_bits:  # to_owners sends all chunks at once
+            place.reduce_to_rails(builder, sums, call.fold_itemsize, node_divisor)
+        if node is not None:
+            node.summed = Grid.even(sums, call.fold_itemsize, place.rails, nodes)
+            node.gathered = Grid.even(block, call.itemsize, place.rails, nodes)
+        elif place.rail_index is None:
+            return
         own_part = place.rail_part(block, call.itemsize)
-        results = [] if rail is None else own_part.cut(nodes, call.itemsize)
-        if rail is not None and sends_16_bits:
+        results = own_part.cut(nodes, call.itemsize)
+        if sends_16_bits:
             if sums != block:
                 builder.copy(own_part, place.rail_part(sums, call.fold_itemsize))
             to_owners.reduce_scatter(builder, rail, results, call.divisor // node_divisor)
-            rail_algorithm.allgather(builder, rail, call, results)
-        elif rail is not None:
+            rail_algorithm.allgather(builder, rail, call, results, node)
+        else:
             chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
-            rail_algorithm.allreduce(builder, rail, call, chunks, results)
-        if index:
-            place.spread(builder, blocks[index - 1], call.itemsize)
-    place.spread(builder, blocks[-1], call.itemsize)
+            rail_algorithm.allreduce(builder, rail, call, chunks, results, node)
+
+    with running_chain.throughout(builder, place.layout):
+        for index, block in enumerate(blocks):
+            add_block(block)
+            if index and node is None:
+                place.spread(builder, blocks[index - 1], call.itemsize)
+        if node is None:
+            place.spread(builder, blocks[-1], call.itemsize)
+        else:
+            node.finish()
+
+
+def _block_bytes(place: Place, call: Call) -> int:
+    """Return the longest block of an all-reduce."""
+    nodes = len(place.layout.nodes)
+    block_bytes = BYTES_PER_PEER * nodes * place.rails
+    if nodes == 2 and place.layout.largest > 1:
+        block_bytes //= 4  # a finer pipeline; on two nodes the blocks change no sum
+    if place.layout.largest == 1 and to_owners.serves(place.layout, call):
+        return 2 * block_bytes  # it counts f32, and here no block is widened
+    return min(block_bytes, BLOCK_BYTES) if call.widens else block_bytes
 
 
 def _node_divisor(place: Place, call: Call) -> int:
@@ -241,14 +309,25 @@ def reduce_scatter(
         if not call.widens:
             rail_algorithm.reduce_scatter(builder, rail, call, chunks)
             return
+    side = place.node_side(builder, call.array.nbytes, rail_algorithm)
+    if side is not None and _needs_no_table(place, call, rail_algorithm):
+        _reduce_scatter_from_array(builder, place, call, side)
+        return
     for table in _tables(builder, place, call):
         for node, ranks in enumerate(place.layout.nodes):
             builder.pack_ranks(ranks, table.pieces, table.slots(node))
-        place.reduce_to_rails(builder, table.span, call.fold_itemsize, node_divisor)
-        if rail is not None and sends_16_bits:
-            _reduce_rounded(builder, rail, table.row(), call.divisor // node_divisor)
-        elif rail is not None:
-            rail_algorithm.reduce_scatter(builder, rail, call, table.row())
+        side = place.node_side(builder, table.span.nbytes, rail_algorithm)
+        if side is not None and not sends_16_bits:
+            side.summed = table.grid()
+            cells = side.summed.row(place.rail_index)
+            with running_chain.throughout(builder, place.layout):
+                rail_algorithm.reduce_scatter(builder, place.followed_rail, call, cells, side)
+        else:
+            place.reduce_to_rails(builder, table.span, call.fold_itemsize, node_divisor)
+            if rail is not None and sends_16_bits:
+                _reduce_rounded(builder, rail, table.row(), call.divisor // node_divisor)
+            elif rail is not None:
+                rail_algorithm.reduce_scatter(builder, rail, call, table.row())
         if rail is not None and place.local_size == place.rails:
             slot = table.row()[place.node]
         else:
@@ -259,6 +338,29 @@ def reduce_scatter(
             slot = table.own_slot()
         piece = table.own_piece()
         builder.copy(piece, slot.at(0, piece.nbytes // call.itemsize * call.fold_itemsize))
+
+
+def _needs_no_table(place: Place, call: Call, rail_algorithm: RailAlgorithm) -> bool:
+    """Return whether each rank's chunk is a rail's as it lies. Only a ring's may lie apart."""
+    return rail_algorithm is ring and place.rails == place.layout.largest and not call.widens
+
+
+def _reduce_scatter_from_array(builder: Builder, place: Place, call: Call, node: NodeSide) -> None:
+    """Sum each column from the array into scratch memory, and reduce it there along the rail."""
+    whole = Grid.by_rank(call.array, call.itemsize, place.layout)
+    blocks = ceil_div(whole.longest * len(place.layout.nodes), BLOCK_BYTES)
+    longest = ceil_div(whole.longest // call.itemsize, blocks) * call.itemsize
+    for block in range(blocks):
+        node.summed = whole.part(block, blocks)
+        pieces = node.summed.row(place.rail_index)
+        node.outs = [
+            builder.scratch(("sum", column), longest).at(0, piece.nbytes)
+            for column, piece in enumerate(pieces)
+        ]
+        builder.wait_for_all()  # the block before may still be sent from there
+        with running_chain.throughout(builder, place.layout):
+            ring.reduce_scatter(builder, place.followed_rail, call, node.outs, node)
+        builder.copy(pieces[place.node], node.outs[place.node])
 
 
 def _reduce_rounded(builder: Builder, rail: Rail, cells: Sequence[Span], divisor: int) -> None:
@@ -277,6 +379,19 @@ def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
     if rail is not None and place.layout.largest == 1:
         rail_algorithm.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
+
+    def in_columns(grid: Grid, node: NodeSide) -> None:
+        builder.wait_for_all()  # the table before may have had other rows
+        node.gathered = grid
+        chunks = grid.row(place.rail_index)
+        with running_chain.throughout(builder, place.layout):
+            rail_algorithm.allgather(builder, place.followed_rail, call, chunks, node)
+            node.finish()
+
+    side = place.node_side(builder, call.array.nbytes, rail_algorithm)
+    if side is not None and _needs_no_table(place, call, rail_algorithm):
+        in_columns(Grid.by_rank(call.array, call.itemsize, place.layout), side)
+        return
     for table in _tables(builder, place, call):
         piece = table.own_piece()
         if place.local_size == place.rails:
@@ -287,9 +402,12 @@ def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
             place.on_node(builder, "allgather", node_slots)
             if rail is not None:
                 builder.copy(table.row()[place.node], place.rail_part(table.of_node, call.itemsize))
-        if rail is not None:
-            rail_algorithm.allgather(builder, rail, call, table.row())
-        place.spread(builder, table.span, call.itemsize)
+        if side := place.node_side(builder, table.span.nbytes, rail_algorithm):
+            in_columns(table.grid(), side)
+        else:
+            if rail is not None:
+                rail_algorithm.allgather(builder, rail, call, table.row())
+            place.spread(builder, table.span, call.itemsize)
         for node, ranks in enumerate(place.layout.nodes):
             slots = table.slots(node)
             if node == place.node:  # this rank's own piece is in place
@@ -330,6 +448,11 @@ class ChunkTable:
             row.elements(slice(start, stop), self._itemsize)
             for start, stop in itertools.pairwise(self._columns)
         ]
+
+    def grid(self) -> Grid:
+        """Return the cells of all rails."""
+        edges = np.arange(self._place.rails)[:, None] * self._columns[-1] + self._columns
+        return Grid(self.span, self._itemsize, edges[:, :-1], edges[:, 1:])
 
     def own_slot(self) -> Span:
         """Return this rank's slot in `of_node`."""

@@ -1,7 +1,7 @@
 """Counts what a collective does in a node's shared memory, without running it.
 
 It takes the paths of kernels/cpu/node/node.cpp on an untuned node. A test traces the memory
-accesses of the kernels, and compares.
+accesses of the kernels, and compares. Steps with windows or a lag count as ordinary ones.
 """
 
 from __future__ import annotations
@@ -111,19 +111,19 @@ def count(
         barriers=barriers,
         flags=barriers * polled_flags(domains),
         system_calls=system_calls,
-        memory_bytes=passes.get(step.kind, ranks) * step.span.nbytes,
+        memory_bytes=passes.get(step.kind, ranks) * step.nbytes,
         crossing_bytes=_crossing_bytes(step, domains, widens),
     )
 
 
 def _crossing_bytes(step: OnNode, domains: Domains, widens: bool) -> int:
-    nbytes = step.span.nbytes
+    nbytes = step.nbytes
     once = (len(domains) - 1) * nbytes
     partial_sums = 2 * once if widens else once
     if step.kind == "allreduce":
         return partial_sums + once
     if step.kind == "reduce_scatter":  # the sums are complete in the last domain
-        chunks = zip(step.owners, step.span.cut(len(step.owners), step.itemsize), strict=True)
+        chunks = zip(step.owners, step.chunks(), strict=True)
         return partial_sums + sum(part.nbytes for rank, part in chunks if rank not in domains[-1])
     if step.kind == "alltoall":
         ranks = sum(map(len, domains))
@@ -136,7 +136,7 @@ def _barriers_and_system_calls(
 ) -> tuple[int, int]:
     """Choose the path as the kernels do, and count its barriers and system calls."""
     kind = step.kind
-    nbytes = step.span.nbytes
+    nbytes = step.nbytes
     ranks = sum(map(len, domains))
     is_symmetric = is_symmetric and nbytes > REPORTED
     if not nbytes or (kind == "allreduce" and not is_symmetric and nbytes <= _in_opening(domains)):
@@ -171,7 +171,7 @@ def _chain_segment(nbytes: int, domains: int, widens: bool) -> int:
 
 
 def _chain_barriers(step: OnNode, domains: int, widens: bool) -> int:
-    nbytes = step.span.nbytes
+    nbytes = step.nbytes
     folds = domains if step.kind in ("allreduce", "reduce_scatter") else 0
     relays = not folds or (step.kind == "allreduce" and domains > 1)
     if folds and nbytes <= SHORT:  # one segment, which the domains fold in turns
@@ -180,7 +180,7 @@ def _chain_barriers(step: OnNode, domains: int, widens: bool) -> int:
 
 
 def _system_calls(step: OnNode, ranks: int) -> int:
-    chunk = ceil_div(step.span.nbytes, len(step.owners))
+    chunk = ceil_div(step.nbytes, len(step.owners))
     if step.kind == "broadcast":  # the root writes a chunk to each rank
         return (ranks - 1) * ceil_div(chunk, LONGEST_COPY)
     if step.kind == "allgather":

@@ -74,6 +74,8 @@ class _Rewriter:
             case Pack(pieces, _, unpacks):
                 array = self.fill(pieces.array) if unpacks else self._read(pieces.array)
                 step = step._replace(pieces=pieces._replace(array=array))
+            case OnNode() if step.out is not None:
+                step = step._replace(span=self._read(step.span))
             case OnNode():
                 step = step._replace(span=self.fill(step.span))
         self.steps.append(step)

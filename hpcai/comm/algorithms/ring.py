@@ -7,16 +7,17 @@ The data is cut into N chunks; chunk c belongs to position c. In the reduce-scat
 starts at position c + 1 and goes right; every rank folds its own values into it, so after N - 1
 steps position c holds the whole sum. In the all-gather lap the chunks go round once more and are
 copied, so all ranks get the same bytes. Chunks travel in segments: a rank folds and forwards one
-while the next are in flight.
+while the next are in flight. Meanwhile its node may sum or spread another (columns.py).
 
 Source: Patarasuk & Yuan, JPDC 69(2), 2009, doi:10.1016/j.jpdc.2008.09.002.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from hpcai.comm.algorithms.columns import Column, NodeSide
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span
 from hpcai.core.integers import ceil_div
 
@@ -44,11 +45,14 @@ def stream(
     source: int,
     arrivals: Sequence[Arrival],
     window: int,
+    meanwhile: Callable[[int], None] | None = None,
 ) -> None:
     """Send segments to one rank while segments arrive from another.
 
     Sends and receives run `window` segments ahead of the one that is folded. Outgoing segment i may
     depend on the arrivals up to i - window.
+
+    meanwhile(i): adds steps once segment i has started, before arrival i - window + 1 is folded.
     """
     longest = max((arrival.target.nbytes for arrival in arrivals if arrival.folds), default=0)
     buffers = [builder.scratch(("segment", index), longest) for index in range(window)]
@@ -57,11 +61,13 @@ def stream(
         target = arrivals[i].target
         return buffers[i % window].at(0, target.nbytes) if arrivals[i].folds else target
 
-    for start_index in range(max(len(outgoing), len(arrivals)) + window - 1):
+    for start_index in range(max(len(outgoing), len(arrivals), 1) + window - 1):
         if start_index < len(arrivals):
             builder.receive(source, receive_buffer(start_index))
         if start_index < len(outgoing):
             builder.send(to, outgoing[start_index])
+        if meanwhile is not None:
+            meanwhile(start_index)
         finish_index = start_index - window + 1
         if 0 <= finish_index < len(arrivals) and arrivals[finish_index].folds:
             target, _, divisor, result = arrivals[finish_index]
@@ -69,24 +75,38 @@ def stream(
             builder.copy(result or target, target)
 
 
-def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+def column_count(nodes: int) -> int:
+    """Return in how many parts a node sums or spreads, at least."""
+    return nodes
+
+
+def reduce_scatter(
+    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
+) -> None:
     """Leave position c with the fold of chunk c."""
-    _laps(builder, rail, call, folded=chunks, copied=None)
+    _laps(builder, rail, call, folded=chunks, copied=None, node=node)
 
 
-def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
+def allgather(
+    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
+) -> None:
     """Copy chunk c from position c to all."""
-    _laps(builder, rail, call, folded=None, copied=chunks)
+    _laps(builder, rail, call, folded=None, copied=chunks, node=node)
 
 
 def allreduce(
-    builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]
+    builder: Builder,
+    rail: Rail,
+    call: Call,
+    chunks: Sequence[Span],
+    results: Sequence[Span],
+    node: NodeSide | None = None,
 ) -> None:
     """Fold the chunks, and leave all ranks with the results.
 
     `results` are the same spans as `chunks`, or spans of 16-bit floats.
     """
-    _laps(builder, rail, call, folded=chunks, copied=results)
+    _laps(builder, rail, call, folded=chunks, copied=results, node=node)
 
 
 def _laps(
@@ -95,6 +115,7 @@ def _laps(
     call: Call,
     folded: Sequence[Span] | None,
     copied: Sequence[Span] | None,
+    node: NodeSide | None,
 ) -> None:
     """Add one lap, or both as one stream without a pause between them.
 
@@ -103,7 +124,9 @@ def _laps(
         copied: the chunks of the all-gather lap; None without that lap.
     """
     longest = max(chunk.nbytes for chunk in folded or copied or ())
-    is_only_stored = folded is None and rail.size == 2
+    if node is not None:  # all rails cut alike
+        longest = (node.summed if folded else node.gathered).longest
+    is_only_stored = folded is None and rail.size == 2 and node is None
     segment_bytes = builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes
     segments_per_chunk = max(1, ceil_div(longest, segment_bytes))
 
@@ -126,7 +149,34 @@ def _laps(
             outgoing += segments(copied, step - 1)
             arrivals += map(Arrival, segments(copied, step))
     window = min(segments_per_chunk, builder.pacing.depth)
-    stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window)
+    if node is None:
+        stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window)
+        return
+
+    first_lap = (rail.size - 1) * segments_per_chunk if folded else 0
+
+    def column(index: int) -> Column:
+        """Return the column of an outgoing segment. An arrival is that of one chunk later."""
+        steps, segment = divmod(index, segments_per_chunk)
+        chunk = (rail.position - steps - bool(folded)) % rail.size
+        return Column(range(chunk, chunk + 1), segment, segments_per_chunk)
+
+    def meanwhile(index: int) -> None:
+        arrival = index - window + 1
+        if folded and index + 1 < segments_per_chunk:
+            node.sum(column(index + 1))
+        if 0 <= arrival < first_lap:
+            node.sum(column(arrival + segments_per_chunk))
+        if index == window - 1:
+            node.finish()  # the block before
+        if first_lap <= index < len(outgoing):
+            node.spread(column(index))
+
+    if folded:
+        node.sum(column(0))
+    stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window, meanwhile)
+    for segment in range(segments_per_chunk if copied else 0):
+        node.spread_later(column(len(outgoing) + segment))
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:

@@ -222,6 +222,13 @@ class Pack(NamedTuple):
                 position += length
 
 
+class Windows(NamedTuple):
+    """Disjoint parts of a span, by their offsets in it and their bytes."""
+
+    starts: Sequence[int]
+    lengths: Sequence[int]
+
+
 class OnNode(NamedTuple):
     """A collective among the ranks of this node, which folds in the order of base/domains.py.
 
@@ -235,6 +242,9 @@ class OnNode(NamedTuple):
         out: a reduce-scatter with `out` only reads the span, and writes this rank's chunk there.
         divisor: of a reduce-scatter's result.
         joins: whether it may run at once with the step before it; equal on the node's ranks.
+        windows: the owners' chunks, if they are not the whole span in equal parts (columns.py).
+        lag: so many of the latest steps of this kind may be unfinished afterwards; empty ones do
+            not count. Until all have finished, every step on the node has one (running_chain.py).
     """
 
     kind: str
@@ -245,6 +255,19 @@ class OnNode(NamedTuple):
     out: Span | None = None
     divisor: int = 1
     joins: bool = False
+    windows: Windows | None = None
+    lag: int | None = None
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes on which it works."""
+        return sum(self.windows.lengths) if self.windows else self.span.nbytes
+
+    def chunks(self) -> list[Span]:
+        """Return the chunk of each owner."""
+        if self.windows:
+            return list(map(self.span.at, *self.windows))
+        return self.span.cut(len(self.owners), self.itemsize)
 
 
 PIECE_FIELDS = ("rank", "offset", "buffer", "start", "nbytes")
@@ -375,10 +398,12 @@ class Pacing(NamedTuple):
         depth: how many segments a rank sends, and receives, ahead of the one that it folds.
         copy_bytes: the longest message that is only stored, if that is more.
         block_bytes: the longest block or stage of a GPU; 0 for those that suit a CPU's cache.
-        overlaps: whether the executor moves messages during a collective on the node. This alone
-            may differ between ranks.
+        overlaps: whether the executor moves messages during a collective on the node, and knows
+            its windows and its lag. Only the native executor does.
         in_rounds: whether all messages of a wire format's round end before the next step, as those
             of a group of NCCL do.
+        column_bytes: the shortest column on which a node works between the steps of its rails
+            (columns.py); 0 where the cores themselves move the messages, so that nothing is gained.
     """
 
     segment_bytes: int
@@ -387,6 +412,7 @@ class Pacing(NamedTuple):
     block_bytes: int = 0
     overlaps: bool = False
     in_rounds: bool = False
+    column_bytes: int = 0
 
     @property
     def is_for_gpu(self) -> bool:
@@ -399,7 +425,7 @@ class Pacing(NamedTuple):
         return max(self.segment_bytes, self.copy_bytes)
 
 
-FABRIC = Pacing(segment_bytes=512 << 10, depth=3, copy_bytes=32 << 20)
+FABRIC = Pacing(segment_bytes=512 << 10, depth=3, copy_bytes=32 << 20, column_bytes=256 << 10)
 """The pacing of a fast fabric, where each long message costs a handshake."""
 
 
@@ -426,7 +452,7 @@ class Builder:
         """opens: whether the schedule compares the ranks' calls; else that is done beforehand."""
         self.pacing = pacing
         self.opens = opens
-        self._steps: list[Step] = []
+        self.steps: list[Step] = []
         self._in_flight: list[Send | Receive] = []
         self._free_slots = list(reversed(range(MAX_IN_FLIGHT)))
         self._regions: dict[object, Span] = {}
@@ -454,9 +480,9 @@ class Builder:
             self._before_reading(span)
             self._start(Send, peer, span)
             is_long = may_grow or span.nbytes > self.pacing.segment_bytes
-            match self._steps[-2:]:
+            match self.steps[-2:]:
                 case [Receive() as receive, send] if is_long and receive.peer == peer:
-                    self._steps[-2:] = [send, receive]
+                    self.steps[-2:] = [send, receive]
 
     def receive(self, peer: int, span: Span) -> None:
         """Start to receive one message."""
@@ -470,23 +496,23 @@ class Builder:
             self._before_reading(left)
             self._before_reading(right)
             self._before_writing(out)
-            self._steps.append(Fold(out, left, right, divisor))
+            self.steps.append(Fold(out, left, right, divisor))
 
     def copy(self, out: Span, source: Span) -> None:
         """Add a `Copy`, unless the bytes are in place."""
         if out.nbytes and out != source:
             self._before_reading(source)
             self._before_writing(out)
-            self._steps.append(Copy(out, source))
+            self.steps.append(Copy(out, source))
 
     def move(self, out: Span, source: Span) -> None:
         """As `copy`, for a source that no later step reads.
 
         If it was folded right before the `Check`, that fold follows the `Check` and writes `out`.
         """
-        match self._steps[-2:]:
+        match self.steps[-2:]:
             case [Fold() as fold, Check()] if fold.out == source and out.nbytes == source.nbytes:
-                self._steps[-2:] = [Check(), fold._replace(out=out)]
+                self.steps[-2:] = [Check(), fold._replace(out=out)]
             case _:
                 self.copy(out, source)
 
@@ -496,14 +522,14 @@ class Builder:
             self._before_reading(term)
         if step.out is not None:
             self._before_writing(step.out)
-        self._steps.append(step)
+        self.steps.append(step)
 
     def pack(self, pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
         """Add a `Pack`."""
         if pieces.chunks and pieces.length:
             self._before_reading(slots.span if unpacks else pieces.array)
             self._before_writing(pieces.array if unpacks else slots.span)
-            self._steps.append(Pack(pieces, slots, unpacks))
+            self.steps.append(Pack(pieces, slots, unpacks))
 
     def pack_ranks(
         self, ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False
@@ -528,7 +554,7 @@ class Builder:
             self._before_writing(span)
         else:
             self.wait_for_all()
-        self._steps.append(OnNode(kind, span, itemsize, owners, root, out, divisor))
+        self.steps.append(OnNode(kind, span, itemsize, owners, root, out, divisor))
 
     def on_node_each(
         self, kind: str, spans: Sequence[Span], itemsize: int, owners: Sequence[int]
@@ -536,30 +562,33 @@ class Builder:
         """Add an `OnNode` for each of some disjoint spans, which no message touches."""
         for index, span in enumerate(spans):
             if index and span.buffer == spans[index - 1].buffer:
-                self._steps.append(OnNode(kind, span, itemsize, owners, 0, joins=True))
+                self.steps.append(OnNode(kind, span, itemsize, owners, 0, joins=True))
             else:
                 self.on_node(kind, span, itemsize, owners, 0)
 
     def fetch(self, step: Fetch) -> None:
         """Add a `Fetch`, after all messages have ended."""
         self.wait_for_all()
-        self._steps.append(step)
+        self.steps.append(step)
 
     def compare(self, digest: Span) -> None:
         """Add a `Compare`."""
         # first, since the send ends while the other message is still on its way
         self._before_writing(DIGEST)
         self._before_reading(digest)
-        self._steps.append(Compare(digest))
+        self.steps.append(Compare(digest))
 
     def check(self) -> None:
         """Add the `Check`."""
         self.wait_for_all()
-        self._steps.append(Check())
+        self.steps.append(Check())
 
-    def wait_for(self, span: Span) -> None:
-        """End the messages in flight that touch a span."""
-        self._before_writing(span)
+    def wait_for(self, span: Span, only_reads: bool = False) -> None:
+        """End the messages in flight that touch a span, or only those that a reader must await."""
+        if only_reads:
+            self._before_reading(span)
+        else:
+            self._before_writing(span)
 
     def wait_for_all(self) -> None:
         """End all messages in flight."""
@@ -569,14 +598,14 @@ class Builder:
     def take_steps(self) -> list[Step]:
         """End all messages, and remove and return the steps so far. The scratch memory stays."""
         self.wait_for_all()
-        steps = self._steps
-        self._steps = []
+        steps = self.steps
+        self.steps = []
         return steps
 
     def finish(self, widens: bool) -> Schedule:
         """Return the schedule."""
         self.wait_for_all()
-        return Schedule(self._steps, self._scratch_bytes, widens)
+        return Schedule(self.steps, self._scratch_bytes, widens)
 
     def segments(self, span: Span, itemsize: int = 1) -> list[Span]:
         """Cut a span into messages of about equal length, which are folded or forwarded."""
@@ -592,7 +621,7 @@ class Builder:
             self._wait(self._in_flight[0])
         message = action(self._free_slots.pop(), peer, span)
         self._in_flight.append(message)
-        self._steps.append(message)
+        self.steps.append(message)
 
     def _before_reading(self, span: Span) -> None:
         """Wait for the receives in flight that write into the span."""
@@ -609,7 +638,7 @@ class Builder:
     def _wait(self, message: Send | Receive) -> None:
         self._in_flight.remove(message)
         self._free_slots.append(message.slot)
-        self._steps.append(Await(message.slot))
+        self.steps.append(Await(message.slot))
 
 
 def split(n: int, parts: int, index: int) -> slice:

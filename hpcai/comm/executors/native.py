@@ -79,7 +79,8 @@ class Row(NamedTuple):
     """A step for the kernels (kernels/cpu/network/executor.hpp).
 
     ON_NODE: `peer` is the root. If `slot` is 1, `left` is the place of `out`. The table of its
-    owners begins at `right`, which is -1 if they are the first ranks.
+    owners begins at `right`, which is -1 if they are the first ranks. That of its windows
+    (kernels/cpu/node/work.hpp) begins at `windows`.
     FETCH: it has `owners` of the routine's pieces, from `slot` on. `right` is the longest offer,
     `kind` is 1 if it is short, and `peer` is 1 if it has one reader.
     ENCODE, DECODE: its table begins at `slot`, `kind` is the format, and `left` is `out`.
@@ -96,6 +97,8 @@ class Row(NamedTuple):
     kind: int = 0
     itemsize: int = 1
     owners: int = 0
+    windows: int = -1
+    lag: int = -1
 
 
 class PackRule(NamedTuple):
@@ -278,9 +281,16 @@ def _tables(routine: Routine) -> tuple[bytes, bytes, bytes, bytes]:
             )
             rows.append(row._replace(action=ENCODE, left=_place(step.out)) if step.out else row)
             tables.frombytes(step.table().tobytes())
-        elif isinstance(step, OnNode) and step.owners != range(len(step.owners)):
-            rows.append(_row(step)._replace(right=len(tables)))
-            tables.extend(step.owners)
+        elif isinstance(step, OnNode):
+            row = _row(step)
+            if step.owners != range(len(step.owners)):
+                row = row._replace(right=len(tables))
+                tables.extend(step.owners)
+            if step.windows:
+                row = row._replace(windows=len(tables))
+                tables.extend([*step.windows.starts, step.span.nbytes])
+                tables.extend(itertools.accumulate(step.windows.lengths, initial=0))
+            rows.append(row)
         else:
             rows.append(_row(step))
     return _as_integers(rows), _as_integers(rules), b"".join(pieces), tables.tobytes()
@@ -341,12 +351,13 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
                 ON_NODE,
                 _place(span),
                 right=-1,
-                nbytes=span.nbytes,
+                nbytes=step.nbytes,
                 peer=root,
                 divisor=divisor,
                 kind=kind_code,
                 itemsize=itemsize,
                 owners=len(owners),
+                lag=-1 if step.lag is None else step.lag,
             )
             if out_span is None:
                 return row

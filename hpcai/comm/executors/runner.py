@@ -32,6 +32,9 @@ from hpcai.ops import native
 NOTHING = np.empty(0, np.uint8)
 F32 = np.dtype(np.float32)
 
+OVERLAPPED = ("allreduce", "reduce_scatter", "allgather")
+"""The collectives in which a node works while its messages travel."""
+
 ONLY_COMPARED = 2
 """Added to the first number of a key, so that a call that is only compared has its own digest."""
 
@@ -92,6 +95,8 @@ class Runner:
         self.why_python = native_executor.why_not(transport)
         if self.node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
+        has_two_levels = memory is None and self.layout.largest > 1
+        self._overlaps = has_two_levels and transport.agree((int(not self.why_python),))
         self.executor: NativeExecutor | PythonExecutor
         if isinstance(transport, MpiTransport) and not self.why_python:
             self.executor = NativeExecutor(transport, self.memory)
@@ -284,7 +289,7 @@ class Runner:
         executor = self.links.executor_of(way)
         plan = self._plans.get(digest)
         if plan is None:
-            overlaps = executor.native is not None and call.kind == "allreduce"
+            overlaps = executor.native is not None and self._overlaps and call.kind in OVERLAPPED
             pacing = (way.pacing or self.pacing)._replace(overlaps=overlaps)
             schedule = self.schedule(call, algorithm, pacing)
             assert arrays[-1] is not None

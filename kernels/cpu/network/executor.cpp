@@ -209,6 +209,8 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
     if (work.reduces()) work.type = routine.fold_type;
     if (step.slot) work.out = at(step.left);
     if (step.right >= 0) work.owner_ranks = routine.tables.data() + step.right;
+    if (step.windows >= 0) work.windows = routine.tables.data() + step.windows;
+    work.lag = int(step.lag);
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     if (in_flight_) node_->barrier.advance = [this] { advance(); };
     const Status status = ended_on_node(node_->collective(work, node_key_), waited_before);

@@ -44,7 +44,9 @@ constexpr int kOffsetBits = 44;
     EACH(divisor)        \
     EACH(kind)           \
     EACH(itemsize)       \
-    EACH(owners)
+    EACH(owners)         \
+    EACH(windows)        \
+    EACH(lag)
 struct Step {
     HPCAI_STEP(HPCAI_INTEGER)
 };

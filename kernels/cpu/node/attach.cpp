@@ -31,10 +31,12 @@ unsigned char* scratch_of_thread() {
 }
 
 // Share some bytes among the rank's threads. True if each copy(its bytes, copier) is.
+// peers: each byte is copied from so many ranks.
 template <class Copy>
-bool on_threads(Range bytes, const Copy& copy) {
+bool on_threads(Range bytes, const Copy& copy, int peers = 1) {
     const std::size_t count = bytes.second - bytes.first;
-    const int copiers = std::min(kMaxCopiers, parts_for(count, 1));
+    const auto most = int(std::clamp<std::size_t>(count / kShortestPiece, 1, kMaxCopiers));
+    const int copiers = std::min(most, parts_for(count, peers));
     std::atomic<bool> copied{true};
     run_parts(copiers, [&](int copier) {
         const auto [from, to] = cut(count, kPage, copiers, copier);
@@ -78,9 +80,11 @@ bool Attach::probe() {
 
 bool Attach::run(const Work& work, int announcement) {
     announcement_ = announcement;
-    if (work.reduces())
-        return on_threads(work.part(rank_),
-                          [&](Range bytes, int copier) { return reduce(work, bytes, copier); });
+    if (work.reduces()) {
+        const auto fold = [&](Range bytes, int copier) { return reduce(work, bytes, copier); };
+        return on_threads(work.part(rank_), fold, std::max(1, size_ - 1));
+    }
+    if (work.windows) return gather_windows(work);
     // the root of a broadcast writes these bytes, while the others fetch the rest
     const Range pushed = work.part(work.root);
     bool copied = true;
@@ -154,6 +158,20 @@ bool Attach::reduce(const Work& work, Range range, int copier) {
         }
     }
     return true;
+}
+
+// One window may be too short for the rank's threads, so they share all windows.
+bool Attach::gather_windows(const Work& work) {
+    return on_threads(work.foreign(), [&](Range range, int copier) {
+        bool copied = true;
+        for (auto [at, end] = range; at < end; at += kMaxCopyBytes)
+            work.for_each_run({at, std::min(at + kMaxCopyBytes, end)}, [&](const Run& run) {
+                const std::uint64_t theirs = array_of(run.owner) + run.offset;
+                copied &=
+                    copy_piece(READ, run.owner, theirs, work.x + run.offset, run.bytes, copier);
+            });
+        return copied;
+    });
 }
 
 bool Attach::swap_rows(const Work& work, int other, Range range, int copier) {

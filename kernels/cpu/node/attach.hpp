@@ -36,6 +36,7 @@ private:
 
     // `copier` numbers the threads that share a call.
     bool reduce(const Work& work, Range range, int copier);
+    bool gather_windows(const Work& work);
     bool swap_rows(const Work& work, int other, Range range, int copier);
     std::size_t next_piece(std::size_t rest) const;
     unsigned char* scratch_for(int index, std::uint64_t source) const;

@@ -28,6 +28,17 @@ void copy_range(unsigned char* out, const unsigned char* x, Range bytes) {
     copy_past_cache(out + bytes.first, x + bytes.first, bytes.second - bytes.first);
 }
 
+// One window may be too short for the rank's threads, so they share all windows.
+void gather_windows(const Work& work, std::ptrdiff_t stride) {
+    const Range all = work.foreign();
+    parallel_for(all.second - all.first, 1, [&](std::size_t first, std::size_t count) {
+        work.for_each_run({all.first + first, all.first + first + count}, [&](const Run& run) {
+            unsigned char* const mine = work.x + run.offset;
+            copy(mine, mine + (run.owner - work.rank) * stride, run.bytes);
+        });
+    });
+}
+
 }  // namespace
 
 void Heap::add_block(std::int64_t id, void* base, std::size_t stride, int file) {
@@ -68,6 +79,7 @@ void Heap::run(const Work& work, std::int64_t place) {
         void* result = work.result(first);
         return work.fold(&result, 1, arrays_.data(), {0, (last - first) / work.itemsize});
     }
+    if (work.windows) return gather_windows(work, stride);
     // the root of a broadcast writes these bytes, while the others fetch the rest
     const Range pushed = work.part(work.root);
     for (int step = 1; step < work.ranks; ++step) {
@@ -97,7 +109,7 @@ bool Heap::unshare(const Work& work, std::int64_t place) const {
     const std::size_t begin = offset / page * page;
     if (block.file < 0) return false;
     constexpr int kFlags = MAP_PRIVATE | MAP_FIXED | MAP_POPULATE | MAP_NORESERVE;
-    const std::size_t length = offset + work.bytes() - begin;
+    const std::size_t length = offset + work.array_bytes() - begin;
     return mmap(block.base + begin, length, PROT_READ | PROT_WRITE, kFlags, block.file,
                 off_t(begin)) != MAP_FAILED;
 }

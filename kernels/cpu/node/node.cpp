@@ -9,7 +9,8 @@
 //     reduce-scatter with few owners                                         domain (d)
 //   symmetric on all ranks, over 512 bytes      WORK_IN_PLACE  heap.cpp    2
 //   over staged_bytes and 8 KiB (a)             ATTACH         attach.cpp  2
-//   all-reduce of more than 3 ranks             CHAIN          chain.cpp   1 per segment, and 1
+//   more than 3 ranks: all-reduce, and          CHAIN          chain.cpp   1 per segment, and 1
+//     windows if ranks have threads
 //   all others                                  STAGE          ring.cpp    1 per segment
 //
 //   path           copies of an element            system calls
@@ -87,7 +88,8 @@ Status Node::collective(const Work& work, const std::int64_t* key) {
     if (barrier.failure() != DONE) return ABANDONED;
     const DefaultFloatMode mode;
     in_call_ = true;
-    const Status status = run(work, key);
+    const bool lags = work.lag != kNoLag && domains.count() > 1;
+    const Status status = lags ? enqueue(work, key) : run(work, key);
     in_call_ = false;
     return status;
 }
@@ -159,7 +161,19 @@ bool Node::fold_group(const Work& work) {
     return true;
 }
 
+// No rank writes another's array here, so one that leaves has nothing to protect.
+Status Node::enqueue(const Work& work, const std::int64_t* key) {
+    const std::int64_t place = heap.place_of(work.x, work.array_bytes());
+    announce(key, place, work.x);
+    if (!open(nullptr)) return barrier.failure();
+    const Agreement agreed = agreement();
+    if (!agreed.same_call) return MISMATCH;
+    const std::ptrdiff_t stride = agreed.all_symmetric ? heap.stride_of(place) : 0;
+    return chain.enqueue(work, stride) ? DONE : barrier.failure();
+}
+
 Status Node::run(const Work& work, const std::int64_t* key) {
+    if (!chain.is_drained()) return ABANDONED;
     const std::int64_t place = work.bytes() <= kTiny ? -1 : place_of(work);
     const Path expected = place < 0 ? private_path(work) : NOTHING;
     if (expected == STAGE) ring.put(work, 0);
@@ -168,6 +182,7 @@ Status Node::run(const Work& work, const std::int64_t* key) {
     if (!open(expected == FOLD_INLINE ? &work : nullptr))
         return protect_array(work, barrier.epoch());
 
+    if (barrier.advance) barrier.advance();  // answers the handshake of a message just started
     const Agreement agreed = agreement();
     switch (const Path path = choose(work, agreed)) {
         case NOTHING: return agreed.same_call ? DONE : MISMATCH;
@@ -186,6 +201,7 @@ Status Node::run(const Work& work, const std::int64_t* key) {
 // A rank that leaves need not protect its offer: the others only read it, and then fail at the
 // closing barrier. But a reader stops the deliveries to its array.
 Status Node::run(const Fetch& fetch, const std::int64_t* key) {
+    if (!chain.is_drained()) return ABANDONED;
     const std::size_t bytes = fetch.longest * unsigned(fetch.has_one_reader ? size : 1);
     const bool is_staged = fetch.is_short || !attaches || bytes <= staged_bytes[BROADCAST];
     const bool awaits_deliveries = !is_staged && fetch.is_the_reader();
@@ -234,7 +250,7 @@ inline bool Node::prefers_mpi(const Work& work) const {
 }
 
 inline std::int64_t Node::place_of(const Work& work) const {
-    const std::int64_t place = heap.place_of(work.x, work.bytes());
+    const std::int64_t place = heap.place_of(work.x, work.array_bytes());
     return place < 0 && prefers_mpi(work) ? kPlaceOfMpi : place;
 }
 
@@ -253,7 +269,8 @@ inline Node::Path Node::private_path(const Work& work) const {
         size <= Attach::kMaxRanksToFold || work.kind == ALLGATHER || work.kind == ALLTOALL;
     if (attaches && suits_attach && !is_short(work) && work.bytes() > staged_bytes[work.kind])
         return ATTACH;
-    return work.kind == ALLREDUCE && size > kFew ? CHAIN : STAGE;
+    const bool shares_windows = work.windows && ring.width() > 1;
+    return (work.kind == ALLREDUCE || shares_windows) && size > kFew ? CHAIN : STAGE;
 }
 
 inline Node::Path Node::choose(const Work& work, Agreement agreement) const {

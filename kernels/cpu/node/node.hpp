@@ -56,6 +56,7 @@ private:
     enum Path { NOTHING, FOLD_INLINE, STAGE, CHAIN, WORK_IN_PLACE, ATTACH, MPI };
 
     Status run(const Work& work, const std::int64_t* key);
+    Status enqueue(const Work& work, const std::int64_t* key);
     Status run(const Fetch& fetch, const std::int64_t* key);
     void announce(const std::int64_t* key, std::int64_t place, const void* address);
     bool open(const Work* inlined);

@@ -200,7 +200,7 @@ std::size_t Ring::step_of_thread(const Work& work) const {
 // The bytes that go through a ring in all (for each other rank, if each gets different data).
 std::size_t Ring::total_bytes(const Work& work) const {
     if (!work.scatters() && work.kind != ALLGATHER) return work.bytes();
-    return (work.n + unsigned(work.owners) - 1) / unsigned(work.owners) * work.itemsize;
+    return work.longest_part();
 }
 
 std::size_t Ring::segment_bytes(const Work& work, std::size_t at) const {

@@ -6,6 +6,29 @@
 
 namespace hpcai::cpu {
 
+std::size_t Work::longest_part() const {
+    if (!windows) return (n + unsigned(owners) - 1) / unsigned(owners) * itemsize;
+    std::int64_t longest = 0;
+    for (int i = 0; i < owners; ++i)
+        longest = std::max(longest, window_bounds()[i + 1] - window_bounds()[i]);
+    return std::size_t(longest);
+}
+
+Run Work::run_at(std::size_t at, std::size_t end) const {
+    if (kind == BROADCAST) return {root, at, at, end - at};
+    std::size_t index, offset = at;
+    if (windows) {
+        const std::int64_t* const bounds = window_bounds();
+        index = std::upper_bound(bounds, bounds + owners, std::int64_t(at)) - bounds - 1;
+        offset += windows[index] - bounds[index];
+        end = std::min(end, std::size_t(bounds[index + 1]));
+    } else {
+        index = ((std::uint64_t(at / itemsize) + 1) * unsigned(owners) - 1) / n;
+        end = std::min(end, chunk(n, owners, int(index)).second * itemsize);
+    }
+    return {int(owner_ranks ? owner_ranks[index] : index), at, offset, end - at};
+}
+
 void Work::fold_link(void* result, const void* const* operands, int count, std::size_t length,
                      bool is_first, bool is_last) const {
     const long by = is_last ? divisor : 1;

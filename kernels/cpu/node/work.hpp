@@ -71,6 +71,15 @@ inline Range chunk(std::size_t n, int parts, int part) {
     return {cut(part), cut(part + 1)};
 }
 
+// Bytes of one owner that are adjacent in the array. `at` counts the bytes of the work, and `offset`
+// those of the array; they differ only if the work has windows.
+struct Run {
+    int owner;
+    std::size_t at, offset, bytes;
+};
+
+constexpr int kNoLag = -1;
+
 // A collective on this rank's array x: n elements of `itemsize` bytes. Reductions need a `type`
 // that fold_ranks knows.
 struct Work {
@@ -89,8 +98,15 @@ struct Work {
     const std::int64_t* owner_ranks = nullptr;
     // the caller can pass the work on to MPI
     bool allows_mpi = false;
+    // as in `OnNode` of hpcai/comm/algorithms/schedule.py
+    int lag = kNoLag;
+    // If set, the n elements lie in one *window* of the array for each owner. The table has, in
+    // bytes, the offsets of the windows and the array's end; then the sums of their lengths, from 0.
+    const std::int64_t* windows = nullptr;
 
     std::size_t bytes() const { return n * itemsize; }
+    std::size_t array_bytes() const { return windows ? std::size_t(windows[owners]) : bytes(); }
+    const std::int64_t* window_bounds() const { return windows + owners + 1; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
     // partial sums are f32, and twice as long as the array's elements
     bool widens() const { return reduces() && (type == F16 || type == BF16); }
@@ -100,24 +116,53 @@ struct Work {
     // The rank that is `step` after this rank. Each rank begins with a different peer.
     int peer(int step) const { return (rank + step) % ranks; }
 
-    // The elements of a rank's chunk.
+    // The number of a rank's chunk; at least `owners` if it has none.
+    int index_of(int owner) const {
+        if (!owner_ranks) return owner;
+        return int(std::find(owner_ranks, owner_ranks + owners, owner) - owner_ranks);
+    }
+
+    // The elements of a rank's chunk, if the work has no windows.
     Range elements(int owner) const {
-        const int index =
-            owner_ranks ? int(std::find(owner_ranks, owner_ranks + owners, owner) - owner_ranks)
-                        : owner;
+        const int index = index_of(owner);
         return index < owners ? chunk(n, owners, index) : Range{n, n};
     }
 
-    // The rank whose chunk has this element.
-    int owner_of(std::size_t element) const {
-        const auto index = ((std::uint64_t(element) + 1) * unsigned(owners) - 1) / n;
-        return int(owner_ranks ? owner_ranks[index] : index);
+    // The bytes of the work that belong to a rank: its row in an all-to-all, else its chunk.
+    Range share(int owner) const {
+        const int index = index_of(owner);
+        if (index >= owners) return {bytes(), bytes()};
+        if (windows) return {window_bounds()[index], window_bounds()[index + 1]};
+        const auto [from, to] = chunk(n, owners, index);
+        return {from * itemsize, to * itemsize};
     }
 
-    // The bytes that belong to a rank: its row in an all-to-all, else its chunk.
+    // Where they lie in the array.
     Range part(int owner) const {
-        const auto [from, to] = elements(owner);
-        return {from * itemsize, to * itemsize};
+        const auto [from, to] = share(owner);
+        if (!windows || from == to) return {from, to};
+        const auto offset = std::size_t(windows[index_of(owner)]);
+        return {offset, offset + (to - from)};
+    }
+
+    std::size_t longest_part() const;
+
+    // The run that begins at this byte of the work, and ends at `end` at the latest.
+    Run run_at(std::size_t at, std::size_t end) const;
+
+    // The bytes of the work that other ranks own, from the next rank's on. Beyond its end, the
+    // work begins again.
+    Range foreign() const { return {share(rank).second, bytes() + share(rank).first}; }
+
+    // Call use(run) for these bytes of the work.
+    template <class Use>
+    void for_each_run(Range range, const Use& use) const {
+        for (auto [at, end] = range; at < end;) {
+            const std::size_t lap = at < bytes() ? 0 : bytes();
+            const Run run = run_at(at - lap, end - lap);
+            use(run);
+            at += run.bytes;
+        }
     }
 
     // The bytes that a rank sends, if it sends the same to all others.

@@ -3,7 +3,7 @@
 Every byte of every input is a symbol of its own, a random number of 64 bits. A fold adds symbols
 and a division multiplies them, so a result tells which inputs went into it, and how often. A send
 completes only after its receive has started, and touching the bytes of a message in flight is an
-error.
+error. A step on a node reads its input as early as it may, and writes as late as it may.
 """
 
 from collections import defaultdict, deque
@@ -30,7 +30,9 @@ from hpcai.comm.algorithms.schedule import (
 
 
 class Simulation:
-    def __init__(self, layout, schedules, arrays, digests=None, sources=None):
+    def __init__(self, layout, schedules, arrays, digests=None, sources=None, overlaps=False):
+        self.overlaps = overlaps
+        self.lagging = defaultdict(lambda: defaultdict(deque))
         self.layout = layout
         self.schedules = schedules
         rng = np.random.default_rng(1)
@@ -65,6 +67,7 @@ class Simulation:
             running = {rank: steps for rank, steps in running.items() if next(steps, None)}
             assert not running or self.steps_done > before, f"deadlock among ranks {list(running)}"
         assert not any(self.unmatched.values()), "a message has no partner"
+        assert not any(any(kinds.values()) for kinds in self.lagging.values())
         return [buffers[ARRAY] for buffers in self.buffers]
 
     def steps_of(self, rank):
@@ -103,8 +106,15 @@ class Simulation:
                             touch(source, False), out.nbytes, self.schedules[rank].widens
                         )
                 case OnNode() if rank not in self.node_differs:
-                    assert not in_flight
-                    touch(step.span if step.out is None else step.out, True)
+                    assert self.overlaps or not in_flight
+                    if step.windows and step.out is None:
+                        _, local_rank = self.layout.locate(rank)
+                        for owner, chunk in zip(step.owners, step.chunks(), strict=True):
+                            only_reads = step.kind == "allgather" and owner == local_rank
+                            if chunk.nbytes:
+                                touch(chunk, not only_reads)
+                    else:
+                        touch(step.span if step.out is None else step.out, True)
                     yield from self.on_node(rank, step)
                 case Fetch():
                     assert is_checked
@@ -165,9 +175,28 @@ class Simulation:
                     )
                     == 1
                 )
-                self.collective({other: arrived[other] for other in ranks})
+                self.start_collective({other: arrived[other] for other in ranks}, node)
         while len(arrived) < len(ranks):
             yield True
+
+    def start_collective(self, steps, node):
+        first = next(iter(steps.values()))
+        lagging = self.lagging[node]
+        if first.lag is None:
+            assert not any(lagging.values()), "an ordinary step meets a running chain"
+            self.collective(steps)
+            return
+        if first.nbytes:
+            lagging[first.kind].append((steps, self.operands(steps)))
+        while len(lagging[first.kind]) > first.lag:
+            due, operands = lagging[first.kind].popleft()
+            assert np.array_equal(self.operands(due), operands), "a lagging step's bytes change"
+            self.collective(due)
+
+    def operands(self, steps):
+        return np.concatenate(
+            [self.memory(rank, chunk) for rank, step in steps.items() for chunk in step.chunks()]
+        )
 
     def collective(self, steps):
         arrays = [self.memory(rank, step.span) for rank, step in steps.items()]
@@ -175,14 +204,9 @@ class Simulation:
         if first.out is None:
             collective(first, arrays)
             return
-        chunks = first.span._replace(start=0, stop=first.span.nbytes).cut(
-            len(first.owners), first.itemsize
-        )
-        for owner, chunk in zip(first.owners, chunks, strict=True):
+        for owner, chunk in chunks_of(first).items():
             rank, step = list(steps.items())[owner]
-            self.memory(rank, step.out)[:] = divided(
-                np.sum(arrays, 0)[chunk.start : chunk.stop], step.divisor
-            )
+            self.memory(rank, step.out)[:] = divided(np.sum(arrays, 0)[chunk], step.divisor)
 
     def fetch(self, steps):
         common = {(step.longest, step.is_short, step.has_one_reader) for step in steps.values()}
@@ -202,24 +226,30 @@ class Simulation:
                 self.memory(rank, target)[:] = offers[owner][offset : offset + nbytes]
 
 
+def chunks_of(step):
+    """Return each owner's bytes of the step's span."""
+    return {
+        owner: slice(chunk.start - step.span.start, chunk.stop - step.span.start)
+        for owner, chunk in zip(step.owners, step.chunks(), strict=True)
+    }
+
+
 def collective(step, arrays):
     """Do what the node does. A reduce-scatter leaves rubbish outside a rank's chunk."""
     owners = step.owners
-    length = step.span.nbytes // step.itemsize
-    chunks = {
-        owner: bytes_of(split(length, len(owners), index), step.itemsize)
-        for index, owner in enumerate(owners)
-    }
+    chunks = chunks_of(step)
     before = np.array(arrays)
     for local_rank, x in enumerate(arrays):
         if step.kind == "allreduce":
             x[:] = before.sum(0)
         elif step.kind == "reduce_scatter":
-            x[:] = 12345
+            for chunk in chunks.values():
+                x[chunk] = 12345
             if local_rank in owners:
                 x[chunks[local_rank]] = divided(before[:, chunks[local_rank]].sum(0), step.divisor)
         elif step.kind == "allgather":
-            x[:] = np.concatenate([before[owner, chunks[owner]] for owner in owners])
+            for owner, chunk in chunks.items():
+                x[chunk] = before[owner, chunk]
         elif step.kind == "broadcast":
             x[:] = before[step.root]
         elif step.kind == "alltoall":
@@ -253,14 +283,14 @@ def bytes_of(elements, itemsize):
     return slice(elements.start * itemsize, elements.stop * itemsize)
 
 
-def check(layout, call, schedules):
+def check(layout, call, schedules, overlaps=False):
     """Assert that the schedules of all ranks give the call's result."""
     size = layout.size
     inputs = symbols(np.random.default_rng(0), (size, call.array.nbytes))
     chunks = [bytes_of(split(call.length, size, rank), call.itemsize) for rank in range(size)]
     total = divided(inputs.sum(0), call.divisor)
     gathered = np.concatenate([inputs[rank, chunk] for rank, chunk in enumerate(chunks)])
-    simulation = Simulation(layout, schedules, inputs)
+    simulation = Simulation(layout, schedules, inputs, overlaps=overlaps)
     for rank, result in enumerate(simulation.run()):
         if call.kind == "reduce_scatter":
             result = result[chunks[rank]]

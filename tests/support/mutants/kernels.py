@@ -113,7 +113,7 @@ FAULTS = (
     Fault(CHAIN, "Range{gap.second, range.second}}", "Range{}}", "what lies behind a rank's own share"),
     Fault(CHAIN, " || neighbors().size() == 1)", ")", "a domain of one rank relays over its own sums"),
     Fault(CHAIN, "work.widens() ? 2 * offset : offset", "offset", "partial sums of 16-bit floats overlap"),
-    Fault(WORK, "owner_ranks ? owner_ranks[index] : index", "index", "an all-gather reads the first ranks, not the rails"),
+    Fault("cpu/node/work.cpp", "owner_ranks ? owner_ranks[index] : index", "index", "an all-gather reads the first ranks, not the rails"),
     Fault(NODE, "below.agreement.same_call && below.digest", "below.digest", "a mismatch deep in the tree"),
     Fault(FAST_PATH, "= !out && !PyArray_ISCARRAY(x);", "= false;", "any memory takes the fast path"),
     Fault(FAST_PATH, "operation == kMean ? size : 1", "1", "a mean is a sum"),
