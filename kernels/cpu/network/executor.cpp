@@ -213,8 +213,10 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
     work.lag = int(step.lag);
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     if (in_flight_) node_->barrier.advance = [this] { advance(); };
+    node_->barrier.shares_core = work.windows && yields_core();
     const Status status = ended_on_node(node_->collective(work, node_key_), waited_before);
     node_->barrier.advance = nullptr;
+    node_->barrier.shares_core = false;
     return status == DONE && link_error ? LINK_FAILED : status;
 }
 

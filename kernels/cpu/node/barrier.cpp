@@ -30,6 +30,7 @@ constexpr int kFenceAllCores = 2;
 constexpr int kRegisterForFences = 4;
 
 constexpr double kYieldSeconds = 0.001;  // seconds in which a rank yields its core before it sleeps
+constexpr double kSpinSeconds = 20e-6;   // or spins, if it shares that core
 // seconds before and between the checks for ended processes, which take three system calls for each
 // missing rank
 constexpr double kExitCheckInterval = 0.02;
@@ -193,13 +194,17 @@ bool Barrier::release(std::size_t message_bytes) {
 
 // Yield the core, then sleep. The owner writes `watched` no later than `futex`.
 Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
-    for (int i = 0; i < 3; ++i) {
+    if (shares_core)
+        for (const double end = now() + kSpinSeconds; now() < end; relax())
+            if (reached(watched, epoch_)) return DONE;
+    const int yields = shares_core ? 0 : 1000;
+    for (int i = 0; i < std::min(3, yields); ++i) {
         if (reached(watched, epoch_)) return DONE;
         sched_yield();
     }
     double begin = now();  // shorter waits are not lateness, and are not worth reading the clock
     // On a busy core each yield may take milliseconds, in which the end of a rank goes unnoticed.
-    for (int i = 3; i < 1000 && !reached(watched, epoch_) && now() < begin + kYieldSeconds; ++i) {
+    for (int i = 3; i < yields && !reached(watched, epoch_) && now() < begin + kYieldSeconds; ++i) {
         if (advance) advance();
         sched_yield();
     }

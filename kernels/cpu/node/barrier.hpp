@@ -86,6 +86,9 @@ public:
     const std::int64_t* messages = nullptr;
     // Set while a schedule has messages in flight, for which another node may wait: moves them.
     std::function<void()> advance;
+    // Set while a thread of the program computes on this core. A yield would give it a whole time
+    // slice, for which the other ranks then wait. A sleeper gets the core back when it is woken.
+    bool shares_core = false;
     // When the present wait began (CLOCK_MONOTONIC; 0: there is none), and all waits beyond the
     // spinning, in seconds.
     std::atomic<double> waiting_since{0}, waited_s{0};
