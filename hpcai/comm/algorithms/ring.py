@@ -175,8 +175,8 @@ def _laps(
     if folded:
         node.sum(column(0))
     stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window, meanwhile)
-    for segment in range(segments_per_chunk if copied else 0):
-        node.spread_later(column(len(outgoing) + segment))
+    for index in range(segments_per_chunk if copied else 0):
+        node.spread_later(column(len(outgoing) + index))
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
