@@ -55,6 +55,35 @@ def test_kernels_have_the_bits_of_the_references(form, keeps):
     assert np.isnan(means).sum() == 2 * 3 * 256
 
 
+def test_fp8_has_the_bits_of_the_reference_at_and_beside_every_level_and_tie():
+    upper_halves = np.arange(np.float32(448).view(np.uint32), step=1 << 16, dtype=np.uint32)
+    magnitudes = (upper_halves[:, None] + np.uint32([0, 1, 0xFFFF])).view(np.float32).ravel()
+    rows = np.resize([magnitudes, -magnitudes], (2 * magnitudes.size // 255 + 1, 255))
+    x = np.insert(rows, 0, 448, axis=1).ravel()  # every scale is 1
+    table = wire.table(np.array([[0, 0, 0, x.size]]), [])
+
+    def encoded(coder):
+        records = np.zeros(len(rows) * wire.record_bytes("fp8"), np.uint8)
+        residual = np.zeros_like(x)
+        coder.encode("fp8", table, records, x, residual, records, 0)
+        return np.concatenate([records, residual.view(np.uint8)])
+
+    np.testing.assert_array_equal(encoded(wire), encoded(reference))
+
+
+@pytest.mark.parametrize("form", ["fp8", "fp16", "int8"])
+def test_up_to_seven_terms_are_added_in_their_order(form):
+    def encoded(coder):
+        records = np.zeros((8, BLOCKS * wire.record_bytes(form)), np.uint8)
+        residual = np.zeros(LENGTH, np.float32)
+        for hop, out in enumerate(records):
+            table = wire.table(PIECES, range(0, hop * out.size, out.size))
+            coder.encode(form, table, records.ravel(), awkward_values(hop), residual, out, 0)
+        return np.concatenate([records.ravel(), residual.view(np.uint8)])
+
+    np.testing.assert_array_equal(encoded(wire), encoded(reference))
+
+
 class OnGpu:
     @staticmethod
     def encode(form, table, scratch, x, residual, out, key):

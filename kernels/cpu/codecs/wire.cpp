@@ -34,6 +34,15 @@ HPCAI_TILE void prefetch_share(const float* block, int word) {
         __builtin_prefetch(block + kAhead + word * kFields + i);
 }
 
+template <class Format, bool kKeeps>
+HPCAI_TILE void prefetch_for_encoding(const float* x, const float* residual, const Word* record,
+                                      int word) {
+    prefetch_share<Format>(x, word);
+    if (kKeeps) prefetch_share<Format>(residual, word);
+    // Whoever sent the last records from here may still have their cache lines.
+    __builtin_prefetch(record + word + kRecordsAhead * kWords<Format>, 1);
+}
+
 HPCAI_TILE std::int32_t magnitude_bits(float x) { return std::int32_t(bits_of(x) & ~kSignBit); }
 
 // The records of one block in all terms.
@@ -48,18 +57,20 @@ struct Terms {
 };
 
 #if defined(HPCAI_AVX2)
-// Fields 2 * pair and 2 * pair + 1 of eight words as fp16, each in one half of the register. The
-// bits of an fp8, moved right by one, are those of an fp16 that is 256 times smaller.
-template <class Format>
-__attribute__((target(HPCAI_AVX2))) HPCAI_TILE __m256i as_fp16(const Word* words, int pair) {
+// The low halves of eight words, and then their high halves.
+__attribute__((target(HPCAI_AVX2))) HPCAI_TILE __m256i halves_of(const Word* words) {
     const __m256i x = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(words));
-    const __m128i of_fp16 = _mm_setr_epi8(0, 1, 4, 5, 8, 9, 12, 13, 2, 3, 6, 7, 10, 11, 14, 15);
-    const __m128i of_fp8 =
-        pair ? _mm_setr_epi8(2, 2, 6, 6, 10, 10, 14, 14, 3, 3, 7, 7, 11, 11, 15, 15)
-             : _mm_setr_epi8(0, 0, 4, 4, 8, 8, 12, 12, 1, 1, 5, 5, 9, 9, 13, 13);
-    const __m256i order = _mm256_broadcastsi128_si256(Format::kBits == 16 ? of_fp16 : of_fp8);
-    const __m256i fields = _mm256_permute4x64_epi64(_mm256_shuffle_epi8(x, order), 0xd8);
-    if (Format::kBits == 16) return fields;
+    const __m256i order = _mm256_broadcastsi128_si256(
+        _mm_setr_epi8(0, 1, 4, 5, 8, 9, 12, 13, 2, 3, 6, 7, 10, 11, 14, 15));
+    return _mm256_permute4x64_epi64(_mm256_shuffle_epi8(x, order), 0xd8);
+}
+
+// One field of each half as fp16. The bits of an fp8, moved right by one, are those of an fp16 that
+// is 256 times smaller.
+template <class Format>
+__attribute__((target(HPCAI_AVX2))) HPCAI_TILE __m256i as_fp16(__m256i halves, int field) {
+    if (Format::kBits == 16) return halves;
+    const __m256i fields = field ? halves : _mm256_slli_epi16(halves, 8);
     return _mm256_and_si256(_mm256_srai_epi16(fields, 1), _mm256_set1_epi16(short(0xbf80)));
 }
 
@@ -69,29 +80,75 @@ __attribute__((target(HPCAI_AVX2))) void decode_by_f16c(float* out, float weight
                                                         const Record*... records) {
     constexpr int W = kWords<Format>;
     constexpr float kUnit = Format::kBits == 8 ? 256 : 1;
-    const Word* const terms[] = {records...};
     const float scales[] = {weight * float_of(records[0]) * kUnit...};
     for (int w = 0; w < W; w += 8) {
         if (w % kLineWords<Format> == 0) {
             if (!kAdds) prefetch_share<Format>(out, w);
             (__builtin_prefetch(records + w + kRecordsAhead * W), ...);
         }
-        for (int pair = 0; pair < kBlock / W / 2; ++pair) {
-            float* const at = out + 2 * pair * W + w;
+        const __m256i halves[] = {halves_of(records + 1 + w)...};
+        for (int field = 0; field < 16 / Format::kBits; ++field) {
+            float* const at = out + field * W + w;
             __m256 low = kAdds ? _mm256_loadu_ps(at) : _mm256_set1_ps(-0.0f);
-            __m256 high = kAdds ? _mm256_loadu_ps(at + W) : low;
+            __m256 high = kAdds ? _mm256_loadu_ps(at + kBlock / 2) : low;
             for (std::size_t t = 0; t < sizeof...(Record); ++t) {
                 alignas(32) __m128i fields[2];
                 _mm256_store_si256(reinterpret_cast<__m256i*>(fields),
-                                   as_fp16<Format>(terms[t] + 1 + w, pair));
+                                   as_fp16<Format>(halves[t], field));
                 asm(""
                     : "+m"(fields));  // from a register, a conversion would take two more shuffles
                 low += scales[t] * _mm256_cvtph_ps(fields[0]);
                 high += scales[t] * _mm256_cvtph_ps(fields[1]);
             }
             _mm256_storeu_ps(at, low);
-            _mm256_storeu_ps(at + W, high);
+            _mm256_storeu_ps(at + kBlock / 2, high);
         }
+    }
+}
+
+// The rounding loop of encode_block for fp8, with the same bits. Packing the codes and the signs
+// of four fields at once takes fewer instructions than the compiler's shifts.
+template <bool kKeeps>
+__attribute__((target(HPCAI_AVX2))) void round_to_fp8(const float* values, float scale,
+                                                      const float* x, float* residual,
+                                                      Word* words) {
+    constexpr int W = kWords<E4m3>;
+    // As in E4m3::round, but the anchor lies amid its binade, and so serves both signs. The low
+    // half of the sum is the signed count of steps, whose borrow stays below bit 20.
+    constexpr int kToAnchor = (E4m3::kDropped << 23) + 0x480000;
+    const __m256i smallest = _mm256_set1_epi32(E4m3::kSmallestNormal);
+    const __m256i code_of_zero = _mm256_set1_epi16((E4m3::kSmallestNormal + kToAnchor) >> 20);
+    const __m256i high_plus_16_low = _mm256_set1_epi32(1 << 16 | 16);
+    const __m256i by_word = _mm256_broadcastsi128_si256(
+        _mm_setr_epi8(0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15));
+    const float inverse = inverse_of(scale);
+    for (int w = 0; w < W; w += 8) {
+        if (w % kLineWords<E4m3> == 0) prefetch_for_encoding<E4m3, kKeeps>(x, residual, words, w);
+        // The four fields go through each stage together, which hides the stages' latencies.
+        __m256 scaled[4], anchors[4], sums[4];
+        __m256i sixteenths[4], codes[2], signs[2];
+        for (int f = 0; f < 4; ++f) scaled[f] = _mm256_load_ps(values + f * W + w) * inverse;
+        for (int f = 0; f < 4; ++f) {
+            const __m256i exponent = __m256i(scaled[f]) & _mm256_set1_epi32(kInfinity);
+            const __m256i binade = _mm256_max_epi32(exponent, smallest);
+            anchors[f] = __m256(_mm256_add_epi32(binade, _mm256_set1_epi32(kToAnchor)));
+        }
+        for (int f = 0; f < 4; ++f) sums[f] = scaled[f] + anchors[f];
+        for (int f = 0; f < 4; ++f) {
+            const int e = f * W + w;
+            const __m256 error = _mm256_load_ps(values + e) - scale * (sums[f] - anchors[f]);
+            if (kKeeps) _mm256_storeu_ps(residual + e, error);
+            sixteenths[f] = _mm256_madd_epi16(_mm256_abs_epi16(__m256i(sums[f])), high_plus_16_low);
+        }
+        for (int f = 0; f < 4; f += 2) {
+            const __m256i both = _mm256_packs_epi32(sixteenths[f], sixteenths[f + 1]);
+            codes[f / 2] = _mm256_sub_epi16(_mm256_srli_epi16(both, 4), code_of_zero);
+            signs[f / 2] = _mm256_packs_epi32(__m256i(scaled[f]), __m256i(scaled[f + 1]));
+        }
+        const __m256i sign_bits = _mm256_packs_epi16(signs[0], signs[1]) & _mm256_set1_epi8(-128);
+        const __m256i bytes = _mm256_packs_epi16(codes[0], codes[1]) | sign_bits;
+        _mm256_storeu_si256(reinterpret_cast<__m256i*>(words + w),
+                            _mm256_shuffle_epi8(bytes, by_word));
     }
 }
 #endif
@@ -148,7 +205,11 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
         top = std::max(top, magnitude_bits(values[e]));
     }
     if (terms.count) {
-        for (std::int64_t t = 0; t < terms.count; ++t) {
+        std::int64_t t = 0;
+        if constexpr (std::is_same_v<Format, E4m3>)  // a round of radix 4 has three terms
+            for (; t + 3 <= terms.count; t += 3)
+                decode_records<Format, true>(values, 1.0f, terms[t], terms[t + 1], terms[t + 2]);
+        for (; t < terms.count; ++t) {
             decode_records<Format, true>(values, 1.0f, terms[t]);
             asm volatile("" ::: "memory");  // else GCC joins two turns, and vectorizes neither
         }
@@ -163,14 +224,16 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
     }
     const float statistic = Format::kBits > 1 ? float_of(top) : mean_magnitude(values, n);
     const float scale = wire::scale_of<Format>(statistic);
-    const float inverse = inverse_of(scale);
     record[0] = bits_of(scale);
+#if defined(HPCAI_AVX2)
+    if constexpr (std::is_same_v<Format, E4m3>)
+        if (simd() == Simd::AVX2)
+            return round_to_fp8<kKeeps>(values, scale, x, residual, record + 1);
+#endif
+    const float inverse = inverse_of(scale);
 #pragma GCC unroll 1
     for (int line = 0; line < W; line += kLineWords<Format>) {
-        prefetch_share<Format>(x, line);
-        if (kKeeps) prefetch_share<Format>(residual, line);
-        // Whoever sent the last records from here may still have their cache lines.
-        __builtin_prefetch(record + line + kRecordsAhead * W, 1);
+        prefetch_for_encoding<Format, kKeeps>(x, residual, record, line);
         HPCAI_INDEPENDENT_LOOP
 #pragma GCC unroll 1
         for (int w = line; w < line + kLineWords<Format>; ++w) {
