@@ -5,6 +5,8 @@
 
 Every call gets fresh random values. A figure is MPI's time divided by the other's, the median over
 the rounds. MPI only sums; the reducer also divides, and looks for NaN before it compresses.
+CODEC-unchecked has check_finite=False. All calls work on the same memory, for which numpy asks for
+huge pages at 4 MiB or more, unless NUMPY_MADVISE_HUGEPAGE=0.
 
 flat: `comm.allreduce` of one array. memory: numpy reads the gradient, then adds it to a residual
 and overwrites it in pieces that stay in the cache, which error feedback must do at least.
@@ -32,7 +34,8 @@ from hpcai.core.xp import Array
 MODELS = {4: (208, 2), 27: (384, 4), 108: (768, 4)}
 """The width and the layers of a transformer with a gradient of so many MiB."""
 
-CODECS = ("none", "bf16", "fp16", "fp8", "int8", "int8sr", "int4", "sign")
+UNCHECKED = "-unchecked"
+CODECS = ("none", "bf16", "fp16", "fp8", f"fp8{UNCHECKED}", "int8", "int8sr", "int4", "sign")
 CACHED_ELEMENTS = 1 << 15
 
 
@@ -63,23 +66,26 @@ def contest(
 
     rng = np.random.default_rng(comm.rank)
     shapes = [((mib << 18) // arrays,)] * arrays if arrays else transformer_shapes(*MODELS[mib])
-    gradients = [np.empty(shape, np.float32) for shape in shapes]
-    flat = np.empty(sum(map(prod, shapes)), np.float32)
+    sizes = list(map(prod, shapes))
+    flat = np.empty(sum(sizes), np.float32)
+    # Views, since numpy would give huge pages to the flat array, and small ones to short arrays.
+    gradients = list(map(np.reshape, np.split(flat, np.cumsum(sizes)[:-1]), shapes))
     noise = rng.standard_normal(flat.size + CACHED_ELEMENTS, np.float32)
 
-    def refill(arrays: list[Array]) -> None:
+    def refill() -> None:
         start = int(rng.integers(CACHED_ELEMENTS))
-        for x in arrays:
-            x.reshape(-1)[:] = noise[start : start + x.size]
-            start += x.size
+        flat[:] = noise[start : start + flat.size]
 
     sides: dict[str, Work] = {
         "MPI": partial(comm.mpi.Allreduce, MPI.IN_PLACE, flat),
         "memory": partial(touch_memory, flat, np.zeros_like(flat)),
         "flat": partial(comm.allreduce, flat, "mean"),
     }
-    sides |= {name: partial(hpcai.GradientReducer(comm, name).mean, gradients) for name in codecs}
-    return sides, {name: partial(refill, gradients if name in codecs else [flat]) for name in sides}
+    for name in codecs:
+        codec = name.removesuffix(UNCHECKED)
+        reducer = hpcai.GradientReducer(comm, codec, check_finite=codec == name)
+        sides[name] = partial(reducer.mean, gradients)
+    return sides, dict.fromkeys(sides, refill)
 
 
 def main() -> None:

@@ -93,6 +93,9 @@ class GradientReducer:
         warmup_steps: the number of first calls that are not compressed.
         bucket_bytes: arrays are compressed together until they reach this size in f32.
         seed: the seed of the codec's random choices.
+        check_finite: False saves wire formats the search for NaN, a pass over the gradients. A NaN
+            still reaches the mean, but its step changes the residuals. So keep True if you
+            skip such steps, as a GradScaler does.
     Raises: UsageError.
 
     >>> import hpcai
@@ -113,6 +116,7 @@ class GradientReducer:
         warmup_steps: int = 0,
         bucket_bytes: int = BUCKET_BYTES,
         seed: int = 0,
+        check_finite: bool = True,
     ):
         is_valid = comm is None or isinstance(comm, Communicator) or handles.is_communicator(comm)
         if not is_valid:
@@ -128,7 +132,7 @@ class GradientReducer:
         )
         self.compress = checked_codec(compress, counts["seed"])
         self.comm = job.default(comm)
-        self._engine = GradientEngine(self.compress, **counts)
+        self._engine = GradientEngine(self.compress, check_finite=check_finite, **counts)
         self._parts: dict[str, _PartSpec] = {}
         self._started: list[tuple[_MeanCall, background.Request]] = []
         self._memory = StartedMemory()
@@ -144,8 +148,8 @@ class GradientReducer:
 
         Arrays of numpy, cupy and PyTorch change in place. JAX's are returned in a new pytree. If a
         rank has a NaN or an infinity, the mean is not compressed, and the residuals stay as they
-        are. With PyTorch's GradScaler, call `mean` before `unscale_` and `step`, so that all ranks
-        skip the same steps.
+        are (see `check_finite`). With PyTorch's GradScaler, call `mean` before `unscale_` and
+        `step`, so that all ranks skip the same steps.
 
         Args:
             grads: an array, or dicts, lists, tuples and JAX's pytrees of arrays and None, or an

@@ -1,10 +1,13 @@
 """Which arrays are packed, which stay where they lie, and how many collectives they take."""
 
+import sys
+
 import numpy as np
 import pytest
 
 from hpcai import GradientReducer
 from hpcai.comm.communicator import Communicator
+from hpcai.ops import native
 from hpcai.reduce.engine import gradient_means
 from tests.support import device
 from tests.support.nodes import on_nodes
@@ -75,3 +78,31 @@ def test_unaligned_reversed_and_empty_arrays_in_buckets_of_their_own(compress):
         return [set(x.flat) for x in reducer.mean(grads, weight=1 + 2 * comm.rank)]
 
     assert on_nodes("ab", program) == [[{3}, set(), {3}, {3}]] * 2
+
+
+@pytest.mark.skipif(not native.is_native(), reason="the kernels traverse the arrays")
+@pytest.mark.parametrize("compress, limit", [("fp8", 80), ("none", 65)])
+def test_python_calls_are_few_and_do_not_grow_with_the_arrays(monkeypatch, compress, limit):
+    monkeypatch.setattr(Communicator, "compressed_mean", lambda *_: None)
+
+    def calls(comm, layers):
+        grads = [np.ones(n, np.float32) for n in layers * [5000, 10]]
+        reducer = GradientReducer(comm, compress)
+        reducer.mean(grads)
+        events = []
+        before = sys.getprofile()
+        comm.allreduce = lambda *_: None  # the waits of threads take any number of calls
+        sys.setprofile(lambda frame, event, _: events.append(event))
+        try:
+            reducer.mean(grads)
+        finally:
+            sys.setprofile(before)
+            del comm.allreduce
+        return events.count("call")
+
+    def program(comm):
+        # The minimum leaves out what a garbage collection calls.
+        return [min(calls(comm, layers) for _ in range(3)) for layers in (1, 16)]
+
+    for of_one, of_many in on_nodes("ab", program):
+        assert of_one == of_many <= limit

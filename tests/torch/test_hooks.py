@@ -65,6 +65,13 @@ def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
     assert torch.equal(train(net, steps=range(3, 6), optimizer=optimizer), expected)
 
 
+@pytest.mark.mpi
+def test_without_the_search_for_nan_training_keeps_its_bits(world, monkeypatch):
+    expected = train(started(world, "fp8")[0])
+    monkeypatch.delattr("hpcai.reduce.engine.gradient_means.can_compress")
+    assert torch.equal(train(started(world, "fp8", check_finite=False)[0]), expected)
+
+
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("value", [np.inf, np.nan])
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")

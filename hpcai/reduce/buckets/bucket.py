@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.algorithms.compressed import CompressedCall, Run
+from hpcai.comm.algorithms.schedule import CACHE_LINE
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import has_two_levels, layout_of
 from hpcai.comm.base.protocols import Collectives
@@ -22,6 +23,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.log import advisory
 from hpcai.core.xp import Array, namespace
+from hpcai.ops import native
 from hpcai.ops.signature import is_array
 from hpcai.reduce.buckets.counting import CostRecord, bytes_between_nodes
 from hpcai.reduce.buckets.residuals import ResidualSpan
@@ -34,7 +36,7 @@ from hpcai.reduce.reducers.combine import (
 )
 from hpcai.reduce.reducers.power_sgd import Factors
 from hpcai.reduce.reducers.reducer import Reducer, State, chunks_of, keep_chunk_of
-from hpcai.reduce.reducers.reproducible import largest_magnitude, largest_on_gpu
+from hpcai.reduce.reducers.reproducible import largest_magnitude, largest_on_gpu, largest_on_host
 
 MAX_CODED = 1e30
 """Sums of smaller magnitudes cannot overflow in a wire format."""
@@ -43,9 +45,18 @@ MAX_CODED = 1e30
 def can_compress(runs: Iterable[Array], xp: Any, is_wire: bool) -> bool:
     """Return whether these f32 arrays are finite, and for a wire format not huge."""
     limit = MAX_CODED if is_wire else math.inf
-    if xp is np:
-        return all(largest_magnitude(run) < limit for run in runs)
-    return largest_on_gpu(runs, xp) < limit
+    largest = largest_on_host(runs) if xp is np else largest_on_gpu(runs, xp)
+    return largest < limit
+
+
+def _aligned_zeros(xp: Any, length: int, dtype: np.dtype) -> Array:
+    """Return zeros that begin at a cache line, so that no vector of a kernel straddles two."""
+    if xp is not np:
+        zeros: Array = xp.zeros(length, dtype)
+        return zeros
+    zeros = np.zeros(length + CACHE_LINE // dtype.itemsize, dtype)
+    start = -native.address(zeros) % CACHE_LINE // dtype.itemsize
+    return zeros[start : start + length]
 
 
 @dataclass
@@ -96,7 +107,7 @@ class BucketPart:
                     self.call = replace(self.call, held=held)
                 else:
                     self.reducer = self.reducer._replace(keep=keep_chunk_of(self.reducer))
-        self.residual = xp.zeros(length, x.dtype) if self.feedback else None
+        self.residual = _aligned_zeros(xp, length, x.dtype) if self.feedback else None
 
     @property
     def owner_residual(self) -> Array | None:

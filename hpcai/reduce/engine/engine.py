@@ -107,6 +107,7 @@ class GradientEngine:
     Args:
         compress: as `checked_codec` returns it.
         shortest: an array of fewer elements takes no codec.
+        check_finite: as for `GradientReducer`. The state does not depend on it.
         counts: `bucket_bytes`, and fields of `BucketCompression`.
 
     Attributes:
@@ -114,13 +115,20 @@ class GradientEngine:
         restored: the state that no group has taken yet.
     """
 
-    def __init__(self, compress: str | Codec, shortest: int = 0, **counts: Any):
+    def __init__(
+        self, compress: str | Codec, shortest: int = 0, check_finite: bool = True, **counts: Any
+    ):
+        if not isinstance(check_finite, bool):
+            raise UsageError(
+                f"check_finite: expected True or False, got {short_repr(check_finite)}"
+            )
         if compress == "reproducible":  # an all-reduce of floats would depend on the topology
             counts |= {"min_elements": 0, "warmup_steps": 0}
             shortest = 0
         self.settings = {"compress": getattr(compress, "name", compress), **counts}
         self._compress = compress
         self._shortest = shortest
+        self._check_finite = check_finite
         self._bucket_bytes = counts.pop("bucket_bytes")
         self._counts = counts
         self.restore(EngineState())
@@ -145,7 +153,7 @@ class GradientEngine:
             spec.name: codec if prod(spec.shape) >= self._shortest else "none" for spec in specs
         }
         compression = BucketCompression(codecs.__getitem__, **self._counts | counts)
-        return GradientGroup(comm, specs, xp, compression, self._bucket_bytes)
+        return GradientGroup(comm, specs, xp, compression, self._bucket_bytes, self._check_finite)
 
     def _codec(
         self, specs: Sequence[GradientSpec], comm: Communicator, xp: Any, caller: Caller

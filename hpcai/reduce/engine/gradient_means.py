@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 import os
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate
 from math import prod
@@ -124,11 +124,13 @@ class GradientGroup:
         xp: Any,
         compression: BucketCompression,
         bucket_bytes: int,
+        check_finite: bool = True,
     ):
         """Allocate the buffers and the residuals. Collective."""
         self.specs = specs
         self._comm = comm
         self._xp = xp
+        self._check_finite = check_finite
         self._sizes = [prod(spec.shape) for spec in specs]
         on_gpu = any(spec.on_gpu for spec in specs)
         self._finder = OverlapFinder([spec.name for spec in specs], on_gpu)
@@ -292,14 +294,9 @@ class GradientGroup:
 
         Returns: this rank's weight over the mean weight, and whether all ranks can compress.
         """
-        if self.reducers:
+        if self.reducers and self._padding.size:
             self._coded[self._padding] = 0  # decoding may have written there
-        nonfinite = False
-        if self.has_state and not problem and weight != 0:
-            # What is coded first is read last, so that it is still in the cache.
-            unpacked = [arrays[index] for index in self._long + self._joined + self._apart[::-1]]
-            runs = (to_library(_plain(x, F32), self._xp) for x in unpacked + self._buffers)
-            nonfinite = not can_compress(runs, self._xp, self._is_wire)
+        nonfinite = self.has_state and not problem and weight != 0 and self._finds_nonfinite(arrays)
         overlaps = {} if problem else self._finder.find(arrays)
         unusual = bool(problem) or overlaps != self._overlaps or parameter is not self._parameter
         # The fields of MeanVotes; numpy reads a plain tuple much faster.
@@ -320,6 +317,18 @@ class GradientGroup:
             if weight is not None:
                 buffer[:-VOTE_COUNT] /= mean.weight
         return 1.0 if weight is None else weight / mean.weight, not mean.nonfinite
+
+    def _finds_nonfinite(self, arrays: list[Array]) -> bool:
+        """Search this rank's gradients for values that must not be compressed."""
+        # Only wire formats keep a NaN out of their residuals by themselves.
+        if not self._check_finite and self._is_wire and self._unplaced is None:
+            return False
+        # What is coded first is read last, so that it is still in the cache.
+        unpacked = [arrays[index] for index in self._long + self._joined + self._apart[::-1]]
+        runs: Iterable[Array] = unpacked + self._buffers
+        if self._xp is not np or not _are_plain_on_host(runs, F32):
+            runs = (to_library(_plain(x, F32), self._xp) for x in runs)
+        return not can_compress(runs, self._xp, self._is_wire)
 
     def _agree_on(self, parameter: Any) -> None:
         """Check that all ranks have the gradient of this parameter, and note it. Collective."""
@@ -384,7 +393,7 @@ class _BucketArrays(NamedTuple):
 @contextmanager
 def _scaled(arrays: list[Any], dtype: np.dtype, factor: float) -> Iterator[list[Array]]:
     """Yield `factor` times the arrays, as `_plain` has them. Copies are written back in the end."""
-    runs = [_plain(array, dtype) for array in arrays]
+    runs = arrays if _are_plain_on_host(arrays, dtype) else [_plain(x, dtype) for x in arrays]
     if factor != 1:
         for run in runs:
             _scale(run, factor)
@@ -400,6 +409,14 @@ def _scale(x: Array, factor: float) -> None:
         x[...] = 0
     elif factor != 1:
         x *= factor
+
+
+def _are_plain_on_host(arrays: Iterable[Array], dtype: np.dtype) -> bool:
+    """Return whether all are numpy's and `_plain` already, without a Python call for each."""
+    for x in arrays:
+        if type(x) is not np.ndarray or x.dtype != dtype or not x.flags.carray:
+            return False
+    return True
 
 
 def _plain(array: Array, dtype: np.dtype) -> Array:
@@ -423,7 +440,7 @@ def _separate(arrays: list[Array], indices: list[int]) -> Iterator[dict[int, Arr
     address_of = native.address if is_on_host else address
     separate = {}
     end = 0
-    for start, index in sorted((address_of(arrays[index]), index) for index in indices):
+    for start, index in sorted([(address_of(arrays[index]), index) for index in indices]):
         array = arrays[index]
         if start >= end and start % array.itemsize == 0 and array.flags.c_contiguous:
             separate[index] = array

@@ -13,7 +13,7 @@ Source: the idea of Demmel & Nguyen, ARITH 2013, doi:10.1109/ARITH.2013.9, with 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from math import frexp
+from math import frexp, isnan
 from typing import Any
 
 import numpy as np
@@ -86,14 +86,31 @@ def largest_magnitude(x: Array) -> float:
     >>> largest_magnitude(np.float32([1, -3])), largest_magnitude(np.float32([]))
     (3.0, 0.0)
     """
+    xp = namespace(x)
+    if xp is np:
+        return largest_on_host([x])
     if x.dtype == np.float32 and x.flags.c_contiguous:
-        if namespace(x) is not np:
-            return largest_on_gpu([x], namespace(x))
-        if native.is_native() and x.flags.aligned:
-            return float(native.kernels().absmax(native.address(x), x.size))
-    if not x.size:
-        return 0.0
-    return max(abs(float(x.max())), abs(float(x.min())))
+        return largest_on_gpu([x], xp)
+    return _largest_without_kernel(x)
+
+
+def _largest_without_kernel(x: Array) -> float:
+    return max(abs(float(x.max())), abs(float(x.min()))) if x.size else 0.0
+
+
+def largest_on_host(arrays: Iterable[Array]) -> float:
+    """Return the largest magnitude in numpy's arrays; NaN as soon as one has a NaN."""
+    kernels = native.kernels()
+    largest = 0.0
+    for x in arrays:
+        if kernels and x.dtype == np.float32 and x.flags.c_contiguous and x.flags.aligned:
+            magnitude: float = kernels.absmax(native.address(x), x.size)
+        else:
+            magnitude = _largest_without_kernel(x)
+        if isnan(magnitude):
+            return magnitude
+        largest = max(largest, magnitude)
+    return largest
 
 
 def largest_on_gpu(arrays: Iterable[Array], xp: Any) -> float:

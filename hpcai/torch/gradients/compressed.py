@@ -97,6 +97,7 @@ class ParameterReducers:
         make: ReducerFactory,
         smallest: int,
         bucket_bytes: int = BUCKET_BYTES,
+        check_finite: bool = True,
     ):
         """Start without residuals.
 
@@ -105,6 +106,7 @@ class ParameterReducers:
             names: the parameters' names; more may be added later.
             make: creates a parameter's reducer.
             smallest: parameters with fewer elements are not compressed.
+            check_finite: as for `GradientReducer`.
         """
         self.caller = Caller()
         self._enter = enter
@@ -121,6 +123,7 @@ class ParameterReducers:
             self._engine = GradientEngine(
                 make.compress,
                 smallest,
+                check_finite,
                 bucket_bytes=bucket_bytes,
                 min_elements=0,
                 error_feedback=make.feedback,

@@ -46,6 +46,7 @@ def hook(
     smallest: int = 1024,
     feedback: bool = True,
     seed: int = 0,
+    check_finite: bool = True,
 ) -> Hook | ShardedHook:
     """Register a communication hook with which hpcai reduces the gradients of `model`.
 
@@ -62,6 +63,8 @@ def hook(
         smallest: parameters of fewer elements are not compressed; if sharded, such modules.
         feedback: use error feedback: add the residual of earlier steps to each gradient.
         seed: of random choices.
+        check_finite: as for `GradientReducer`; keep True with a GradScaler. It has no effect on a
+            sharded model, or if `compress` is a function.
     Returns: the hook, whose `state_dict` goes into checkpoints.
     Raises: UsageError (no such compression; a model that has a hook; ranks without MPI).
     """
@@ -92,7 +95,9 @@ def hook(
         is_wire = isinstance(compress, str) and compress in (*wire.BITS, "auto")
         group = other_groups.twin(group, model.device, is_flat=on_gpu and not is_wire)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
-    reducers = ParameterReducers(group.enter, names, factory, smallest, model.bucket_bytes_cap)
+    reducers = ParameterReducers(
+        group.enter, names, factory, smallest, model.bucket_bytes_cap, check_finite
+    )
     plain = compress in (None, "none") or (compress == "auto" and len(group.comm.layout.nodes) == 1)
     kind = GpuHook if on_gpu else Hook
     new_hook = kind(group, reducers, plain, model, regroups=not callable(compress))
