@@ -22,7 +22,7 @@ constexpr int kBlock = kTileElements;
 // Hardware prefetching stops at each page, and rests while a block is rounded. So the loops prefetch
 // a share of a later block for each cache line of a record, and memory is busy all the time.
 constexpr int kAhead = 3 * kBlock;
-constexpr int kRecordsAhead = 4;
+constexpr int kRecordsAhead = 8;
 
 template <class Format>
 constexpr int kLineWords = std::min(16, kWords<Format>);
@@ -116,6 +116,8 @@ __attribute__((target(HPCAI_AVX2))) void round_to_fp8(const float* values, float
     // As in E4m3::round, but the anchor lies amid its binade, and so serves both signs. The low
     // half of the sum is the signed count of steps, whose borrow stays below bit 20.
     constexpr int kToAnchor = (E4m3::kDropped << 23) + 0x480000;
+    // A binade times this is its anchor. The product is exact, so fusing it changes no bit.
+    const __m256 to_anchor = _mm256_set1_ps(float_of(bits_of(1.0f) + kToAnchor));
     const __m256i smallest = _mm256_set1_epi32(E4m3::kSmallestNormal);
     const __m256i code_of_zero = _mm256_set1_epi16((E4m3::kSmallestNormal + kToAnchor) >> 20);
     const __m256i high_plus_16_low = _mm256_set1_epi32(1 << 16 | 16);
@@ -125,19 +127,18 @@ __attribute__((target(HPCAI_AVX2))) void round_to_fp8(const float* values, float
     for (int w = 0; w < W; w += 8) {
         if (w % kLineWords<E4m3> == 0) prefetch_for_encoding<E4m3, kKeeps>(x, residual, words, w);
         // The four fields go through each stage together, which hides the stages' latencies.
-        __m256 scaled[4], anchors[4], sums[4];
+        __m256 scaled[4], binades[4], sums[4];
         __m256i sixteenths[4], codes[2], signs[2];
         for (int f = 0; f < 4; ++f) scaled[f] = _mm256_load_ps(values + f * W + w) * inverse;
         for (int f = 0; f < 4; ++f) {
             const __m256i exponent = __m256i(scaled[f]) & _mm256_set1_epi32(kInfinity);
-            const __m256i binade = _mm256_max_epi32(exponent, smallest);
-            anchors[f] = __m256(_mm256_add_epi32(binade, _mm256_set1_epi32(kToAnchor)));
+            binades[f] = __m256(_mm256_max_epi32(exponent, smallest));
         }
-        for (int f = 0; f < 4; ++f) sums[f] = scaled[f] + anchors[f];
+        for (int f = 0; f < 4; ++f) sums[f] = _mm256_fmadd_ps(binades[f], to_anchor, scaled[f]);
         for (int f = 0; f < 4; ++f) {
             const int e = f * W + w;
-            const __m256 error = _mm256_load_ps(values + e) - scale * (sums[f] - anchors[f]);
-            if (kKeeps) _mm256_storeu_ps(residual + e, error);
+            const __m256 level = _mm256_fnmadd_ps(binades[f], to_anchor, sums[f]);
+            if (kKeeps) _mm256_storeu_ps(residual + e, _mm256_load_ps(values + e) - scale * level);
             sixteenths[f] = _mm256_madd_epi16(_mm256_abs_epi16(__m256i(sums[f])), high_plus_16_low);
         }
         for (int f = 0; f < 4; f += 2) {
@@ -199,12 +200,15 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
     constexpr int W = kWords<Format>;
     alignas(64) float values[kBlock];
     std::int32_t top = 0;
+    if (!terms.count) {
 #pragma GCC unroll 8
-    for (int e = 0; e < kBlock; ++e) {
-        values[e] = kKeeps ? x[e] + residual[e] : x[e];
-        top = std::max(top, magnitude_bits(values[e]));
-    }
-    if (terms.count) {
+        for (int e = 0; e < kBlock; ++e) {
+            values[e] = kKeeps ? x[e] + residual[e] : x[e];
+            top = std::max(top, magnitude_bits(values[e]));
+        }
+    } else {
+#pragma GCC unroll 8
+        for (int e = 0; e < kBlock; ++e) values[e] = kKeeps ? x[e] + residual[e] : x[e];
         std::int64_t t = 0;
         if constexpr (std::is_same_v<Format, E4m3>)  // a round of radix 4 has three terms
             for (; t + 3 <= terms.count; t += 3)
@@ -214,7 +218,7 @@ HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residu
             asm volatile("" ::: "memory");  // else GCC joins two turns, and vectorizes neither
         }
         std::fill(values + n, values + kBlock, 0.0f);
-        top = 0;
+#pragma GCC unroll 8
         for (int e = 0; e < kBlock; ++e) top = std::max(top, magnitude_bits(values[e]));
     }
     if (__builtin_expect(std::uint32_t(top) >= kOverflow, 0)) {
