@@ -6,19 +6,20 @@ that half begins, and folds what it receives into the nearer half, until only it
 The same rounds backwards are the all-gather. Every rank sends N - 1 chunks a lap, even if N is not
 a power of two.
 
-A node may sum the nearer half during the first round, and spread it during the last (columns.py).
+A node may sum its chunks during the first round, and spread them during the last (columns.py).
 
 Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms", arXiv:2410.14234.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from hpcai.comm.algorithms.columns import Column, NodeSide
+from hpcai.comm.algorithms.columns import Column, Grid, NodeSide
 from hpcai.comm.algorithms.ring import Arrival, stream
-from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span
+from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, split
 from hpcai.core.integers import ceil_div
 
 
@@ -46,43 +47,40 @@ def reduce_scatter(
 ) -> None:
     """Leave position c with the fold of chunk c. The chunks are adjacent."""
     cut = partial(builder.segments, itemsize=call.fold_itemsize)
-    near, far = _halves(rail)
+    all_rounds = rounds(rail.size)
 
-    def sum_near_half(index: int) -> None:
-        if node is not None and index == builder.pacing.depth - 1:
-            for column in near:
-                node.sum(column)
+    def exchange(kept: int, part: range, summed: Sequence[Column] = ()) -> None:
+        """Add a part of a round, during which the node sums some columns."""
+
+        def meanwhile(index: int) -> None:
+            if node is not None and index == builder.pacing.depth - 1:
+                for column in summed:
+                    node.sum(column)
+
+        divisor = call.divisor if kept == 1 else 1
+        outgoing = _messages(chunks, rail.position + kept + part.start, len(part), cut)
+        incoming = _messages(chunks, rail.position + part.start, len(part), cut)
+        arrivals = [Arrival(segment, folds=True, divisor=divisor) for segment in incoming]
+        to, source = rail.peer(kept), rail.peer(-kept)
+        stream(builder, to, outgoing, source, arrivals, builder.pacing.depth, meanwhile)
 
     if node is not None:
-        for column in far:
+        kept, sent = all_rounds.pop(0)
+        parts = _parts(builder, sent, node.summed)
+        for column in _columns(rail, parts[0], kept):
             node.sum(column)
-    for kept_chunks, sent_chunks in rounds(rail.size):
-        divisor = call.divisor if kept_chunks == 1 else 1
-        outgoing = _messages(chunks, rail.position + kept_chunks, sent_chunks, cut)
-        incoming = _messages(chunks, rail.position, sent_chunks, cut)
-        arrivals = [Arrival(segment, folds=True, divisor=divisor) for segment in incoming]
-        stream(
-            builder,
-            rail.peer(kept_chunks),
-            outgoing,
-            rail.peer(-kept_chunks),
-            arrivals,
-            builder.pacing.depth,
-            sum_near_half if kept_chunks + sent_chunks == rail.size else None,
-        )
+        for part, following in itertools.pairwise(parts):
+            exchange(kept, part, _columns(rail, part) + _columns(rail, following, kept))
+        exchange(kept, parts[-1], _columns(rail, range(parts[-1].start, kept)))
+    for kept, sent in all_rounds:
+        exchange(kept, range(sent))
 
 
 def allgather(
     builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
 ) -> None:
     """Copy chunk c from position c to all. The chunks are adjacent."""
-    _doubling(builder, rail, chunks, call.itemsize)
-    if node is not None:
-        near, far = _halves(rail)
-        for column in near:
-            node.spread(column)
-        for column in far:
-            node.spread_later(column)
+    _doubling(builder, rail, chunks, call.itemsize, node=node)
 
 
 def allreduce(
@@ -123,29 +121,41 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
 
 
 def _doubling(
-    builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: int, complete: int | None = None
+    builder: Builder,
+    rail: Rail,
+    chunks: Sequence[Span],
+    itemsize: int,
+    complete: int | None = None,
+    node: NodeSide | None = None,
 ) -> None:
     """Add the all-gather. complete: a position that already has all chunks, and receives none."""
     cut = partial(builder.copies, itemsize=itemsize)  # the lossless codec cannot split an element
-    for held_chunks, sent_chunks in reversed(rounds(rail.size)):
-        outgoing = _messages(chunks, rail.position, sent_chunks, cut)
-        incoming = _messages(chunks, rail.position + held_chunks, sent_chunks, cut)
-        if (rail.position - held_chunks) % rail.size == complete:
-            outgoing = []
-        if rail.position == complete:
-            incoming = []
-        arrivals = [Arrival(segment) for segment in incoming]
-        if held_chunks > 1:
+    spread_chunks = 0
+    for held, sent in reversed(rounds(rail.size)):
+        if held > 1:
             # Otherwise this longer round would take bandwidth from messages that others wait for.
             builder.wait_for_all()
-        stream(
-            builder,
-            rail.peer(-held_chunks),
-            outgoing,
-            rail.peer(held_chunks),
-            arrivals,
-            builder.pacing.depth,
-        )
+        parts = [range(sent)] if node is None else _parts(builder, sent, node.gathered)
+        for part in parts:
+            outgoing = _messages(chunks, rail.position + part.start, len(part), cut)
+            incoming = _messages(chunks, rail.position + held + part.start, len(part), cut)
+            if (rail.position - held) % rail.size == complete:
+                outgoing = []
+            if rail.position == complete:
+                incoming = []
+            arrivals = [Arrival(segment) for segment in incoming]
+            to, source = rail.peer(-held), rail.peer(held)
+            stream(builder, to, outgoing, source, arrivals, builder.pacing.depth)
+            is_long = (
+                node is not None and held * node.gathered.longest >= builder.pacing.segment_bytes
+            )
+            if node is not None and (is_long or held + sent == rail.size):
+                for column in _columns(rail, range(spread_chunks, held + part.start)):
+                    node.spread(column)
+                spread_chunks = held + part.start
+    if node is not None:
+        for column in _columns(rail, range(spread_chunks, rail.size)):
+            node.spread_later(column)
 
 
 def _messages(
@@ -167,9 +177,13 @@ def _runs(size: int, first: int, count: int) -> list[range]:
     return [run for run in runs if run]
 
 
-def _halves(rail: Rail) -> tuple[list[Column], list[Column]]:
-    """Return the columns that a node keeps in the first round, and those that it sends."""
-    kept = ceil_div(rail.size, 2)
-    near = _runs(rail.size, rail.position, kept)
-    far = _runs(rail.size, rail.position + kept, rail.size - kept)
-    return list(map(Column, near)), list(map(Column, far))
+def _parts(builder: Builder, count: int, grid: Grid) -> list[range]:
+    """Cut the chunks of a round into parts, each of which has at least a segment on a rail."""
+    parts = max(1, min(count, count * grid.longest // builder.pacing.segment_bytes))
+    return [range(count)[split(count, parts, index)] for index in range(parts)]
+
+
+def _columns(rail: Rail, distances: range, further: int = 0) -> list[Column]:
+    """Return the columns that lie so far to the right of this rank's own."""
+    first = rail.position + further + distances.start
+    return list(map(Column, _runs(rail.size, first, len(distances))))

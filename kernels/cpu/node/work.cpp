@@ -6,8 +6,13 @@
 
 namespace hpcai::cpu {
 
-std::size_t Work::longest_part() const {
-    if (!windows) return (n + unsigned(owners) - 1) / unsigned(owners) * itemsize;
+Range Work::window_of(int owner) const {
+    const auto [from, to] = share(owner);
+    const auto offset = std::size_t(windows[std::min(index_of(owner), owners)]);
+    return {offset, offset + (to - from)};
+}
+
+std::size_t Work::longest_window() const {
     std::int64_t longest = 0;
     for (int i = 0; i < owners; ++i)
         longest = std::max(longest, window_bounds()[i + 1] - window_bounds()[i]);

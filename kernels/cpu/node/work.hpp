@@ -139,13 +139,17 @@ struct Work {
 
     // Where they lie in the array.
     Range part(int owner) const {
-        const auto [from, to] = share(owner);
-        if (!windows || from == to) return {from, to};
-        const auto offset = std::size_t(windows[index_of(owner)]);
-        return {offset, offset + (to - from)};
+        if (windows) return window_of(owner);
+        const auto [from, to] = elements(owner);
+        return {from * itemsize, to * itemsize};
     }
+    Range window_of(int owner) const;
 
-    std::size_t longest_part() const;
+    std::size_t longest_window() const;
+    std::size_t longest_part() const {
+        if (windows) return longest_window();
+        return (n + unsigned(owners) - 1) / unsigned(owners) * itemsize;
+    }
 
     // The run that begins at this byte of the work, and ends at `end` at the latest.
     Run run_at(std::size_t at, std::size_t end) const;
