@@ -44,10 +44,13 @@ CODECS = ("bf16", "fp8", "int8", "int4", "sign")
 class MirroredNode:
     """Runs plans on an array of `length` values, as one node of many."""
 
-    def __init__(self, comm: Communicator, length: int, rounds: int, needs_polls: bool):
+    def __init__(
+        self, comm: Communicator, length: int, rounds: int, needs_polls: bool, searches: bool
+    ):
         self.comm = comm
         self.length = length
         self._rounds = rounds
+        self._searches = searches
         self._noise = np.random.default_rng(comm.rank).standard_normal(length, np.float32)
         self._x = self._noise.copy()
         self._link = _compiled_link()
@@ -69,7 +72,7 @@ class MirroredNode:
         def run() -> None:
             byte_s.value = plan.rails * 8e-9 / gbit
             latency_s.value = LATENCY_S * math.isfinite(gbit)
-            if plan.schedule.form:  # the search for NaN
+            if plan.schedule.form and self._searches:
                 native.kernels().absmax(native.address(self._x), self.length)
             if self._executor.run(routine, 1, arrays, 0):
                 raise SystemExit("expected as many sends as receives; use a power of 2 for --nodes")
@@ -156,6 +159,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--kinds", nargs="+", choices=node_model.KINDS, default=node_model.KINDS)
     parser.add_argument("--polled", action="store_true", help="only a poll starts a long message")
+    parser.add_argument("--no-search", action="store_true", help="as with check_finite=False")
     options = parser.parse_args()
     if min(options.nodes) < 2 or min(options.mib, options.rounds) < 1:
         parser.error("expected --nodes of at least 2, and --mib and --rounds of at least 1")
@@ -163,7 +167,9 @@ def main() -> None:
     if (comm.size > 1 or options.part == "overlap") and comm.dispatch.memory is None:
         parser.error(f"expected several ranks that share memory, got {comm.layout}")
     bind_to_core(comm)
-    node = MirroredNode(comm, options.mib << 18, options.rounds, options.polled)
+    node = MirroredNode(
+        comm, options.mib << 18, options.rounds, options.polled, not options.no_search
+    )
     show = partial(print_on_root, comm)
     show(f"{machine(comm)}\n")
     if options.part == "overlap":

@@ -26,7 +26,7 @@ from bench.headline.record import (
 
 PAGES = {
     ROOT / "README.md": ["readme"],
-    ROOT / "docs/speed.md": ["overview", "causes", "break_even", "gradient_losses"],
+    ROOT / "docs/speed.md": ["overview", "causes", "gradient_losses"],
     ROOT / "bench/results/headline.md": [
         "run",
         "allreduce",
@@ -114,14 +114,6 @@ def causes(record: Record) -> str:
         on_link = sent if step["workload"]["rate"] else "no link"
         lines.append((rows.step_name(step), on_link, faults, gains or rows.NOT_MEASURED))
     return table(("step", "MB that a host sends", "page faults", "gain of one feature"), lines)
-
-
-def break_even(record: Record) -> str:
-    """Return the rate at which one core averages a bucket on the fabric, for each codec."""
-    rates = dict(record.gradients[FABRIC][BUCKET_MIB]["gbit"])
-    del rates["none"]
-    header = (record.origin("gradients"), *rates)
-    return table(header, [("break-even per core", *map(gbit, rates.values()))])
 
 
 def gradient_losses(record: Record) -> str:
@@ -213,7 +205,6 @@ WRITERS = (
     overview,
     causes,
     layout,
-    break_even,
     gradient_losses,
     run,
     allreduce,
