@@ -23,6 +23,7 @@ from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import zero
 from hpcai.parallel.schedules import Action, Plan, TimedAction
+from hpcai.parallel.waits import waiting
 
 ACTIVATIONS = 0
 GRADIENTS = 1
@@ -207,7 +208,8 @@ class _Pass:
             if self.grads is not None:
                 self.grads.finish()
         for pending, _ in self.pending_sends:
-            pending.wait()
+            with waiting():
+                pending.wait()
         # breaks a reference cycle, so that all memory is free as soon as the pass is over
         self.inbox.clear()
         self.pipeline.timeline = timeline
@@ -403,7 +405,8 @@ class _Pass:
         ]
         if y.size:
             y = namespace(y).ascontiguousarray(y)
-            request = message.send_bare(self.comm, y, stage % self.comm.size, lane)
+            with waiting():  # a GPU may first have to copy it
+                request = message.send_bare(self.comm, y, stage % self.comm.size, lane)
             self.pending_sends.append((request, y))  # y must live until the send completes
 
     def _forward_layers(self, slot: _Slot, span: slice, x: Array, micro: MicroBatch) -> Array:
@@ -436,13 +439,14 @@ class _Inbox:
 
     def take(self, stage: int, micro: int) -> Array:
         """Wait for the message for this stage and micro-batch, and return it."""
-        while (stage, micro) not in self.posted:
-            self._post()
-        x, pending = self.posted.pop((stage, micro))
-        if not self.posted:
-            self._post()  # stay one receive ahead
-        if pending is not None:
-            pending.wait()
+        with waiting():
+            while (stage, micro) not in self.posted:
+                self._post()
+            x, pending = self.posted.pop((stage, micro))
+            if not self.posted:
+                self._post()  # stay one receive ahead
+            if pending is not None:
+                pending.wait()
         return x
 
     def _post(self) -> None:

@@ -15,6 +15,7 @@ from hpcai.comm import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Cache, Layer, Params, buffer, supports_16_bits
 from hpcai.nn.split import UNSPLIT, Split
+from hpcai.parallel.waits import waiting
 
 
 def split(comm: Communicator) -> Split:
@@ -31,13 +32,17 @@ def split(comm: Communicator) -> Split:
         layer = Layer(name, {}, forward=rows.reduce_scatter, backward=rows.all_gather)
         return (supports_16_bits(layer),)
 
+    def allreduce(x: Array, op: str) -> Array:
+        with waiting():
+            return comm.allreduce(x, op)
+
     return Split(
         place=comm.rank,
         parts=comm.size,
         gather=gather,
         scatter=scatter,
-        sum_into=lambda x: comm.allreduce(x, "sum"),
-        max_into=lambda x: comm.allreduce(x, "max"),
+        sum_into=lambda x: allreduce(x, "sum"),
+        max_into=lambda x: allreduce(x, "max"),
     )
 
 
@@ -52,7 +57,8 @@ class _Rows:
         """Gather x, (rows / P, width) of this rank. Return (rows, width) of all ranks."""
         y = buffer((self.comm.size * len(x), *x.shape[1:]), x)
         y[self.comm.rank * len(x) : (self.comm.rank + 1) * len(x)] = x
-        return self.comm.allgather(y)
+        with waiting():
+            return self.comm.allgather(y)
 
     def reduce_scatter(self, params: Params, cache: Cache, x: Array) -> Array:
         """Sum x, (rows, width), over ranks.
@@ -65,5 +71,7 @@ class _Rows:
         summands = self._shared[: x.size]
         summands[:] = x.reshape(-1)
         y = buffer((len(x) // self.comm.size, *x.shape[1:]), x)
-        y.reshape(-1)[:] = self.comm.reduce_scatter(summands)
+        with waiting():
+            sums = self.comm.reduce_scatter(summands)
+        y.reshape(-1)[:] = sums
         return y

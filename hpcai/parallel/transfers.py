@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from time import perf_counter
 
 from hpcai.comm import Background
 from hpcai.core.xp import Array
+from hpcai.parallel.waits import waiting
 
 
 class UnitTransfers:
@@ -22,12 +22,10 @@ class UnitTransfers:
 
     Attributes:
         executor: runs them within `overlapping`; None if layers wait for each of them.
-        waited_s: the total time for which they have kept the layers waiting.
     """
 
     def __init__(self, executor: Background | None = None):
         self.executor = executor
-        self.waited_s = 0.0
         self._active: Background | None = None
         self._busy_buffers: set[int] = set()
 
@@ -52,9 +50,8 @@ class UnitTransfers:
             self._busy_buffers.add(id(buffer))
             self._active.start(transfer, unit)
             return
-        began = perf_counter()
-        transfer(unit)
-        self.waited_s += perf_counter() - began
+        with waiting():
+            transfer(unit)
 
     def wait_for(self, buffer: Array) -> None:
         """Return when this thread, or its GPU stream, may use the buffer again."""
@@ -63,7 +60,6 @@ class UnitTransfers:
 
     def _wait_for_all(self) -> None:
         assert self.executor is not None
-        began = perf_counter()
-        self.executor.wait()
-        self.waited_s += perf_counter() - began
+        with waiting():
+            self.executor.wait()
         self._busy_buffers.clear()

@@ -30,6 +30,7 @@ from hpcai.parallel.pipeline import Pipeline
 from hpcai.parallel.predictor import Predictor
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
+from hpcai.parallel.waits import WaitTimer
 from hpcai.parallel.zero import FullGradients, ShardedGradients
 from hpcai.run.signals import no_votes
 from hpcai.strategies.sharded import sharded
@@ -70,6 +71,7 @@ class Replica:
     executor: the executor of the buckets' reductions; a background thread if they overlap backward.
     snapshot: copies the state for a checkpoint.
     untrained: the arrays that the model computes with besides its parameters.
+    waits: times the communication of steps that are not queued (see optional/queued.py).
     inputs: the shape of the samples and what else predictions need.
     idle_ranks: the data-parallel ranks that get no samples.
     decided: the last decided step.
@@ -103,6 +105,7 @@ class Replica:
     snapshot: Snapshot
     cut: Cut
     untrained: UntrainedState
+    waits: WaitTimer
     inputs: dict[str, Any] = field(default_factory=dict)
     votes: Array = field(default_factory=no_votes)
     decided: Decided = None
@@ -322,6 +325,7 @@ def new_replica(
         mesh=mesh,
         full_model=full_model,
         model=model,
+        waits=WaitTimer(xp),
         pipeline=Pipeline(stages, mesh.pp, activation_dtype, xp),
         evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, activation_dtype, xp),
         plan=parts.build_plan(settings, mesh),

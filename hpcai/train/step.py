@@ -17,7 +17,7 @@ from hpcai.errors import NonFiniteError
 from hpcai.nn import losses, models
 from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
-from hpcai.parallel.zero import GatheredParameters, ShardedGradients
+from hpcai.parallel.zero import GatheredParameters
 from hpcai.run import signals
 from hpcai.strategies.strategy import Batch, StepReport, Totals
 from hpcai.train import step_sums
@@ -97,7 +97,7 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
 
         exact_sums = fixed_micro_batches.sum_into(replica, x, target, batch, scale, step)
     # If an exact sum met a non-finite gradient, the ordinary sum finds out where it came from.
-    sums, comm_s = exact_sums or _sum_into(replica, x, target, batch, scale, step)
+    sums = exact_sums or _sum_into(replica, x, target, batch, scale, step)
     loss_sum, *extra_sums = sums
     if not math.isfinite(loss_sum) and replica.settings.robust:
         from hpcai.strategies.wrappers.robust import finite_sum
@@ -114,6 +114,7 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     if not math.isfinite(loss_sum):
         raise non_finite_loss(replica, x, step, loss_sum)
     unknown_norm = math.nan  # finalize computes it
+    comm_s = replica.waits.take_seconds()
     totals = Totals(loss_sum, targets, unknown_norm, comm_s, np.array(extra_sums), factor)
     totals = replica.strategy.finalize(replica.state, totals)
     if (
@@ -151,49 +152,44 @@ def update(replica: Replica, totals: Totals, step: int, lr: float) -> None:
 def publish_parameters(replica: Replica, report: StepReport) -> StepReport:
     """Exchange what ranks need after the update, and add its time to the report. Collective."""
     started = perf_counter()
-    replica.strategy.publish(replica.state)
-    replica.untrained.after_step()
-    elapsed_s = perf_counter() - started
-    return report._replace(step_s=report.step_s + elapsed_s, comm_s=report.comm_s + elapsed_s)
+    with replica.waits.waiting():
+        replica.strategy.publish(replica.state)
+        replica.untrained.after_step()
+    step_s = report.step_s + perf_counter() - started
+    # What a GPU has not finished yet counts in the next step, which waits for it.
+    comm_s = report.comm_s + replica.waits.take_seconds()
+    return report._replace(step_s=step_s, comm_s=min(comm_s, step_s))
 
 
 def _sum_into(
     replica: Replica, x: Array, target: Array, batch: int, scale: float, step: int
-) -> tuple[list[float], float]:
+) -> list[float]:
     """Compute the gradients, and sum them over data-parallel ranks. Collective.
 
     With ZeRO each rank gets only its shard of the sums.
 
-    Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the
-        seconds of communication after backward and of waiting for other shards before.
+    Returns: a list [loss, votes..., and the weight of the targets if targets have weights].
     """
     mesh = replica.mesh
     buckets = replica.buckets
     unreduced = list(range(len(buckets)))
-    waited_before_s = _waited_for_units_s(replica)
     try:
-        loss = forward_and_backward(replica, Batch(step, x, target, batch), scale, unreduced)
+        with replica.waits.collecting():
+            loss = forward_and_backward(replica, Batch(step, x, target, batch), scale, unreduced)
         replica.local_loss = float(loss)
-        comm_started = perf_counter()
         weights = _local_weights(replica, target)
-        replica.executor.wait()
+        with replica.waits.waiting():
+            replica.executor.wait()
     except BaseException as error:
         replica.executor.abandon(error)
         raise
-    if weights and replica.settings.robust:
-        from hpcai.strategies.wrappers.robust import bounded_weight
+    with replica.waits.waiting():
+        if weights and replica.settings.robust:
+            from hpcai.strategies.wrappers.robust import bounded_weight
 
-        weights = [bounded_weight(weights[0], mesh.dp)]
-    comm_started -= _waited_for_units_s(replica) - waited_before_s
-    # The votes are read this late so that a signal during the step needs no further step.
-    sums = _reduce_rest(replica, unreduced, replica.extra_sums(step), weights)
-    return sums, perf_counter() - comm_started
-
-
-def _waited_for_units_s(replica: Replica) -> float:
-    """Return how long forward and backward have waited for the transfers of ZeRO 2 and 3."""
-    gradients = replica.gradients
-    return gradients.transfers.waited_s if isinstance(gradients, ShardedGradients) else 0.0
+            weights = [bounded_weight(weights[0], mesh.dp)]
+        # The votes are read this late so that a signal during the step needs no further step.
+        return _reduce_rest(replica, unreduced, replica.extra_sums(step), weights)
 
 
 def forward_and_backward(replica: Replica, batch: Batch, scale: float, unreduced: list[int]) -> Any:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from time import perf_counter
 from typing import Any
 
 import numpy as np
@@ -42,14 +41,14 @@ UNITS_IN_ONE = 1 << 1074
 
 def sum_into(
     replica: Replica, x: Array, target: Array, batch: int, scale: float, step: int
-) -> tuple[list[float], float] | None:
+) -> list[float] | None:
     """Set the replica's gradients to their sums over all micro-batches of all ranks. Collective.
 
     Args:
         x, target: this rank's micro-batches of a global batch of `batch` samples.
 
-    Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the
-        seconds of communication; None if a gradient is not finite.
+    Returns: a list [loss, votes..., and the weight of the targets if targets have weights]; None if
+        a gradient is not finite.
     """
     comm = replica.mesh.dp
     state = get_state(replica.state, ReproducibleState)
@@ -70,24 +69,25 @@ def sum_into(
             losses, largest = _add_on_host(sums, grads, passes, unit, limit)
         else:
             losses, largest = _add_on_device(sums, grads, passes, unit)
-        comm_started = perf_counter()
-        largest = float(comm.allreduce(np.array([largest]), "max")[0])
+        with replica.waits.waiting():
+            largest = float(comm.allreduce(np.array([largest]), "max")[0])
         if not math.isfinite(largest):
             return None
         state.exponent = exponent_of(largest) + MARGIN
         is_precise = largest == 0 or state.exponent > exponent - 2 * MARGIN
         if largest < limit and is_precise:
             break
-    comm.allreduce(sums, algorithm=replica.settings.allreduce_algorithm)
-    integers.from_fixed_into(grads, sums, unit)
-    weights: list[float] = []
-    for start in range(0, len(x), micro_batch_size):
-        weights += weights_of(replica.model.loss, target[start : start + micro_batch_size])
-    # These sums are exact in any order: votes, and numbers that only one rank contributes.
-    extra_sums = comm.allreduce(np.array(replica.extra_sums(step))).tolist()
-    if replica.model.loss.is_weighted:
-        extra_sums.append(exact_sum(comm, weights))
-    return [exact_sum(comm, losses), *extra_sums], perf_counter() - comm_started
+    with replica.waits.waiting():
+        comm.allreduce(sums, algorithm=replica.settings.allreduce_algorithm)
+        integers.from_fixed_into(grads, sums, unit)
+        weights: list[float] = []
+        for start in range(0, len(x), micro_batch_size):
+            weights += weights_of(replica.model.loss, target[start : start + micro_batch_size])
+        # These sums are exact in any order: votes, and numbers that only one rank contributes.
+        extra_sums = comm.allreduce(np.array(replica.extra_sums(step))).tolist()
+        if replica.model.loss.is_weighted:
+            extra_sums.append(exact_sum(comm, weights))
+        return [exact_sum(comm, losses), *extra_sums]
 
 
 def exact_sum(comm: Communicator, values: Sequence[float]) -> float:

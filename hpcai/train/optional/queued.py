@@ -29,6 +29,7 @@ from hpcai.errors import DataError, NonFiniteError
 from hpcai.ops.gpu import cached_checks, update_launches
 from hpcai.optim.optimizers import ELEMENTWISE
 from hpcai.optim.scale import DeviceScale
+from hpcai.parallel.waits import WaitTimer
 from hpcai.run import signals
 from hpcai.strategies import sharded
 from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state, get_state
@@ -137,6 +138,7 @@ class _Pending(NamedTuple):
     lr: float
     votes: Array
     events: _Events
+    waits: WaitTimer  # within forward and backward
 
 
 class QueuedSteps:
@@ -158,6 +160,7 @@ class QueuedSteps:
         self._checked_signatures: set[tuple[Any, ...]] = set()
         # Two sets, used in turn, since a step is queued before the previous one is settled.
         self._events = [_Events(*(xp.cuda.Event() for _ in _Events._fields)) for _ in range(2)]
+        self._waits = [WaitTimer(xp) for _ in range(2)]
 
         self._sums = replica.role.group.symmetric_empty(3, np.float64, xp)
         self._sums.fill(0)
@@ -190,7 +193,9 @@ class QueuedSteps:
         """
         executor = self._replica.executor
         targets, _ = steps.targets_and_scale(self._replica, batch.target, batch.samples, batch.step)
-        step = _Pending(batch, targets, lr, signals.no_votes(), self._events[batch.step % 2])
+        turn = batch.step % 2
+        votes = signals.no_votes()
+        step = _Pending(batch, targets, lr, votes, self._events[turn], self._waits[turn])
         step.events.began.record()
         try:
             loss_scale = self._loss_scale()
@@ -266,7 +271,8 @@ class QueuedSteps:
         _, scale = steps.targets_and_scale(replica, batch.target, batch.samples, batch.step)
         unreduced = [] if self._norm_narrows else list(range(len(replica.buckets)))
         signature = batch.x.shape, batch.x.dtype, batch.target.shape, batch.target.dtype
-        with cached_checks.repeating(signature in self._checked_signatures):
+        is_checked = signature in self._checked_signatures
+        with cached_checks.repeating(is_checked), step.waits.collecting():
             loss = steps.forward_and_backward(replica, batch, scale, unreduced)
         if self._is_builtin:  # a user's layers may call other operations in each step
             self._checked_signatures.add(signature)
@@ -367,6 +373,7 @@ class QueuedSteps:
             (events.updated, events.ended),
         )
         comm_s = sum(elapsed_ms(start, end) for start, end in exchanges) / 1e3
+        comm_s += step.waits.take_seconds(all_ended=True)
         step_s = max(elapsed_ms(events.began, events.ended) / 1e3, SHORTEST_STEP_S)
         return StepReport(loss_sum, step.targets, grad_norm, step_s, comm_s, step.votes)
 
