@@ -14,7 +14,8 @@ import tempfile
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from hpcai.comm.algorithms.schedule import Call, Code
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.gpu import executor, plan
+from hpcai.reduce.engine.gradient_means import MAX_PACKED_ON_GPU
 from hpcai.reduce.reducers.wire import flat_call
 from hpcai.train.buckets import size_between_nodes
 
@@ -44,6 +46,10 @@ WAYS = {
 BUCKET = (25 << 20) // 4
 GPT = {"layers": 8, "width": 384, "heads": 6, "context": 16}
 GPT_PARAMETERS = 14_300_000
+
+LLAMA_BLOCK = [2048 * rows for rows in (2048, 256, 256, 2048, 5632, 5632, 5632, 1, 1)]
+LLAMA = [32_000 * 2048, *LLAMA_BLOCK * 22, 2048, 32_000 * 2048]
+"""The elements of each parameter of TinyLlama, 1.1 billion in all."""
 
 NCCL_HOP_S = 5e-6
 """Assumed: a step of NCCL's ring between nodes. One within a node counts a fifth of it."""
@@ -153,8 +159,10 @@ def python_calls_of(call: Callable[[], object]) -> int:
 
 
 def print_estimates() -> None:
-    def show(way: str, work: str, nodes: int, n: int, ours: Callable[[int], float]) -> None:
-        rivals = [partial(estimate_pytorch, nodes, n, itemsize) for itemsize in (4, 2)]
+    def show(
+        way: str, work: str, nodes: int, buckets: Sequence[int], ours: Callable[[int], float]
+    ) -> None:
+        rivals = [partial(estimate_pytorch, nodes, buckets, itemsize) for itemsize in (4, 2)]
         columns: list[Callable[[int], float]] = [ours, *rivals]
         cells = (
             " / ".join(f"{1e3 * seconds(gigabits):.1f}" for gigabits in GIGABITS)
@@ -165,38 +173,67 @@ def print_estimates() -> None:
     print()
     times = (f"{who}, estimated ms" for who in ("hpcai", "NCCL in f32", "PyTorch's bf16 hook"))
     print_header("between nodes", "work", "nodes", *times)
+    buckets = ddp_buckets(LLAMA)
     for nodes in (2, 4, 16):
-        show("NCCL", "25 MiB, fp8", nodes, BUCKET, partial(estimate_fp8_over_nccl, nodes))
+        ours = partial(estimate_fp8_over_nccl, nodes, buckets)
+        show("NCCL", "TinyLlama's gradient, fp8", nodes, list(map(sum, buckets)), ours)
     rows = [("25 MiB", nodes, BUCKET, "none") for nodes in (4, 16, 128, 1024)]
     rows += [("a gpt's gradient", 4, GPT_PARAMETERS, form) for form in ("none", "fp8")]
     for work, nodes, n, form in rows:
-        show("CUDA-aware MPI", f"{work}, {form}", nodes, n, partial(estimate, nodes, n, form))
+        lengths = np.diff([*range(0, n, BUCKET), n]).tolist()
+        show("CUDA-aware MPI", f"{work}, {form}", nodes, lengths, partial(estimate, nodes, n, form))
 
 
-def estimate_pytorch(nodes: int, n: int, itemsize: int, gigabits: int) -> float:
-    """Return the seconds of DDP's all-reduces of n elements in f32, or with its hook in bf16."""
+def ddp_buckets(sizes: Sequence[int]) -> list[tuple[int, ...]]:
+    """Group parameters as DDP does: from the last one, until a bucket has 25 MiB or more."""
+    buckets: list[tuple[int, ...]] = [()]
+    for size in reversed(sizes):
+        if sum(buckets[-1]) >= BUCKET:
+            buckets.append(())
+        buckets[-1] += (size,)
+    return buckets
+
+
+def estimate_pytorch(nodes: int, buckets: Sequence[int], itemsize: int, gigabits: int) -> float:
+    """Return the seconds of DDP's all-reduces of these lengths in f32, or with its hook in bf16."""
     hops_s = 2 * (nodes - 1 + 3 * nodes / 5) * NCCL_HOP_S
     byte_s = 2 * max((1 - 1 / nodes) * 8e-9 / gigabits, 3 / 4 * cost_model.NVLINK_BYTE_S)
     # The hook rounds, divides and widens, each in a kernel.
     launches, moved_bytes = (1, 0) if itemsize == 4 else (4, 6 + 4 + 6)
     bucket_s = hops_s + launches * COSTS.launch_s
-    return -(-n // BUCKET) * bucket_s + n * (itemsize * byte_s + moved_bytes * MEMORY_BYTE_S)
+    return len(buckets) * bucket_s + sum(buckets) * (
+        itemsize * byte_s + moved_bytes * MEMORY_BYTE_S
+    )
 
 
-def estimate_fp8_over_nccl(nodes: int, gigabits: int) -> float:
-    """Return the seconds of a packed bucket of hpcai's hook, if none of its steps overlap."""
+def estimate_fp8_over_nccl(nodes: int, buckets: Sequence[tuple[int, ...]], gigabits: int) -> float:
+    """Return the seconds of hpcai's hook, if none of its steps overlap."""
+    # The hook cuts each of DDP's buckets again, by the same rule.
+    calls = [sizes for bucket in buckets for sizes in ddp_buckets(bucket)]
+    return sum(estimate_fp8_bucket(nodes, sizes, gigabits) for sizes in calls)
+
+
+@cache
+def estimate_fp8_bucket(nodes: int, sizes: tuple[int, ...], gigabits: int) -> float:
+    """Return the seconds of one bucket, with arrays of these sizes."""
     layout = table.WorldShape(nodes, 4, 4 * nodes).layout()
-    call = flat_call("fp8", (), BUCKET)
+    arrays = list(zip(accumulate(sizes, initial=0), sizes, strict=False))
+    packed = tuple((start, size) for start, size in arrays if size <= MAX_PACKED_ON_GPU)
+    apart = [(array,) for array in arrays if array not in packed]
+    call = compressed.CompressedCall("fp8", (packed, *apart))
     built = compressed.build(layout, 0, call, executor.NCCL_PACING, opens=False)
-    actions = Counter(map(type, plan.plan(built.steps, staged=(), by_nccl=True)))
+    planned = plan.plan(built.steps, staged=(), by_nccl=True)
+    actions = Counter(map(type, planned))
     work = counter.work_of(built)
-    groups = actions[plan.NcclGroup] + actions[plan.NodeSteps]  # each of these has a fence
-    launches = groups + work.node_calls + actions[Code] + 3  # to pack, find NaN, and unpack
+    fences = sum(isinstance(step, plan.NodeSteps) and not step.first.joins for step in planned)
+    groups = actions[plan.NcclGroup] + fences
+    runs = bool(packed) + len(apart)  # each is copied in, searched for NaN, and copied out
+    launches = groups + work.node_calls + actions[Code] + 3 * runs
     hosts = cost_model.Constants()
     meeting_s = 2 * hosts.node_call_s + (nodes - 1).bit_length() * hosts.message_s
     latency_s = launches * COSTS.launch_s + groups * NCCL_HOP_S + COSTS.wait_s + 2 * meeting_s
     passes = 5 + 1  # of those three kernels, and four of coding over a quarter each
-    on_node_s = 4 * BUCKET * (passes * MEMORY_BYTE_S + 2 * 3 / 4 * cost_model.NVLINK_BYTE_S)
+    on_node_s = 4 * sum(sizes) * (passes * MEMORY_BYTE_S + 2 * 3 / 4 * cost_model.NVLINK_BYTE_S)
     return latency_s + on_node_s + 4 * work.sent_bytes * 8e-9 / gigabits
 
 

@@ -561,7 +561,7 @@ class Builder:
     ) -> None:
         """Add an `OnNode` for each of some disjoint spans, which no message touches."""
         for index, span in enumerate(spans):
-            if index and span.buffer == spans[index - 1].buffer:
+            if index:
                 self.steps.append(OnNode(kind, span, itemsize, owners, 0, joins=True))
             else:
                 self.on_node(kind, span, itemsize, owners, 0)

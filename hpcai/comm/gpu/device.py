@@ -19,7 +19,7 @@ import numpy as np
 
 from hpcai.comm.algorithms import node_messages, schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Rail, Schedule
+from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Rail, Schedule, Span
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.base import tuning_cache, votes
 from hpcai.comm.base.protocols import SplittableComm, is_encrypted
@@ -30,7 +30,7 @@ from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.executors.plan_cache import Plan
 from hpcai.comm.executors.python import Buffers, Routine
 from hpcai.comm.executors.runner import call_of
-from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, winners
+from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, winners, workspace
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.executor import GpuExecutor
 from hpcai.comm.gpu.nccl import STALL_ADVICE, Carrier, Nccl, network_warning
@@ -106,6 +106,7 @@ class Device:
         out_of_reach = neighbors if self.peers is None else ()  # MPI would need IPC too
         staged = out_of_reach if self.mpi_takes_gpus else range(comm.size)
         self._node = None if self.peers is None else NodeGpus(self.peers, comm.dispatch.meet)
+        self._workspace = None if self.peers is None else workspace.Workspace(self.peers)
         self._last_work = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
         self._executor = GpuExecutor(comm.transport, xp, self._node, staged, self._last_work.event)
         self._bounce: pinned.BounceBuffer | None = None
@@ -258,6 +259,17 @@ class Device:
         self.xp.cuda.get_current_stream().wait_event(self._last_work.event)
         if self.peers is not None and self.comm.shares_memory:
             self.peers.publish(address(x) if x.size else 0)
+        if self.peers is not None and x.nbytes > workspace.MIN_EXACT_BYTES:
+            self.peers.publish_bucket([address(x)])
+
+    def _in_workspace(
+        self, flat: Array, may_move: bool
+    ) -> contextlib.AbstractContextManager[list[Array] | None]:
+        """Return `Workspace.holding` for a long array that `begin` got; else a context of None."""
+        if not may_move or self._workspace is None or flat.nbytes <= workspace.MIN_EXACT_BYTES:
+            return contextlib.nullcontext()
+        assert self.peers is not None
+        return self._workspace.holding([flat], self.peers.buckets_lie_alike())
 
     def run(
         self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_published: bool = False
@@ -279,7 +291,7 @@ class Device:
         if algorithm == "mpi":
             self._by_hosts(kind, flat, op, root, algorithm)
         elif not is_on_node:
-            self._by_schedule(kind, flat, op, root, algorithm)
+            self._by_schedule(kind, flat, op, root, algorithm, is_published)
         elif not self._run_on_node(kind, flat, op, root, is_published):
             self._by_hosts(kind, flat, op, root, algorithm)
         self._last_work.watch(kind)
@@ -313,7 +325,9 @@ class Device:
             return "auto"
         return algorithm
 
-    def _by_schedule(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
+    def _by_schedule(
+        self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_published: bool
+    ) -> None:
         """Run the collective by messages, on the GPU executor."""
         call = call_of(kind, flat, op, root, self.comm.size)
         if algorithm == "auto":
@@ -321,7 +335,8 @@ class Device:
         program = self._program(
             self._executor, call, algorithm, _real_dtype(flat.dtype), checks.FOLD_NAMES[op]
         )
-        self._executor.run(program, (flat,), kind)
+        with self._in_workspace(flat, is_published and bool(op) and program.uses_node) as held:
+            self._executor.run(program, tuple(held or [flat]), kind)
 
     def run_compressed(
         self, call: CompressedCall, arrays: Buffers, key: int, by_nccl: bool
@@ -334,8 +349,6 @@ class Device:
         executor = self._executor
         if by_nccl or self._winner(sum(call.lengths) * wire.BITS[call.form] // 8) == "nccl":
             executor = self._nccl_executor
-            if executor.node is not None:
-                executor.node.lie_alike = lie_alike
         elif self.peers is not None and self.comm.shares_memory and not self.mpi_takes_gpus:
             self._notice(
                 "on one node compressed gradients go through host memory, while those of "
@@ -343,11 +356,21 @@ class Device:
                 "HPCAI_ALGORITHM=nccl"
             )
         program = self._program(executor, call, "", np.dtype(np.float32), "sum")
+
+        def run() -> None:
+            if executor.node is None or self._workspace is None or not program.uses_node:
+                executor.run(program, arrays, checks.COMPRESSED, key)
+                return
+            runs: Sequence[Any] = arrays[1:]  # after the residual
+            with self._workspace.holding(runs, lie_alike) as held:
+                executor.node.lie_alike = lie_alike or held is not None
+                executor.run(program, (arrays[0], *(held or runs)), checks.COMPRESSED, key)
+
         if executor is not self._executor:
             with self._last_work.watching(checks.COMPRESSED):  # NCCL blocks while it connects
-                executor.run(program, arrays, checks.COMPRESSED, key)
+                run()
             return
-        executor.run(program, arrays, checks.COMPRESSED, key)
+        run()
         self._last_work.watch(checks.COMPRESSED)
 
     def _program(
@@ -390,6 +413,11 @@ class Device:
         call = NodeCall(
             kind, range(size), root, _real_dtype(flat.dtype), checks.FOLD_NAMES[op], divisor
         )
+        with self._in_workspace(flat, is_published and bool(op)) as held:
+            if held is not None:
+                whole = Span(schedule.ARRAY, 0, flat.nbytes)
+                self._node.run(address(held[0]), [whole], flat.itemsize, call)
+                return True
         location = node_peers.common_location() if is_published else None
         if location is not None:
             block, offset = location

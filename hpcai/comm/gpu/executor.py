@@ -62,10 +62,14 @@ NCCL_PACING = Pacing(segment_bytes=1 << 62, depth=1, block_bytes=128 << 20, in_r
 
 @dataclass
 class GpuProgram:
-    """The actions of a routine, with their tables on the GPU."""
+    """The actions of a routine, with their tables on the GPU.
+
+    uses_node: whether the GPUs of a node work in each other's memory.
+    """
 
     actions: Sequence[Action]
     routine: Routine
+    uses_node: bool = False
 
 
 class GpuExecutor:
@@ -120,7 +124,8 @@ class GpuExecutor:
             # its pool may be that of another stream
             streams.keep_until(self._last_event, self._scratch[:])
             self._scratch[:] = [self._xp.empty(schedule.scratch_bytes, np.uint8)]
-        program = GpuProgram(actions, routine)
+        uses_node = any(isinstance(action, NodeSteps) for action in actions)
+        program = GpuProgram(actions, routine, uses_node)
         streams.keep_after(program, self._last_event, actions)
         return program
 
@@ -151,7 +156,7 @@ class GpuExecutor:
         def on_device(span: Span) -> Any:
             return memory.DeviceBytes(at(span), span.nbytes, buffers[span.buffer])
 
-        for action in program.actions:
+        for index, action in enumerate(program.actions):
             match action:
                 case Send(slot, peer, span):
                     sent = downloaded.popleft() if peer in self._staged else on_device(span)
@@ -210,4 +215,15 @@ class GpuExecutor:
                 case NodeSteps(OnNode(kind, span, itemsize, owners, root, _, divisor), spans):
                     assert self.node is not None
                     call = NodeCall(kind, owners, root, fold_dtype, op, divisor)
-                    self.node.run(bases[span.buffer], spans, itemsize, call)
+                    shares_fence = _shares_fence(program.actions, index, kind)
+                    self.node.run(bases[span.buffer], spans, itemsize, call, shares_fence)
+
+
+def _shares_fence(actions: Sequence[Action], index: int, kind: str) -> bool:
+    """Return whether a node's reduce-scatter joins the one before, or the next all-gather this one.
+
+    Adjacency would not do, since a rank without a rail has no steps between two stages.
+    """
+    later = index + 1 if kind == "allgather" else index
+    action = actions[later] if later < len(actions) else None
+    return isinstance(action, NodeSteps) and action.first.joins

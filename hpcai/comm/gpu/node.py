@@ -1,7 +1,7 @@
 """Collectives among the GPUs of one node. The hosts meet and queue work; they never wait for a GPU.
 
 Symmetric arrays are worked on in place. Other memory passes through a segment of each rank, piece
-by piece.
+by piece, unless the caller has moved it into the workspace (workspace.py).
 
 In a wire format over NCCL the hosts do not meet either: the GPUs wait for each other in a *fence*.
 """
@@ -46,7 +46,7 @@ class SegmentPiece(NamedTuple):
 class NodeGpus:
     """One rank's part in the collectives of its node.
 
-    lie_alike: with a fence, what `Peers.buckets_lie_alike` has said of the present call.
+    lie_alike: with a fence, whether the present call's arrays have the same locations on all ranks.
     """
 
     def __init__(
@@ -68,10 +68,20 @@ class NodeGpus:
         self._rank = node_peers.transport.rank
         self._copy_stream = node_peers.xp.cuda.Stream(non_blocking=True)
 
-    def run(self, base: int, spans: Sequence[Span], itemsize: int, call: NodeCall) -> None:
-        """Run a schedule's collective on each of these spans of the buffer at address `base`."""
+    def run(
+        self,
+        base: int,
+        spans: Sequence[Span],
+        itemsize: int,
+        call: NodeCall,
+        shares_fence: bool = False,
+    ) -> None:
+        """Run a schedule's collective on each of these spans of the buffer at address `base`.
+
+        shares_fence: whether the fence of the same step on another array serves this one too.
+        """
         if self._fence is not None:
-            self._run_fenced(base, spans, itemsize, call)
+            self._run_fenced(base, spans, itemsize, call, shares_fence)
             return
         first = spans[0].start
         self.peers.publish(base + first)
@@ -85,7 +95,9 @@ class NodeGpus:
         for span in spans:
             self.through_segments(base + span.start, span.nbytes // itemsize, itemsize, call)
 
-    def _run_fenced(self, base: int, spans: Sequence[Span], itemsize: int, call: NodeCall) -> None:
+    def _run_fenced(
+        self, base: int, spans: Sequence[Span], itemsize: int, call: NodeCall, shares_fence: bool
+    ) -> None:
         """As `run`, for the steps of a wire format."""
         location = self.peers.own_location(base) if self.lie_alike else None
         if location is None:
@@ -95,10 +107,10 @@ class NodeGpus:
         block, offset = location
         parts = [(offset + span.start, span.nbytes // itemsize) for span in spans]
         # From a reduce-scatter to its all-gather, only a chunk's owner touches it on any GPU.
-        if call.kind != "allgather":
+        if call.kind != "allgather" and not shares_fence:
             self._barrier(self.peers.ready, call.kind)
         self._launch(block, parts, itemsize, call)
-        if call.kind != "reduce_scatter":
+        if call.kind != "reduce_scatter" and not shares_fence:
             self._barrier(self.peers.finished, call.kind)
 
     def in_place(

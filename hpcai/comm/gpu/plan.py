@@ -192,7 +192,11 @@ def _join_steps(steps: Iterable[Step]) -> list[Action]:
         if not isinstance(step, OnNode):
             assert isinstance(step, Send | Receive | Await | Fold | Copy | Code)
             actions.append(step)
-        elif step.joins and isinstance(actions[-1], NodeSteps):
+        elif (
+            step.joins
+            and isinstance(actions[-1], NodeSteps)
+            and actions[-1].first.span.buffer == step.span.buffer
+        ):
             actions[-1].spans.append(step.span)
         else:
             actions.append(NodeSteps(step, [step.span]))
