@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-_current: ContextVar[WaitTimer | None] = ContextVar("wait_timer", default=None)
+_current: ContextVar[CommTimer | None] = ContextVar("comm_timer", default=None)
 
 
 def waiting() -> contextlib.AbstractContextManager[None]:
@@ -24,7 +24,7 @@ def waiting() -> contextlib.AbstractContextManager[None]:
     return contextlib.nullcontext() if timer is None else timer.waiting()
 
 
-class WaitTimer:
+class CommTimer:
     """Sums the waits of one rank, whose arrays are of the library `xp`."""
 
     def __init__(self, xp: Any):

@@ -30,7 +30,7 @@ from hpcai.parallel.pipeline import Pipeline
 from hpcai.parallel.predictor import Predictor
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
-from hpcai.parallel.waits import WaitTimer
+from hpcai.parallel.waits import CommTimer
 from hpcai.parallel.zero import FullGradients, ShardedGradients
 from hpcai.run.signals import no_votes
 from hpcai.strategies.sharded import sharded
@@ -105,7 +105,7 @@ class Replica:
     snapshot: Snapshot
     cut: Cut
     untrained: UntrainedState
-    waits: WaitTimer
+    waits: CommTimer
     inputs: dict[str, Any] = field(default_factory=dict)
     votes: Array = field(default_factory=no_votes)
     decided: Decided = None
@@ -325,7 +325,7 @@ def new_replica(
         mesh=mesh,
         full_model=full_model,
         model=model,
-        waits=WaitTimer(xp),
+        waits=CommTimer(xp),
         pipeline=Pipeline(stages, mesh.pp, activation_dtype, xp),
         evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, activation_dtype, xp),
         plan=parts.build_plan(settings, mesh),

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, device.only_standin]
 PACKED = 1024
 """The elements of the longest array that is packed, and of one piece of a segment."""
 
-WAYS = [("fp8", "nccl", 2), ("fp8", "", 2), ("none", "", 2), ("none", "", 4)]
+WAYS = [("fp8", "nccl", 2), ("fp8", "", 2), ("none", "hierarchical", 2), ("none", "", 4)]
 
 
 @pytest.fixture

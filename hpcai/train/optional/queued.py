@@ -29,7 +29,7 @@ from hpcai.errors import DataError, NonFiniteError
 from hpcai.ops.gpu import cached_checks, update_launches
 from hpcai.optim.optimizers import ELEMENTWISE
 from hpcai.optim.scale import DeviceScale
-from hpcai.parallel.waits import WaitTimer
+from hpcai.parallel.waits import CommTimer
 from hpcai.run import signals
 from hpcai.strategies import sharded
 from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state, get_state
@@ -138,7 +138,7 @@ class _Pending(NamedTuple):
     lr: float
     votes: Array
     events: _Events
-    waits: WaitTimer  # within forward and backward
+    waits: CommTimer  # within forward and backward
 
 
 class QueuedSteps:
@@ -160,7 +160,7 @@ class QueuedSteps:
         self._checked_signatures: set[tuple[Any, ...]] = set()
         # Two sets, used in turn, since a step is queued before the previous one is settled.
         self._events = [_Events(*(xp.cuda.Event() for _ in _Events._fields)) for _ in range(2)]
-        self._waits = [WaitTimer(xp) for _ in range(2)]
+        self._waits = [CommTimer(xp) for _ in range(2)]
 
         self._sums = replica.role.group.symmetric_empty(3, np.float64, xp)
         self._sums.fill(0)
