@@ -335,7 +335,9 @@ class Device:
         program = self._program(
             self._executor, call, algorithm, _real_dtype(flat.dtype), checks.FOLD_NAMES[op]
         )
-        with self._in_workspace(flat, is_published and bool(op) and program.uses_node) as held:
+        # A reduce-scatter would gain nothing, since its node sums a sorted copy.
+        may_move = is_published and kind == "allreduce" and program.uses_node
+        with self._in_workspace(flat, may_move) as held:
             self._executor.run(program, tuple(held or [flat]), kind)
 
     def run_compressed(
