@@ -21,9 +21,10 @@ from hpcai.bench.timing import Budget
 from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.launch import visible_gpus
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import counted
-from hpcai.doctor import fabric, gpus
+from hpcai.doctor import fabric
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
@@ -168,7 +169,7 @@ def _setup_warnings(comm: Communicator, options: BenchOptions) -> list[str]:
     remedy = votes.first(comm, "" if ops.is_native() else ops.remedy())
     if remedy:
         warnings.append(f"hpcai ran without its native kernels, which is much slower: {remedy}.")
-    if options.device == "cpu" and votes.all_true(comm, gpus.accessible_gpus()):
+    if options.device == "cpu" and votes.all_true(comm, visible_gpus.accessible_gpus()):
         warnings.append("The nodes have GPUs, which were not measured: add --device cuda.")
     warnings += [f"Fabric: {finding}." for _, finding, is_ok in fabric.findings(comm) if not is_ok]
     return warnings

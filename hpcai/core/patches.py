@@ -170,6 +170,15 @@ PATCHES = {
         tested=PYTHON,
         without="a signal handler that makes a collective may fail or deadlock",
     ),
+    "late CUDA variables": Patch(
+        targets=("os:putenv", "os:unsetenv"),
+        when=f"`hpcai.init()` or {COMMAND}, if CUDA has started by then, as with a CUDA-aware MPI",
+        reason="They warn of a change that CUDA will not read, as of `CUDA_VISIBLE_DEVICES`. "
+        "`os.environ` calls these two",
+        noticed="One warning for each such variable, also if it is meant for a child process",
+        tested=PYTHON,
+        without="CUDA ignores such a change without a warning",
+    ),
     "MPI's start and end": Patch(
         targets=("mpi4py.MPI:Init", "mpi4py.MPI:Init_thread", "mpi4py.MPI:Finalize"),
         when=COMMAND,

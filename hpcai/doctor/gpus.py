@@ -3,11 +3,11 @@
 `hpcai.doctor` runs each trial as a separate job, since an unsupported path may crash.
 
     mpirun -n 2 python -m hpcai.doctor.gpus node    # ranks of a node address each other's GPUs
-    srun -N 2 -n 2 python -m hpcai.doctor.gpus mpi  # the MPI library takes addresses of GPUs
+    srun -N 2 -n 8 python -m hpcai.doctor.gpus mpi  # the MPI library takes addresses of GPUs
 
 The trial of MPI caches its own result: "no" before each risky part, and "yes" after it. So it can
 be started by hand too. Batch scripts ask `python -m hpcai.doctor.gpus stored` for the result, and
-without one start the trial on the job's ranks, of which two take part.
+without one start the trial on the job's ranks, of which those of two nodes take part.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial, reduce
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -36,6 +35,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.jobs import job
+from hpcai.comm.launch import visible_gpus
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.launch.naming import host_list
 from hpcai.comm.transport.mpi import library
@@ -68,15 +68,13 @@ TRIALS = {
 CAUSE = re.compile(r"Segmentation fault|Bus error|Fatal Python error|^Timeout \(|\w+Error: ")
 """Finds the line that tells why a trial has ended. The launcher's own lines follow it."""
 
-BY_HAND = "start `python -m hpcai.doctor.gpus mpi` yourself, on 2 nodes with one rank each"
-
-DEVICE_FILES = Path("/dev")
-"""The folder with a device file for each GPU: nvidia0, nvidia1 and so on."""
+BY_HAND = "start `python -m hpcai.doctor.gpus mpi` yourself, on 2 nodes with a rank for each GPU"
 
 
 def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield (name, description, ok), equal on all ranks; only one without a GPU. Collective."""
-    description, xp = _local_gpu(comm.split_by_node().rank)
+    node = comm.split_by_node()
+    description, xp = _local_gpu(node.rank)
     absence_reason = votes.first(comm, description if xp is None else None)
     if absence_reason is not None:
         if votes.any_true(comm, xp is not None):
@@ -88,7 +86,8 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     yield "GPU", comm.broadcast_object(description), True
     if problem := votes.first(comm, device.bf16_problem()):
         yield "  bf16 on GPUs", problem, True  # everything else works
-    gpu_sets = votes.distinct(comm.split_by_node(), accessible_gpus())
+    views = votes.distinct(node, visible_gpus.view())
+    gpu_sets = votes.distinct(node, visible_gpus.accessible_gpus())
     if votes.any_true(comm, len(gpu_sets) > 1):
         yield (
             "  visible GPUs",
@@ -97,14 +96,20 @@ def findings(comm: Communicator) -> Iterator[Finding]:
             "or use one container a node",
             False,
         )
+    elif votes.any_true(comm, len(views) > 1):
+        advice = f"if PyTorch or NCCL fails, {visible_gpus.SHOW_ALL_ADVICE}"
+        yield "  visible GPUs", f"differ between a node's ranks; {advice}", True
     node_names = first_two_nodes(comm)
+    used_gpus = votes.distinct(node, xp.cuda.Device().pci_bus_id)
+    trial_ranks = max(2, len(node_names) * comm.allreduce_object(len(used_gpus), min))
     on_node = comm.on_root(lambda: trial("node", node_names[:1]))
     yield "  between ranks", *_node(on_node)
     if is_encrypted(comm.transport):
         text = "the job encrypts its messages, so between nodes arrays go through pinned memory"
         ok = True
     else:
-        text, ok = comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe()))
+        name = comm.transport.describe()
+        text, ok = comm.on_root(lambda: _mpi(trial("mpi", node_names, trial_ranks), name))
     yield "  GPUs and MPI", text, ok
     if "directly" in on_node and comm.size > 1:  # IPC does not crash, so this job may try it too
         transfers = device_of(comm, xp)
@@ -126,19 +131,6 @@ def first_two_nodes(comm: Communicator) -> list[str]:
 def _first_two(a: list[str], b: list[str]) -> list[str]:
     """Return the first two distinct names of both lists; a combiner for allreduce_object."""
     return list(dict.fromkeys(a + b))[:2]
-
-
-def accessible_gpus() -> tuple[str, ...]:
-    """Return the device files of the GPUs that this rank may open.
-
-    CUDA IPC depends on these, not on CUDA_VISIBLE_DEVICES.
-    """
-    names = []
-    for path in sorted(DEVICE_FILES.glob("nvidia[0-9]*")):
-        with contextlib.suppress(OSError):  # a cgroup leaves the file visible and denies the open
-            os.close(os.open(path, os.O_RDWR))
-            names.append(path.name)
-    return tuple(names)
 
 
 def _local_gpu(local_rank: int) -> tuple[str, Any]:
@@ -195,12 +187,12 @@ def _mpi(outcome: Mapping[str, Any], name: str) -> Verdict:
     return f"{name} {verdict}; {cached}", True
 
 
-def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
-    """Run a trial as a separate job on 2 ranks of one or two hosts.
+def trial(path: str, hosts: Sequence[str], ranks: int = 2) -> dict[str, Any]:
+    """Run a trial as a separate job on ranks of one or two hosts.
 
     Returns: all that the job has reported before it ended. The key "why" explains a failure.
     """
-    records, why, _ = run_job(["hpcai.doctor.gpus", path], hosts, TRIAL_S)
+    records, why, _ = run_job(["hpcai.doctor.gpus", path], hosts, TRIAL_S, ranks)
     return reduce(operator.or_, records, {"why": why})
 
 
@@ -263,13 +255,13 @@ def main(path: str, way: str = "") -> int:
     os.environ.update(TRIALS[path], HPCAI_ALGORITHM="auto")
     comm = job.init()
     if path == "mpi" and comm.size > 2:
-        host_names = comm.allgather_object(socket.gethostname())
-        elsewhere = (rank for rank, name in enumerate(host_names) if name != host_names[0])
-        pair = comm.split(0 if comm.rank in (0, next(elsewhere, 1)) else None)
-        if pair is None:
+        host = socket.gethostname()
+        takes_part = host in comm.allreduce_object([host], _first_two)
+        on_two_hosts = comm.split(0 if takes_part else None)
+        if on_two_hosts is None:
             return 0
-        comm = pair
-    if comm.size != 2:
+        comm = on_two_hosts
+    elif comm.size != 2:
         raise UsageError(f"a trial expected 2 ranks, got {comm.size}")
     xp = comm.on_all(lambda: device.gpu(launch().local_rank))
     if path == "mpi":
@@ -315,6 +307,7 @@ def _try_mpi(comm: Communicator, xp: Any) -> None:
 
     def keep(support: mpi_aware.Support) -> None:
         """Cache and report what the library is known to support so far. Collective."""
+        comm.barrier()  # all pairs have come so far
         if comm.rank == 0:
             try:
                 mpi_aware.keep(comm.transport.describe(), support, between_nodes=len(hosts) > 1)
@@ -323,11 +316,33 @@ def _try_mpi(comm: Communicator, xp: Any) -> None:
         _report(comm, hosts=hosts, directly=support.messages, collectives=support.collectives)
         comm.barrier()
 
+    pairs = _own_pairs(comm)
     keep(mpi_aware.Support())
-    _try_transfers(comm, xp)
+    for pair in pairs:
+        _try_transfers(pair, xp)
     keep(mpi_aware.Support(messages=True))
-    _try_library_collectives(comm, xp)
+    for pair in pairs:
+        _try_library_collectives(pair, xp)
     keep(mpi_aware.Support(messages=True, collectives=True))
+
+
+def _own_pairs(comm: Communicator) -> list[Communicator]:
+    """Give each rank a partner, on the other host if there are two; return its pairs. Collective.
+
+    MPI may work with one GPU of a node and fail with another.
+    """
+    hosts = comm.allgather_object(socket.gethostname())
+    here = [rank for rank, host in enumerate(hosts) if host == hosts[0]]
+    there = [rank for rank, host in enumerate(hosts) if host != hosts[0]]
+    if not there:
+        here, there = here[::2], here[1::2]
+    pairs = []
+    for index in range(max(len(here), len(there))):
+        partners = here[index % len(here)], there[index % len(there)]
+        pair = comm.split(0 if comm.rank in partners else None)
+        if pair is not None:
+            pairs.append(pair)
+    return pairs
 
 
 def _report(comm: Communicator, **results: object) -> None:

@@ -110,6 +110,8 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     encryption.remove_unused_guards()
     job_has_gpu = votes.any_true(world, backends.has_gpu())
     backends.replace_all(options.backend, nccl_too=options.cuda_as_cpu, job_has_gpu=job_has_gpu)
+    if job_has_gpu:
+        program.tell_of_hidden_gpus(world)
     if options.cuda_as_cpu:
         cuda_as_cpu.install(world.split_by_node().size)
         say(

@@ -15,6 +15,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.gpu import mpi_aware
+from hpcai.comm.launch import visible_gpus
 from hpcai.doctor import gpus, trial_job
 from hpcai.ops import native
 from tests.support import device, hosts
@@ -111,20 +112,20 @@ def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(
         local.rank = comm.rank
         return [name.strip() for name, _, fine in gpus.findings(comm) if not fine]
 
-    environ = SimpleNamespace(get=lambda name: str(local.rank))
+    environ = SimpleNamespace(get=lambda *_: str(local.rank))
     monkeypatch.setattr(trial_job, "node_name", lambda *_: "node")
     monkeypatch.setattr(
-        gpus, "os", SimpleNamespace(**vars(os) | {"open": open_device, "environ": environ})
+        visible_gpus, "os", SimpleNamespace(**vars(os) | {"open": open_device, "environ": environ})
     )
-    monkeypatch.setattr(gpus, "DEVICE_FILES", tmp_path)
-    monkeypatch.setattr(gpus, "trial", lambda way, hosts: {"why": "not tried"})
+    monkeypatch.setattr(visible_gpus, "DEVICE_FILES", tmp_path)
+    monkeypatch.setattr(gpus, "trial", lambda *_: {"why": "not tried"})
     assert threads.run(2, program) == [["visible GPUs"] if cgroups else []] * 2
 
 
 @pytest.mark.parametrize("version, too_old", [("2.1.1", True), ("2.1.2", False), ("2.10.0", False)])
 def test_a_numpy_that_is_too_old_for_bf16_is_a_finding(monkeypatch, version, too_old):
     monkeypatch.setattr("numpy.__version__", version)
-    monkeypatch.setattr(gpus, "trial", lambda way, hosts: {"why": "not tried"})
+    monkeypatch.setattr(gpus, "trial", lambda *_: {"why": "not tried"})
     assert ("bf16 on GPUs" in gpu_findings()) == too_old
 
 
@@ -281,6 +282,34 @@ def test_a_batch_script_finds_what_two_of_the_jobs_ranks_have_tried(monkeypatch)
     code, _, stderr = run(3, program=("-c", on_two_hosts), HPCAI_CACHE=os.environ["HPCAI_CACHE"])
     assert code == 0, stderr
     assert "through CUDA-aware MPI" in subprocess.check_output(stored, text=True)
+
+
+FAILS_ON_ONE_GPU = """
+from hpcai.doctor import gpus
+def transfer(pair, xp):
+    assert sorted(pair.allgather_object(gpus.socket.gethostname())) == ["a", "b"]
+    assert xp.cuda.Device().id != 1, "MPI fails on GPU 1"
+gpus._try_transfers = gpus._try_library_collectives = transfer
+gpus.socket.gethostname = lambda: "aabb"[gpus.launch().rank]
+gpus.main("mpi")
+"""
+
+
+@pytest.mark.slow
+def test_mpi_must_pass_on_the_gpu_of_each_rank(tmp_path):
+    program = "-c", FAILS_ON_ONE_GPU
+    _, _, stderr = run(4, program=program, HPCAI_CACHE=str(tmp_path), STANDIN_DEVICES="4")
+    assert "MPI fails on GPU 1" in stderr
+    assert cached(tmp_path) == {"between nodes": {"messages": False, "collectives": False}}
+
+
+def test_the_doctor_starts_a_rank_for_each_gpu_in_use(monkeypatch):
+    trials = []
+    monkeypatch.setattr(device.library("cupy").cuda.machine, "devices", 3)
+    monkeypatch.setattr(gpus, "first_two_nodes", lambda _: ["a", "b"])
+    monkeypatch.setattr(gpus, "trial", lambda *args: trials.append(args) or {"why": "not tried"})
+    threads.run(4, lambda comm: list(gpus.findings(comm)))
+    assert trials[-1] == ("mpi", ["a", "b"], 6)
 
 
 def test_an_interrupted_trial_is_repeated_and_one_without_a_result_is_not(monkeypatch, tmp_path):

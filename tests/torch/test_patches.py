@@ -108,9 +108,9 @@ LONG_SCENARIOS = {
 
 ELSEWHERE = {
     *("gradients of FSDP2", "nodes of lightning.pytorch", "nodes of pytorch_lightning"),
-    *("world of one", "hosts of DeePMD-kit"),
+    *("world of one", "hosts of DeePMD-kit", "late CUDA variables"),
 }
-"""The rows that no scenario applies. test_sharded.py and test_mpi_world.py have jobs that do."""
+"""The rows that no scenario applies. The tests of their features have jobs that do."""
 
 NAMES = [
     (row, path)

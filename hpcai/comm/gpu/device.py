@@ -168,8 +168,7 @@ class Device:
             try:
                 self._nccl = Nccl(self.comm.transport, self.xp)
             except peers.GpuSetupError as error:
-                hint = "; it needs a GPU for each rank" if "INVALID_USAGE" in str(error) else ""
-                self._nccl = f"{error}{hint}"
+                self._nccl = str(error)
             else:
                 self._last_work.check = self._nccl.check
                 self._last_work.advice = STALL_ADVICE

@@ -11,6 +11,7 @@ import importlib
 import operator
 import os
 import threading
+import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -20,9 +21,10 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpcai.comm.algorithms.schedule import Receive, Send
+from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import Transport
-from hpcai.comm.gpu.peers import run_on_all
-from hpcai.comm.launch import host
+from hpcai.comm.gpu.peers import GpuSetupError, run_on_all
+from hpcai.comm.launch import host, visible_gpus
 from hpcai.comm.transport.mpi import deadlines, reductions
 from hpcai.comm.watchdog import background, streams
 from hpcai.core.integers import ceil_div, round_up
@@ -50,6 +52,10 @@ SLINGSHOT = Path("/dev/cxi0")
 
 STALL_ADVICE = (
     "all GPUs have reached it, so the network may have failed; NCCL_DEBUG=WARN tells more"
+)
+
+START_ADVICE = (
+    f"NCCL_DEBUG=INFO tells why. If each rank sees only its own GPU, {visible_gpus.SHOW_ALL_ADVICE}"
 )
 
 ALIGNMENT = 16
@@ -207,14 +213,48 @@ class OwnCarrier:
         unique_id = transport.broadcast_object(run_on_all(transport, make_id))
 
         def connect() -> Any:
-            limit_s = max(transport.timeout_s, MIN_START_S)
-            words = f"StallError: NCCL did not start in {limit_s:g} s; NCCL_DEBUG=INFO tells why\n"
-            with deadlines.deadline(limit_s, StallError.exit_code, words):
-                return self._library.NcclCommunicator(transport.size, unique_id, transport.rank)
+            comm = self._library.NcclCommunicator(transport.size, unique_id, transport.rank)
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(comm))  # cupy would destroy it at exit
+            return comm
 
-        comm = run_on_all(transport, connect)
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(comm))  # cupy would destroy it at exit
+        limit_s = max(transport.timeout_s, MIN_START_S)
+        words = f"StallError: NCCL did not start in {limit_s:g} s; {START_ADVICE}\n"
+        try:
+            with deadlines.deadline(limit_s, StallError.exit_code, words):
+                comm = run_on_all(transport, connect)
+                self._try_allreduce(transport, comm)
+        except GpuSetupError as error:
+            is_shared = "INVALID_USAGE" in str(error)
+            advice = "it needs a GPU for each rank" if is_shared else START_ADVICE
+            raise GpuSetupError(f"{error}; {advice}") from None
         return unique_id, comm
+
+    def _try_allreduce(self, transport: Transport, comm: Any) -> None:
+        """Run a first collective, since NCCL opens its peers' memory only then. Collective.
+
+        Raises: GpuSetupError, on all ranks.
+        """
+        stream = self._xp.cuda.Stream(non_blocking=True)
+
+        def start() -> Any:
+            with stream, self._in_turn():
+                x = self._xp.empty(1, np.int32)
+                how = TYPES["int32"], OPERATIONS["max"], stream.ptr
+                comm.allReduce(x.data.ptr, x.data.ptr, 1, *how)
+            return x
+
+        def has_ended() -> bool:
+            comm.check_async_error()
+            return streams.is_done(stream)
+
+        try:
+            _in_use = run_on_all(transport, start)
+            while not votes.all_true(transport, run_on_all(transport, has_ended)):
+                time.sleep(streams.NAP_S)
+        except GpuSetupError:
+            with contextlib.suppress(self._library.NcclError):
+                comm.abort()  # or its kernel would wait forever for the ranks that have failed
+            raise
 
     def check(self) -> None:
         """As Carrier.check."""

@@ -24,7 +24,15 @@ from hpcai.comm.algorithms.table import ALGORITHM_NAMES
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import arrival, ase_warning, guest
 from hpcai.comm.jobs.farewell import INTERRUPTED, Farewell, exit_after_finalize, is_early_end
-from hpcai.comm.launch import host, identity, launcher, mismatch, placement, without_mpi
+from hpcai.comm.launch import (
+    host,
+    identity,
+    launcher,
+    mismatch,
+    placement,
+    visible_gpus,
+    without_mpi,
+)
 from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
@@ -266,6 +274,7 @@ def _adopt_world(MPI: Any) -> None:
     _refuse_singletons(MPI)
     foreign_waits.MPI = MPI
     launcher.adopt_world(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
+    visible_gpus.warn_of_late_variables()
 
 
 def _place(MPI: Any, mpi_comm: Any, is_world: bool = False) -> None:
@@ -381,6 +390,7 @@ def _start_guest(mpi_comm: Any) -> Communicator:
 
 def _prepare_process(comm: Communicator) -> None:
     """Once per process, warn of idle cores, missing kernels, unknown variables and ASE."""
+    visible_gpus.warn_of_late_variables()  # MPI may start CUDA only with its first messages
     is_first = not _job.prepared
     _job.prepared = True
     if not is_first or comm.rank != 0:

@@ -21,18 +21,19 @@ from importlib.machinery import ModuleSpec, SourceFileLoader, SourcelessFileLoad
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
 from torch.compiler import is_compiling
 from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
 )
 
-from hpcai.comm import Communicator, job, stragglers
-from hpcai.comm.launch import identity
+from hpcai.comm import Communicator, job, stragglers, votes
+from hpcai.comm.launch import identity, visible_gpus
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import patches, program_files, torch_groups
 from hpcai.core.log import advisory
-from hpcai.core.text import short_repr
+from hpcai.core.text import counted, short_repr
 from hpcai.core.torch_options import TorchOptions
 from hpcai.errors import UsageError
 from hpcai.reduce import has_made_reducer
@@ -44,6 +45,11 @@ CCL_BINDINGS = ("oneccl_bindings_for_pytorch", "torch_ccl")
 
 LOCAL_RANK_OPTION = re.compile(r"""add_argument\([^)]*?["'](--local[-_]rank)["']""")
 """Finds the option by which torch.distributed.launch told a program its rank on the node."""
+
+GPU_ERROR = re.compile(
+    r"NCCL|GPU|\bgpu\b|CUDA.*device|device (ordinal|id|index)|device_id|InvalidDevice"
+)
+"""Finds the errors that may come of a rank's seeing too few GPUs."""
 
 TORCHRUN_DEFAULTS = {
     "ROLE_NAME": "default",
@@ -126,11 +132,40 @@ class UserProgram(NamedTuple):
                     "The program asks for a GPU, and PyTorch finds none: put --cuda-as-cpu before "
                     "the program."
                 )
+            _note_missing_gpus(error)
             if isinstance(error, ModuleNotFoundError) and error.name in CCL_BINDINGS:
                 error.add_note('Delete this import: hpcai serves the backend "ccl" without it.')
             elif isinstance(error, ModuleNotFoundError):
                 error.add_note(f"hpcai runs {self.name} with its own Python, {sys.executable}.")
             raise
+
+
+@advisory()
+def _note_missing_gpus(error: Exception) -> None:
+    """Add the cure to an error about GPUs, if this rank sees fewer than its node has ranks."""
+    if not GPU_ERROR.search(str(error)) or isinstance(error, torch.OutOfMemoryError):
+        return
+    visible = torch.cuda.device_count()
+    ranks = int(os.environ["LOCAL_WORLD_SIZE"])
+    if backends.has_gpu() and 0 < visible < ranks:
+        error.add_note(
+            f"hpcai: this rank sees {counted(visible, 'GPU')}, and its node has "
+            f"{counted(ranks, 'rank')}. Start one rank for each GPU, and let it see all: "
+            f"{visible_gpus.SHOW_ALL_ADVICE}."
+        )
+
+
+def tell_of_hidden_gpus(world: Communicator) -> None:
+    """Say on rank 0 if the ranks of a node see different GPUs. Collective.
+
+    It comes before any error, since a framework may catch that, and NCCL may hang or abort.
+    """
+    views = votes.distinct(world.split_by_node(), visible_gpus.view())
+    if votes.any_true(world, len(views) > 1) and world.rank == 0:
+        backends.say(
+            "the ranks of a node see different GPUs, while under torchrun each sees all. If "
+            f"set_device(LOCAL_RANK) or NCCL fails, {visible_gpus.SHOW_ALL_ADVICE}"
+        )
 
 
 def _run_path(path: str, main: types.ModuleType) -> None:

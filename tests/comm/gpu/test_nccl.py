@@ -1,6 +1,7 @@
 """What NCCL carries, its errors, and which library is loaded."""
 
 import gc
+import os
 import subprocess
 import sys
 import threading
@@ -276,12 +277,14 @@ def lose_a_link():
     comm = hpcai.init()
     xp.cuda.Device(comm.rank).use()
     comm.allreduce(xp.empty(4), algorithm="nccl").get()
+    os.environ["STANDIN_FAULTS"] = "nccl_link"
+    comm.allreduce(xp.empty(4), algorithm="nccl").get()
 
 
 @needs_mpirun
 def test_an_asynchronous_error_ends_a_job_that_waits_in_cupy():
     program = "-c", f"from {__name__} import lose_a_link; lose_a_link()"
-    code, _, stderr = run(2, program=program, STANDIN_DEVICES="2", STANDIN_FAULTS="nccl_link")
+    code, _, stderr = run(2, program=program, STANDIN_DEVICES="2")
     assert code != 0
     assert ": NCCL_ERROR_REMOTE_ERROR" in stderr
 

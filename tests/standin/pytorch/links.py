@@ -56,7 +56,7 @@ class NcclLink:
         store.set(f"{key}/{rank}", f"{device} of node {_node()}")
         self._name = store.get(f"{key}/name").decode()
         gpus = [store.get(f"{key}/{peer}").decode() for peer in ranks]
-        if len(set(gpus)) < len(gpus):
+        if len(set(gpus)) < len(gpus) and faults.asked("nccl_isolated") is None:
             raise torch.distributed.DistBackendError(
                 f"NCCL error: invalid usage. Duplicate GPU detected : the ranks are on {gpus}"
             )
@@ -129,6 +129,8 @@ class NcclKernel:
     def __init__(
         self, link: NcclLink, exchanges: list[TensorExchange], stream: Any, timeout: timedelta
     ):
+        if faults.asked("nccl_isolated") is not None:
+            raise torch.distributed.DistBackendError("NCCL error: unhandled cuda error")
         self._link = link
         self._name = exchanges[0].name
         self._timeout_s = timeout.total_seconds()

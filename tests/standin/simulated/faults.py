@@ -11,6 +11,7 @@ copy_lost       copies from the device to registered host memory never end
 event_invalid   another process's events can be opened, but are invalid
 no_peer         no device has peer access to another one
 nccl_link       NCCL's kernels never end, and it reports an asynchronous error
+nccl_isolated   each rank has another GPU, whatever its number; NCCL starts, and refuses each call (nccl_isolated:R: only cupy's rank R)
 crash           the process ends by a signal when it opens another one's memory
 """
 

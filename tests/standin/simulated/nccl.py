@@ -81,11 +81,12 @@ class NcclCommunicator:
         self._size = ndev
         self._rank = rank
         self._calls = 0
+        self._is_aborted = False
         self._messages = Counter[tuple[int, int]]()
         self._post(0, bytes([machine.device()]))
         while not (devices := self._collect(0)):
             time.sleep(machine.TICK_S)
-        if len(set(devices)) < ndev:
+        if len(set(devices)) < ndev and faults.asked("nccl_isolated") is None:
             raise NcclError(
                 "NCCL_ERROR_INVALID_USAGE: invalid usage (run with NCCL_DEBUG=WARN for details)"
             )
@@ -107,6 +108,13 @@ class NcclCommunicator:
             path.unlink()
         return contents
 
+    def abort(self) -> None:
+        self._is_aborted = True
+
+    def _open_peers(self) -> None:
+        if faults.asked("nccl_isolated") in ("", str(self._rank)):
+            raise NcclError("NCCL_ERROR_UNHANDLED_CUDA_ERROR: unhandled cuda error")
+
     def check_async_error(self) -> None:
         if faults.asked("nccl_link") is not None and (self._calls or self._messages):
             raise NcclError("NCCL_ERROR_REMOTE_ERROR: there was a network error")
@@ -115,6 +123,7 @@ class NcclCommunicator:
         self, name: str, sent: tuple, received: tuple, combine: Callable, stream: int
     ) -> None:
         """Queue a kernel that waits for all ranks'. sent, received: arguments of `array_at`."""
+        self._open_peers()
         self._calls += 1
         call = self._calls
         _, dtype, (count,) = sent
@@ -124,7 +133,7 @@ class NcclCommunicator:
             if in_order:
                 with np.errstate(all="ignore"):
                     array_at(*received)[:] = combine(in_order)
-            return bool(in_order)
+            return bool(in_order) or self._is_aborted
 
         nbytes = count * np.dtype(dtype).itemsize
         _launch(name, nbytes, stream, lambda: self._post(call, array_at(*sent).tobytes()), finish)
@@ -158,6 +167,7 @@ class NcclCommunicator:
 
     def _next_message(self, source: int, to: int, stream: int) -> Path:
         _group.stream = stream
+        self._open_peers()
         self._messages[source, to] += 1
         return self._path(f"m{self._messages[source, to]}", source, to)
 
