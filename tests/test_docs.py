@@ -227,7 +227,7 @@ OTHERS = {
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to map-by",
     "Slurm": "cpu-bind gpus-per-task multi-prog mpi ntasks-per-node exclude pty qos signal",
-    "srun": "cpus-per-task distribution",
+    "srun": "cpus-per-task distribution gpu-bind gpus-per-node",
     "sbatch": "requeue",
 }
 """The options that the pages name besides those of training, by program."""
