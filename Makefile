@@ -37,7 +37,7 @@ SOURCES := setup.py pyproject.toml hpcai/core/version.py CMakeLists.txt $(LOCK) 
 NATIVE = $(shell find kernels -name '*.[ch]pp' -o -name '*.cu')
 
 # The cupy that runs on the simulated GPU of tests/standin, and the files of the tests that use it.
-CUPY_VERSION := 14.2
+CUPY_VERSION := 14.3
 CUPY := build/cupy/installed-$(CUPY_VERSION)-$(shell $(PYTHON) -c 'import sys; print(sys.implementation.cache_tag)')
 GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include='test_*.py' 'tests\.support(\.device| import .*\bdevice)' tests))
 
@@ -222,7 +222,8 @@ $(VENV)/test-$(MPI): $(VENV)/run-$(MPI)
 
 # Not in the environments themselves, whose tests see a machine without cupy. Where there is no such wheel, GPU tests are skipped.
 $(CUPY): | $(VENV)/bin/python
-	-$(INSTALL) --upgrade --no-deps --target build/cupy 'cupy-cuda13x==$(CUPY_VERSION).*' cuda-pathfinder && touch $@
+	rm -rf build/cupy
+	-$(INSTALL) --no-deps --target build/cupy 'cupy-cuda13x==$(CUPY_VERSION).*' cuda-pathfinder cuda-bindings && touch $@
 
 $(VENV)/dev-$(MPI): $(VENV)/run-$(MPI) | $(CUPY)
 	@echo "Installing the packages for development into $(VENV), which takes a minute"

@@ -10,14 +10,26 @@ from . import calls, machine
 from .memory import array_at
 
 
-def sort(dtype: np.dtype, data: int, keys: int, shape: Sequence[int]) -> None:
+def sort(
+    dtype: np.dtype, data: int, keys: int, shape: Sequence[int], descending: bool = False
+) -> None:
+    assert not descending, "only ascending sorts are simulated"
     calls.note("kernel", "thrust_sort")
     if not calls.dry:
         shape = tuple(shape)
         machine.launch_queue().give(lambda: array_at(data, dtype, shape).sort(kind="stable"))
 
 
-def argsort(dtype: np.dtype, indices: int, data: int, keys: int, shape: Sequence[int]) -> None:
+def argsort(
+    dtype: np.dtype,
+    indices: int,
+    data: int,
+    keys: int,
+    shape: Sequence[int],
+    descending: bool = False,
+) -> None:
+    assert not descending, "only ascending sorts are simulated"
+
     def work() -> None:
         array_at(indices, np.int64, shape)[...] = array_at(data, dtype, shape).argsort(
             kind="stable"

@@ -11,7 +11,7 @@ import numpy as np
 
 from tests.cuda import emulator
 
-VERSION = "14.2"
+VERSION = "14.3"
 """The release whose tables of functions the stand-in replaces. The Makefile installs it."""
 
 

@@ -11,6 +11,11 @@ struct __nv_bfloat16 {
         bits = isnan(value) ? 0x7fff : (wide + to_even) >> 16;
     }
     operator float() const { return bit_cast<float>(unsigned(bits) << 16); }
+
+    __nv_bfloat16& operator+=(__nv_bfloat16 other) { return *this = float(*this) + float(other); }
+    __nv_bfloat16& operator-=(__nv_bfloat16 other) { return *this = float(*this) - float(other); }
+    __nv_bfloat16& operator*=(__nv_bfloat16 other) { return *this = float(*this) * float(other); }
+    __nv_bfloat16& operator/=(__nv_bfloat16 other) { return *this = float(*this) / float(other); }
 };
 
 inline unsigned short __bfloat16_as_ushort(__nv_bfloat16 value) { return value.bits; }
