@@ -22,8 +22,8 @@ ROOT = Path(__file__).parents[2]
 SIMULATED = "simulated"
 
 OLDEST_DRIVER = {"13": 580, "12": 525}
-TORCH = {"13": "torch>=2.11", "12": "torch>=2.6,<2.10"}
-"""The releases whose wheels on PyPI are built for each CUDA. 2.10 conflicts with cupy 14.3."""
+TORCH = {"13": "torch>=2.11,<2.16", "12": "torch>=2.6,<2.11"}
+"""The supported releases whose wheels on PyPI are built for each CUDA."""
 
 NEW_PIP = "pip>=25.3"
 """Older ones may download gigabytes of wheels only to compare their requirements."""

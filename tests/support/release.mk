@@ -14,8 +14,8 @@ RELEASES ?= 6dc55cda $(LAST_RELEASES)
 
 # Each is a row of tests/record.tsv.
 PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test \
-    compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test torch-versions older-frameworks \
-    stock-programs fsdp-packages zoo torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
+    compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
+    older-frameworks stock-programs fsdp-packages zoo torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
     with-openmpi-launches with-openmpi-many-hosts with-openmpi-torture with-openmpi-serve-torture
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
@@ -154,6 +154,12 @@ cuda-install-test:
 	    build/cuda-install/bin/python -m tests.support.cuda_libraries || exit 1; \
 	done
 	rm -rf build/cuda-install
+
+# Each documented install that brings CUDA resolves to one CUDA, by the newest pip and uv. They read only metadata.
+resolve-test: $(VENV)/dev-$(MPI)
+	$(PYTHON) -m venv --clear build/resolvers
+	build/resolvers/bin/pip install -q --upgrade pip uv
+	RESOLVERS=$(abspath build/resolvers/bin) pytest -q -n 4 tests/test_install.py -k resolves
 
 # The backend under other versions of PyTorch (TORCH="2.6.0 2.15.0"), each installed into build/.
 torch-versions: $(VENV)/dev-$(MPI)

@@ -173,8 +173,8 @@ def test_data_that_do_not_fit_on_the_device_come_in_batches(tmp_path, monkeypatc
 
 LACKING = {
     "there is no NVIDIA driver on this node": {"driverGetVersion": 0},
-    "cupy is built for CUDA 13, but this node's driver is for CUDA 12; pip install "
-    "'cupy-cuda12x[ctk]'": {"driverGetVersion": 12080},
+    "cupy is built for CUDA 13, but this node's driver is for CUDA 12; for CUDA 12, install hpcai "
+    "with the extra cuda12 in a new environment": {"driverGetVersion": 12080},
     "no GPU can be used (cudaErrorNoDevice: no CUDA-capable device is detected); is "
     "$CUDA_VISIBLE_DEVICES right?": {},
 }
@@ -218,7 +218,7 @@ def test_a_v100_needs_cupy_for_cuda_12(monkeypatch, cupy):
     assert placement.device.gpu(0) is cupy
     device.pretend_capability(monkeypatch, "70")
     with pytest.raises(
-        UsageError, match=r"7\.5 or later for CUDA 13, got 7\.0; .* pip install 'cupy-cuda12x"
+        UsageError, match=r"7\.5 or later for CUDA 13, got 7\.0; .* cuda12 in a new environment"
     ):
         placement.device.gpu(0)
     monkeypatch.setattr(cupy.cuda.runtime, "runtimeGetVersion", lambda: 12090)
@@ -307,8 +307,8 @@ def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_work
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == (
         "hpcai.train: error: --device cuda: cupy cannot be imported (libcudart.so.13: no such "
-        "file); pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers; to train on "
-        "the CPU, use --device cpu\n"
+        "file); pip install 'cupy-cuda13x[ctk]', or 'cupy-cuda12x[ctk]' if the driver or PyTorch "
+        "is for CUDA 12; to train on the CPU, use --device cpu\n"
     )
     assert not out.exists()
 

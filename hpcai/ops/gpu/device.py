@@ -21,6 +21,9 @@ from hpcai.ops.gpu.memory import address as address
 from hpcai.ops.gpu.memory import enable_peer_access as enable_peer_access
 from hpcai.ops.shapes import Rule, describe_argument
 
+CUDA_12_ADVICE = "for CUDA 12, install hpcai with the extra cuda12 in a new environment"
+"""In the same one, the two builds of cupy, NCCL and cuDNN would overwrite each other's files."""
+
 BF16_NUMPY = "2.1.2"
 """The oldest numpy with which cupy supports bfloat16."""
 
@@ -91,7 +94,7 @@ def import_cupy() -> Any:
     except (ImportError, OSError) as error:
         raise UsageError(
             f"cupy cannot be imported ({one_line(error)}); pip install 'cupy-cuda13x[ctk]', or "
-            "cupy-cuda12x for older drivers"
+            "'cupy-cuda12x[ctk]' if the driver or PyTorch is for CUDA 12"
         ) from None
     return library
 
@@ -121,7 +124,7 @@ def gpu(local_rank: int) -> Any:
     if driver_cuda < cupy_cuda:
         raise UsageError(
             f"cupy is built for CUDA {cupy_cuda}, but this node's driver is for CUDA "
-            f"{driver_cuda}; pip install 'cupy-cuda{driver_cuda}x[ctk]'"
+            f"{driver_cuda}; {CUDA_12_ADVICE}"
         )
     try:
         device_count = runtime.getDeviceCount()
@@ -140,8 +143,7 @@ def gpu(local_rank: int) -> Any:
     if cupy_cuda >= 13 and capability < 75:
         raise UsageError(
             f"expected a GPU of compute capability 7.5 or later for CUDA {cupy_cuda}, got "
-            f"{capability / 10:.1f}; pip uninstall cupy-cuda{cupy_cuda}x, then pip install "
-            "'cupy-cuda12x[ctk]'"
+            f"{capability / 10:.1f}; {CUDA_12_ADVICE}"
         )
     try:
         cupy.add(probe, 1)  # only to test that cupy can compile a kernel

@@ -39,7 +39,9 @@ def _node() -> int:
     """Return the simulated node of this process. Each has GPUs of its own."""
     rank = int(os.environ.get("PMI_RANK") or os.environ.get("OMPI_COMM_WORLD_RANK") or 0)
     ranks_per_node = os.environ.get("HPCAI_RANKS_PER_NODE", "")
-    return rank // int(ranks_per_node) if ranks_per_node.isdigit() else 0
+    if ranks_per_node.isdigit():
+        return rank // int(ranks_per_node)
+    return int(os.environ.get("SLURM_NODEID", 0))
 
 
 class NcclLink:

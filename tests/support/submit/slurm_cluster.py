@@ -77,13 +77,14 @@ def refused():
 class Cluster:
     """A started Slurm; `environment` makes sbatch and its like talk to it."""
 
-    def __init__(self, nodes=3, cpus=4, dead_s=10, binds=False):
+    def __init__(self, nodes=3, cpus=4, dead_s=10, binds=False, gpus=0):
         # Sockets need short paths; on /tmp also when TMPDIR is elsewhere.
         self.folder = owned.folder("slurm", "/tmp")
         self.environment = {"SLURM_CONF": str(self.folder / "slurm.conf")}
         self.nodes = {f"node{i + 1}": None for i in range(nodes)}
         self.others = []
         self.cpus = cpus
+        self.gpus = gpus
         self.binds = binds
         try:
             self._configure(dead_s)
@@ -117,6 +118,12 @@ class Cluster:
             dead_s=dead_s,
             tasks="affinity" if self.binds else "none",
         )
+        if self.gpus:
+            text += f"GresTypes=gpu\nNodeName=DEFAULT Gres=gpu:{self.gpus}\n"
+            for gpu in range(self.gpus):  # Slurm wants a device file for each
+                (self.folder / f"gpu{gpu}").symlink_to(os.devnull)
+            files = f"{self.folder}/gpu[0-{self.gpus - 1}]"
+            (self.folder / "gres.conf").write_text(f"Name=gpu File={files}\n")
         for name, port in zip(self.nodes, ports, strict=True):
             text += (
                 f"NodeName={name} NodeHostname={name} NodeAddr=127.0.0.1 Port={port} "
