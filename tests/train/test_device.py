@@ -278,8 +278,11 @@ def test_a_machine_on_which_a_run_is_not_possible_is_one_line_and_exit_code_2(tm
         command, env=environment(PYTHONPATH=device.STANDIN, **more), capture_output=True, text=True
     )
     assert done.returncode == 2, done.stderr
-    assert done.stderr.startswith(f"hpcai.train: error: {words}"), done.stderr
-    assert done.stderr.count("\n") == 1
+    lines = done.stderr.splitlines()
+    if machine == "has little memory":
+        assert "warning: the job may run out of memory" in lines.pop(0)
+    assert len(lines) == 1, done.stderr
+    assert lines[0].startswith(f"hpcai.train: error: {words}")
 
 
 @device.only_standin
