@@ -22,7 +22,7 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.core.xp import Array
 
 
-class Grid(NamedTuple):
+class ChunkGrid(NamedTuple):
     """Where the chunks of all rails lie.
 
     starts, stops: in elements of the span, with a row for each rail and a column for each node.
@@ -34,20 +34,20 @@ class Grid(NamedTuple):
     stops: Array
 
     @classmethod
-    def even(cls, span: Span, itemsize: int, rails: int, nodes: int) -> Grid:
+    def even(cls, span: Span, itemsize: int, rails: int, nodes: int) -> ChunkGrid:
         """Return the grid that `Span.cut` makes: first by rails, and then each part by nodes."""
         rows = span.nbytes // itemsize * np.arange(rails + 1)[:, None] // rails
         edges = rows[:-1] + (rows[1:] - rows[:-1]) * np.arange(nodes + 1) // nodes
         return cls(span, itemsize, edges[:, :-1], edges[:, 1:])
 
     @classmethod
-    def by_rank(cls, span: Span, itemsize: int, layout: NodeLayout) -> Grid:
+    def by_rank(cls, span: Span, itemsize: int, layout: NodeLayout) -> ChunkGrid:
         """Return the ranks' own chunks, where each rank of equal nodes is on a rail."""
         ranks = np.column_stack([rank_lists.as_array(node) for node in layout.nodes])
         edges = span.nbytes // itemsize * np.arange(layout.size + 1) // layout.size
         return cls(span, itemsize, edges[ranks], edges[ranks + 1])
 
-    def part(self, index: int, parts: int) -> Grid:
+    def part(self, index: int, parts: int) -> ChunkGrid:
         """Return one of the parts into which `Span.cut` cuts each chunk."""
         lengths = self.stops - self.starts
         return self._replace(
@@ -75,7 +75,7 @@ class Column(NamedTuple):
     segment: int = 0
     segments: int = 1
 
-    def windows(self, grid: Grid) -> Windows:
+    def windows(self, grid: ChunkGrid) -> Windows:
         """Return its bytes in the grid's span."""
         joined = grid._replace(
             starts=grid.starts[:, self.chunks[0]], stops=grid.stops[:, self.chunks[-1]]
@@ -93,8 +93,8 @@ class NodeSide:
         outs: where this rank's sum of each chunk goes; empty if it stays in place.
     """
 
-    summed: Grid
-    gathered: Grid
+    summed: ChunkGrid
+    gathered: ChunkGrid
 
     def __init__(self, builder: Builder, owners: Sequence[int], rail: int | None, is_alone: bool):
         """owners: the local rank of each rail. is_alone: whether the node has only this rank."""
@@ -103,7 +103,7 @@ class NodeSide:
         self._owners = owners
         self._rail = rail
         self._is_alone = is_alone
-        self._postponed: list[tuple[Grid, Column]] = []
+        self._postponed: list[tuple[ChunkGrid, Column]] = []
 
     def sum(self, column: Column) -> None:
         """Leave the rank of each rail with its part of the column, folded over the node."""
@@ -128,7 +128,7 @@ class NodeSide:
             self._add("allgather", grid, column)
         self._postponed.clear()
 
-    def _add(self, kind: str, grid: Grid, column: Column, out: Span | None = None) -> None:
+    def _add(self, kind: str, grid: ChunkGrid, column: Column, out: Span | None = None) -> None:
         windows = column.windows(grid)
         if self._is_alone or not any(windows.lengths):
             return

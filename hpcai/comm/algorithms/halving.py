@@ -17,7 +17,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from hpcai.comm.algorithms.columns import Column, Grid, NodeSide
+from hpcai.comm.algorithms.columns import ChunkGrid, Column, NodeSide
 from hpcai.comm.algorithms.ring import Arrival, stream
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, split
 from hpcai.core.integers import ceil_div
@@ -177,7 +177,7 @@ def _runs(size: int, first: int, count: int) -> list[range]:
     return [run for run in runs if run]
 
 
-def _parts(builder: Builder, count: int, grid: Grid) -> list[range]:
+def _parts(builder: Builder, count: int, grid: ChunkGrid) -> list[range]:
     """Cut the chunks of a round into parts, each of which has at least a segment on a rail."""
     parts = max(1, min(count, count * grid.longest // builder.pacing.segment_bytes))
     return [range(count)[split(count, parts, index)] for index in range(parts)]

@@ -23,7 +23,7 @@ from typing import Protocol
 import numpy as np
 
 from hpcai.comm.algorithms import node_counter, ring, running_chain, to_owners
-from hpcai.comm.algorithms.columns import Grid, NodeSide
+from hpcai.comm.algorithms.columns import ChunkGrid, NodeSide
 from hpcai.comm.algorithms.schedule import (
     Builder,
     Call,
@@ -231,8 +231,8 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
         if node is None or sends_16_bits:  # to_owners sends all chunks at once
             place.reduce_to_rails(builder, sums, call.fold_itemsize, node_divisor)
         if node is not None:
-            node.summed = Grid.even(sums, call.fold_itemsize, place.rails, nodes)
-            node.gathered = Grid.even(block, call.itemsize, place.rails, nodes)
+            node.summed = ChunkGrid.even(sums, call.fold_itemsize, place.rails, nodes)
+            node.gathered = ChunkGrid.even(block, call.itemsize, place.rails, nodes)
         elif place.rail_index is None:
             return
         own_part = place.rail_part(block, call.itemsize)
@@ -347,7 +347,7 @@ def _needs_no_table(place: Place, call: Call, rail_algorithm: RailAlgorithm) -> 
 
 def _reduce_scatter_from_array(builder: Builder, place: Place, call: Call, node: NodeSide) -> None:
     """Sum each column from the array into scratch memory, and reduce it there along the rail."""
-    whole = Grid.by_rank(call.array, call.itemsize, place.layout)
+    whole = ChunkGrid.by_rank(call.array, call.itemsize, place.layout)
     blocks = ceil_div(whole.longest * len(place.layout.nodes), BLOCK_BYTES)
     longest = ceil_div(whole.longest // call.itemsize, blocks) * call.itemsize
     for block in range(blocks):
@@ -380,7 +380,7 @@ def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
         rail_algorithm.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
 
-    def in_columns(grid: Grid, node: NodeSide) -> None:
+    def in_columns(grid: ChunkGrid, node: NodeSide) -> None:
         builder.wait_for_all()  # the table before may have had other rows
         node.gathered = grid
         chunks = grid.row(place.rail_index)
@@ -390,7 +390,7 @@ def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
 
     side = place.node_side(builder, call.array.nbytes, rail_algorithm)
     if side is not None and _needs_no_table(place, call, rail_algorithm):
-        in_columns(Grid.by_rank(call.array, call.itemsize, place.layout), side)
+        in_columns(ChunkGrid.by_rank(call.array, call.itemsize, place.layout), side)
         return
     for table in _tables(builder, place, call):
         piece = table.own_piece()
@@ -449,10 +449,10 @@ class ChunkTable:
             for start, stop in itertools.pairwise(self._columns)
         ]
 
-    def grid(self) -> Grid:
+    def grid(self) -> ChunkGrid:
         """Return the cells of all rails."""
         edges = np.arange(self._place.rails)[:, None] * self._columns[-1] + self._columns
-        return Grid(self.span, self._itemsize, edges[:, :-1], edges[:, 1:])
+        return ChunkGrid(self.span, self._itemsize, edges[:, :-1], edges[:, 1:])
 
     def own_slot(self) -> Span:
         """Return this rank's slot in `of_node`."""

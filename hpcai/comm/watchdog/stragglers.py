@@ -30,7 +30,8 @@ MIN_COST_PER_STEP_S = 1e-3
 MIN_DEVIATIONS = 3.5
 """Nor is one whose cost is within so many standard deviations of what chance gives equal ranks.
 
-n equal delays are sqrt(n) deviations, so it takes 13, and no single pause is enough.
+n equal delays are sqrt(n) deviations, so it takes 13, and no single pause is enough. Waits are
+tested in seconds and as shares of their steps, since one long pause would swamp the seconds.
 """
 
 NOTICE_S = 10.0
@@ -78,7 +79,7 @@ class RankTimes(NamedTuple):
 
     waited_s: float
     spent_s: float
-    squares: float
+    moments: Any
     host: str
 
 
@@ -87,7 +88,8 @@ class WaitTimer:
 
     servers: the number of parameter servers. They are the last ranks and always wait, so they are
         not compared.
-    squares: the sum of the squares of the steps' waits.
+    moments: the sums of the steps' waits and of their squares, in rows. The columns have seconds,
+        and shares of a step.
     """
 
     def __init__(self, comm: Any, servers: int = 0):
@@ -96,7 +98,7 @@ class WaitTimer:
         self.steps = 0
         self.waited_s = 0.0
         self.spent_s = 0.0
-        self.squares = 0.0
+        self.moments = np.zeros((2, 2))
         self.summary: dict[str, Any] | None = None
         self._lap_start_time = 0.0
         self._waited_before_s = math.nan
@@ -133,7 +135,8 @@ class WaitTimer:
         if self.steps:
             self.waited_s += waited_s
             self.spent_s += spent_s
-            self.squares += waited_s**2
+            share = min(1.0, waited_s / spent_s) if spent_s else 0.0
+            self.moments += (waited_s, share), (waited_s**2, share**2)
         self.steps += 1
 
     @advisory(lambda: math.nan)  # another thread may be making a communicator
@@ -148,15 +151,15 @@ class WaitTimer:
 
         It stays None with one rank or only one step.
         """
-        own = RankTimes(self.waited_s, self.spent_s, self.squares, socket.gethostname())
+        own = RankTimes(self.waited_s, self.spent_s, self.moments, socket.gethostname())
         by_rank = (self.comm.gather_object(own) or [])[: self.comm.size - self.servers]
         if len(by_rank) < 2 or not all(times.spent_s for times in by_rank):
             return
         spent_s = max(times.spent_s for times in by_rank)
         found = find_straggler([times.waited_s for times in by_rank], spent_s)
         late = by_rank.pop(found["late_rank"])
-        variance = late.squares + sum(times.squares for times in by_rank) / len(by_rank)
-        is_significant = _is_significant(found["cost_s"], spent_s, self.steps, variance)
+        others = np.mean([times.moments for times in by_rank], axis=0)
+        is_significant = _is_significant(late.moments, others, spent_s, self.steps)
         self.summary = found | {"host": late.host, "significant": is_significant}
 
 
@@ -178,7 +181,7 @@ class ExitComparison:
         timer = self.timer or WaitTimer(None)
         wait_then_rank = round(1e3 * timer.waited_s) * self._size + self._rank
         return (
-            np.array([timer.waited_s, timer.squares], np.float64),
+            timer.moments.copy(),
             np.array([wait_then_rank, timer.spent_s, -timer.spent_s], np.float64),
         )
 
@@ -186,26 +189,27 @@ class ExitComparison:
     def report(self, sums: Any, minima: Any) -> None:
         """Let the straggler name itself, given the reduced `operands`."""
         timer = self.timer
-        total_s, total_squares = sums
         wait_then_rank, shortest_s, negated_longest_s = minima
         spent_s = -negated_longest_s
         is_late = wait_then_rank % self._size == self._rank
         if timer is None or not is_late or shortest_s <= MIN_COMMON_SPAN * spent_s:
             return
-        cost_s = straggler_cost_s(total_s, timer.waited_s, self._size)
-        variance = timer.squares + (total_squares - timer.squares) / (self._size - 1)
-        if _is_significant(cost_s, spent_s, timer.steps, variance):
+        others = (sums - timer.moments) / (self._size - 1)
+        if _is_significant(timer.moments, others, spent_s, timer.steps):
+            cost_s = straggler_cost_s(sums[0, 0], timer.waited_s, self._size)
             found = {"late_rank": self._rank, "cost_s": cost_s, "share": cost_s / spent_s}
             announce(found | {"host": socket.gethostname()})
 
 
-def _is_significant(cost_s: float, spent_s: float, steps: int, variance: float) -> bool:
+def _is_significant(late: Any, others: Any, spent_s: float, steps: int) -> bool:
     """Return whether a straggler's cost matters, and is more than chance.
 
-    variance: the straggler's `squares` plus the others' mean, which bounds the cost's variance.
+    late, others: the straggler's `WaitTimer.moments`, and the mean of the other ranks'.
     """
-    chance_s = MIN_DEVIATIONS * math.sqrt(variance)
-    return cost_s >= max(MIN_SHOWN_FRACTION * spent_s, MIN_COST_PER_STEP_S * steps, chance_s)
+    costs = others[0] - late[0]
+    deviations = np.sqrt(others[1] + late[1])  # an upper bound
+    matters = costs[0] >= max(MIN_SHOWN_FRACTION * spent_s, MIN_COST_PER_STEP_S * steps)
+    return bool(matters and np.any(costs >= MIN_DEVIATIONS * deviations))
 
 
 def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
@@ -11,7 +12,7 @@ import numpy as np
 
 from hpcai.comm.algorithms import compressed, table
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.algorithms.schedule import MAY_ROUND, Call, Send
+from hpcai.comm.algorithms.schedule import MAY_ROUND, Call, Send, split
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
@@ -75,6 +76,12 @@ def _bytes_leaving(layout: NodeLayout, call: Call | CompressedCall, algorithm: s
         senders = layout.rail_ranks(table.rails(layout, call, algorithm))
     if len(senders) <= 3:
         return float(sum(map(sent_by, senders)))
-    # A node may have 128 senders. Those between the first and the last have equal shares.
-    first, *inner, last = senders
-    return float(sent_by(first) + len(inner) * sent_by(inner[len(inner) // 2]) + sent_by(last))
+    # A node may have 128 senders. Between the first and the last, one stands for all that have
+    # equal shares. A compressed reduce-scatter gives a rail whole ranks' chunks.
+    by_share = defaultdict[int, list[int]](list)
+    has_whole_chunks = isinstance(call, CompressedCall) and call.kind == "reduce_scatter"
+    for rail in range(1, len(senders) - 1):
+        chunks = len(ranks[split(len(ranks), len(senders), rail)]) if has_whole_chunks else 1
+        by_share[chunks].append(senders[rail])
+    inner = sum(len(alike) * sent_by(alike[len(alike) // 2]) for alike in by_share.values())
+    return float(sent_by(senders[0]) + inner + sent_by(senders[-1]))

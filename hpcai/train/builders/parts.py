@@ -168,6 +168,15 @@ def full_shapes(model: Model) -> dict[str, tuple[int, ...]]:
     }
 
 
+def describe_trained(settings: TrainingSettings, model: Model) -> Model:
+    """Return a description of the model with only those parameters that the run trains."""
+    if not settings.lora_rank:
+        return model
+    from hpcai.nn import lora
+
+    return lora.adapted(model, settings.adapters)
+
+
 def count_parameters(model: Model) -> int:
     """Return the elements of all parameters before tensor parallelism splits them."""
     return sum(map(prod, full_shapes(model).values()))

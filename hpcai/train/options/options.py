@@ -653,7 +653,7 @@ class Options:
     dtype: Literal["f32", "f64", "bf16", "f16"] = _parallelism(
         "f32",
         "floating-point type; bf16 and f16 are for storing and sending, and on GPUs for the "
-        "factors of products, while a master copy and all sums stay f32",
+        "factors of products, while a master copy and the accumulators stay f32",
     )
     tf32: bool = _parallelism(
         False,

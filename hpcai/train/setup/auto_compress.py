@@ -26,7 +26,7 @@ from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import get_state
 from hpcai.strategies.wrappers.compressed import reduce_scaled
 from hpcai.train.builders import device
-from hpcai.train.builders.parts import build_model, build_reducers
+from hpcai.train.builders.parts import build_model, build_reducers, describe_trained
 from hpcai.train.options.own_name import is_own_codec
 from hpcai.train.replica import Replica, may_overlap_units, new_replica, plan_buckets
 from hpcai.train.settings import TrainingSettings
@@ -109,7 +109,7 @@ def choose(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> 
 
 def _fastest_in_trial(settings: TrainingSettings, dataset: Dataset, comm: Communicator) -> str:
     """Time an average bucket with each safe codec, without allocating the model. Collective."""
-    model = build_model(settings, dataset)
+    model = describe_trained(settings, build_model(settings, dataset))
     xp = device.library(settings, comm)
     mesh = meshes.mesh(comm, settings.axes)
     plan = plan_buckets(settings, model, mesh, xp)

@@ -116,24 +116,15 @@ def model_sizes(settings: TrainingSettings, dataset: Dataset) -> ModelSizes:
         teacher = sum(map(prod, shapes.values()))
     # A login node may have no GPU, and only a user's optimizer can depend on one.
     xp = placement.library_of(settings.device) if settings.own_optimizer else np
-    optimizer = parts.build_optimizer(settings, _trained(settings, model), xp)
+    optimizer = parts.build_optimizer(settings, parts.describe_trained(settings, model), xp)
     # The state of a single parameter shows how many arrays the optimizer keeps.
     states = len(optimizer.init(xp.zeros(1, np.float32)))
     cache_bytes = dataset.source().pending_bytes() * settings.ranks
     return ModelSizes(whole.trained, whole.frozen, teacher, states, tuple(by_rank), cache_bytes)
 
 
-def _trained(settings: TrainingSettings, model: Model) -> Model:
-    """Return the model with only those parameters that the run trains."""
-    if not settings.lora_rank:
-        return model
-    from hpcai.nn import lora
-
-    return lora.adapted(model, settings.adapters)
-
-
 def _part_sizes(settings: TrainingSettings, part: Model) -> PartSizes:
-    trained = _trained(settings, part)
+    trained = parts.describe_trained(settings, part)
     unit = zero.longest(zero_units(trained, settings.storage_dtype, settings.bucket_bytes))
     widened = zero.longest(zero.units(trained, F32_BYTES, zero.UNIT_BYTES))
     frozen = part.layout.size if settings.lora_rank else 0

@@ -104,6 +104,15 @@ def test_equal_ranks_are_not_blamed(tmp_path, clock, named, how):
     assert not named
 
 
+@pytest.mark.parametrize("pause_s", [[15.0, 0.0], [0.0, 20.0]])
+def test_one_pause_does_not_hide_the_slow_rank(tmp_path, clock, named, pause_s):
+    work_s = np.array([[0.05, 0.15]] * 200)
+    work_s[100] += pause_s
+    assert loop(tmp_path, clock, work_s.tolist())["waiting"]["late_rank"] == 1
+    compare_at_exit(work_s)
+    assert named == [1, 1]
+
+
 def compare_at_exit(work_s, untimed=None):
     steps_s = work_s.max(axis=1).tolist()
     ranks = [stragglers.ExitComparison(rank, work_s.shape[1]) for rank in range(work_s.shape[1])]

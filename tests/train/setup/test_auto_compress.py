@@ -242,3 +242,18 @@ def test_auto_times_the_collective_and_the_cores_of_a_step(
     flags += " --compress auto --steps 1 --hidden 64,64 --bucket-bytes 2000"
     train(4, options(tmp_path, *flags.split()))
     assert (cores, kinds) == (are_solo, {kind})
+
+
+def test_auto_times_the_adapters_and_not_their_base(tmp_path, monkeypatch):
+    lengths = []
+
+    def fastest_format(comm, elements, *_):
+        lengths.append(elements)
+        return "none"
+
+    monkeypatch.setattr(advice, "fastest_format", fastest_format)
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
+    train(1, options(tmp_path, "--steps", "1", "--hidden", "64,64", run="base"))
+    flags = f"--weights {tmp_path / 'base'} --lora-rank 1 --zero 1 --compress auto --steps 1"
+    train(2, options(tmp_path, "--hidden", "64,64", *flags.split()))
+    assert 0 < lengths[0] < 64 * 64 / 4
