@@ -57,8 +57,11 @@ class Patch(NamedTuple):
 
 PYTHON = Tested("Python 3.11 to 3.14", "use one of these")
 MPI4PY = Tested("mpi4py 4.0 to 4.1", "pip install 'mpi4py==4.1.*'")
-TORCH = Tested("PyTorch 2.6 to 2.15", "pip install 'torch>=2.6,<2.16'")
-FSDP2_TORCH = Tested("PyTorch 2.13 to 2.15", "pip install 'torch>=2.13,<2.16'")
+ONE_CUDA = "(in a new environment if this one has CUDA 12)"
+"""Follows advice to install a newer PyTorch, whose NCCL for CUDA 13 would overwrite the other."""
+
+TORCH = Tested("PyTorch 2.6 to 2.15", f"pip install 'torch>=2.6,<2.16' {ONE_CUDA}")
+FSDP2_TORCH = Tested("PyTorch 2.13 to 2.15", f"pip install 'torch>=2.13,<2.16' {ONE_CUDA}")
 LIGHTNING = Tested(
     "Lightning 2.4 and 2.6", "pip install 'lightning==2.6.*' 'pytorch-lightning==2.6.*'"
 )

@@ -10,7 +10,10 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core import commands
 from hpcai.errors import LaunchError
 
-MISSING = "expected PyTorch, which this Python does not have: pip install torch"
+MISSING = (
+    "expected PyTorch, which this Python does not have: pip install torch, or beside CUDA 12 "
+    "pip install 'torch<2.11'"
+)
 COMMANDS = ("hpcai.torch", "hpcai.torch.horovod")
 
 

@@ -83,6 +83,24 @@ def test_a_reduce_scatter_as_of_fsdp2_takes_two_copies_more_than_in_place(xp, co
     assert launches(is_symmetric=False) <= launches(is_symmetric=True) + 2
 
 
+@pytest.mark.parametrize("kind", ["allgather", "broadcast"])
+def test_copies_on_a_node_take_the_buffer_too(xp, kind):
+    def launches(is_symmetric):
+        def prepare(comm):
+            n = 16 * PACKED
+            x = comm.symmetric_empty(n, "f4", xp) if is_symmetric else xp.empty(n, "f4")
+            return lambda: getattr(comm, kind)(x)
+
+        return len(launches_of(prepare)) / 4
+
+    def program(comm):
+        return getattr(comm, kind)(xp.full(16 * PACKED, comm.rank, "f4")).get()
+
+    assert launches(is_symmetric=False) <= launches(is_symmetric=True) + 2
+    expected = np.repeat(np.arange(4) * (kind == "allgather"), 4 * PACKED)
+    np.testing.assert_array_equal(run_on_gpus(4, program), [expected] * 4)
+
+
 def test_means_and_residuals_have_the_bits_of_the_segments(xp, codec, monkeypatch):
     def program(comm):
         rng = np.random.default_rng(comm.rank)

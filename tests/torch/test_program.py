@@ -250,7 +250,10 @@ def test_a_program_may_start_mpi_number_its_ranks_and_exit_at_once(tmp_path):
 def test_without_pytorch_there_is_one_line(module, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    missing = "expected PyTorch, which this Python does not have: pip install torch\n"
+    missing = (
+        "expected PyTorch, which this Python does not have: pip install torch, or beside CUDA 12 "
+        "pip install 'torch<2.11'\n"
+    )
     code, _, err = command.run(2, "train.py", program=("-m", module))
     assert (code, err) == (1, f"{module}: error: {missing}")
     imported = subprocess.run(

@@ -414,7 +414,7 @@ class Device:
         call = NodeCall(
             kind, range(size), root, _real_dtype(flat.dtype), checks.FOLD_NAMES[op], divisor
         )
-        with self._in_workspace(flat, is_published and bool(op)) as held:
+        with self._in_workspace(flat, is_published) as held:
             if held is not None:
                 whole = Span(schedule.ARRAY, 0, flat.nbytes)
                 self._node.run(address(held[0]), [whole], flat.itemsize, call)

@@ -17,10 +17,10 @@ from hpcai.core.xp import Array
 from hpcai.ops.gpu.device import address
 
 MIN_EXACT_BYTES = 16 << 20
-"""An exact sum needs more bytes to gain from the buffer: so many are one piece of a segment."""
+"""An exact call needs more bytes to gain from the buffer: so many are one piece of a segment."""
 
-MAX_BYTES = 1 << 30
-"""Limits the buffer. It holds a block or the embedding of a model of 7 billion parameters."""
+MAX_BYTES = 4 << 30
+"""Limits the buffer. It holds a block or the embedding of a model of 70 billion parameters."""
 
 ALIGNMENT = 256
 """That of CUDA's own allocations."""

@@ -260,6 +260,7 @@ def _start_mpi() -> Any:
         _job.loading_s = host.age_s()
     try:
         _check_environment()
+        visible_gpus.warn_of_earlier_changes()
         with _start_deadline(), arrival.of_mpi():
             MPI = library.load()
         _adopt_world(MPI)
@@ -375,6 +376,7 @@ def farewell() -> Farewell | None:
 def _start_guest(mpi_comm: Any) -> Communicator:
     """Return a new communicator on a host program's mpi4py communicator. Collective over it."""
     _check_environment()
+    visible_gpus.warn_of_earlier_changes()
     MPI = library.load()
     _adopt_world(MPI)
     with arrival.of_communicator(MPI, mpi_comm):

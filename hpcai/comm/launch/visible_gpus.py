@@ -25,14 +25,19 @@ READ_ONCE = {
     "CUDA_CACHE_DISABLE": "0",
     "CUDA_CACHE_MAXSIZE": None,
     "CUDA_CACHE_PATH": None,
+    "CUDA_COREDUMP_FILE": None,
     "CUDA_DEVICE_MAX_CONNECTIONS": "8",
     "CUDA_DEVICE_MAX_COPY_CONNECTIONS": None,
     "CUDA_DEVICE_ORDER": "FASTEST_FIRST",
     "CUDA_DEVICE_WAITS_ON_EXCEPTION": "0",
+    "CUDA_DISABLE_JIT": "0",
     "CUDA_DISABLE_PTX_JIT": "0",
     "CUDA_ENABLE_COREDUMP_ON_EXCEPTION": "0",
+    "CUDA_FORCE_JIT": "0",
+    "CUDA_FORCE_PRELOAD_LIBRARIES": "0",
     "CUDA_FORCE_PTX_JIT": "0",
     "CUDA_LAUNCH_BLOCKING": "0",
+    "CUDA_LOG_FILE": None,
     "CUDA_MANAGED_FORCE_DEVICE_ALLOC": "0",
     "CUDA_MODULE_DATA_LOADING": "LAZY",
     "CUDA_MODULE_LOADING": "LAZY",
@@ -86,6 +91,27 @@ def _started_gpus() -> int:
 
 
 @log.advisory()
+def warn_of_earlier_changes() -> None:
+    """Warn of variables that a program may have set between its own start of MPI and hpcai's."""
+    count = _started_gpus() if "mpi4py.MPI" in sys.modules else 0
+    if _started_with or not count or _torch_uses_cuda():
+        return
+    entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
+    at_launch = dict(entry.partition("=")[::2] for entry in entries)
+    for name, default in READ_ONCE.items():
+        setting = os.environ.get(name, default)
+        if setting == at_launch.get(name, default):
+            continue
+        if name != VISIBLE:
+            log.warn(
+                f"if the program changed {name} after it imported mpi4py.MPI, that came too late, "
+                "and CUDA ignores it. Set it in the shell before mpirun or srun"
+            )
+        elif setting is not None and len(setting.split(",")) < count:
+            log.warn(_late_warning(name, setting))
+
+
+@log.advisory()
 def warn_of_late_variables() -> None:
     """If CUDA has started, warn from now on when the program changes a variable of READ_ONCE."""
     if _started_with or not (count := _started_gpus()):
@@ -130,7 +156,7 @@ def _late_warning(name: str, setting: str | None) -> str:
     warning = (
         f"the program {change} too late, so this rank ignores it: CUDA has already started, as it "
         "does with a CUDA-aware MPI. Do that in the shell before mpirun or srun, or, without "
-        "`hpcai torch`, before hpcai.init()"
+        "`hpcai torch`, before hpcai.init() and any import of mpi4py.MPI"
     )
     if name == VISIBLE:
         warning += (

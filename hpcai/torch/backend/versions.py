@@ -16,7 +16,7 @@ from torch._C._dynamo import eval_frame
 from torch.distributed import Work, distributed_c10d
 
 from hpcai.comm import Communicator, same_values
-from hpcai.core import log
+from hpcai.core import log, patches
 from hpcai.core.log import advisory
 from hpcai.errors import LaunchError
 
@@ -70,7 +70,7 @@ def untested(version: str) -> str:
     oldest, newest = (f"{major}.{minor}" for major, minor in (OLDEST, NEWEST))
     return (
         f"PyTorch {version} is not tested with this hpcai, only {oldest} to {newest}. "
-        f"If the program fails, run pip install 'torch=={newest}.*'"
+        f"If the program fails, run pip install 'torch=={newest}.*' {patches.ONE_CUDA}"
     )
 
 

@@ -193,7 +193,8 @@ def _is_known_version() -> bool:
     else:
         log.notice_once(
             f"under PyTorch {torch.__version__}, FSDP2 waits for each reduction of gradients, so "
-            "steps on several nodes may be slower. For the overlap, run pip install 'torch==2.13.*'"
+            "steps on several nodes may be slower. For the overlap, run "
+            f"pip install 'torch==2.13.*' {patches.ONE_CUDA}"
         )
     return is_known
 

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, votes
+from hpcai.comm.launch import visible_gpus
 from hpcai.core import environment, log
 from hpcai.core.xp import to_library
 from hpcai.data.dataset import Dataset
@@ -60,6 +61,7 @@ def library(settings: TrainingSettings, comm: Communicator, gpu: int | None = No
         gpu = chosen if votes.any_true(node, chosen) else node.rank
     try:
         xp = device.gpu(gpu)
+        visible_gpus.warn_of_late_variables()  # the files of a user's model are imported later
         formats = settings.dtype, settings.pulls, settings.compress, settings.compress_layers
         if "bf16" in str(formats):
             problem = device.bf16_problem()

@@ -35,6 +35,10 @@ os.environ.update(CUDA_MODULE_LOADING="LAZY", CUDA_HOME="/opt")
 sys.modules["torch.cuda"] = types.SimpleNamespace(is_initialized=lambda: True)
 os.environ["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
 """
+IMPORT = "from mpi4py import MPI"
+CHOOSE = "os.environ['CUDA_VISIBLE_DEVICES'] = '1'"
+BLOCK = "os.environ['CUDA_LAUNCH_BLOCKING'] = '1'"
+MAYBE = "changed CUDA_LAUNCH_BLOCKING after it imported mpi4py.MPI, that came"
 CHANGES = [
     "sets CUDA_VISIBLE_DEVICES=1",
     "sets CUDA_LAUNCH_BLOCKING=1",
@@ -48,6 +52,9 @@ CHANGES = [
         pytest.param(("-m", "hpcai.torch"), LATE, True, CHANGES, id="torch"),
         pytest.param((), f"hpcai.init(){LATE}", True, CHANGES, id="after init"),
         pytest.param((), f"{LATE}hpcai.init()", True, [], id="before init"),
+        pytest.param((), f"{IMPORT}\n{CHOOSE}\nhpcai.init()", True, CHANGES[:1], id="after mpi4py"),
+        pytest.param((), f"{IMPORT}\n{BLOCK}\nhpcai.init()", True, [MAYBE], id="perhaps after"),
+        pytest.param((), f"{IMPORT}\nhpcai.init()", True, [], id="unchanged"),
         pytest.param((), f"hpcai.init(){LATE}", False, [], id="MPI without CUDA"),
         pytest.param((), f"hpcai.init(){HARMLESS}", True, [], id="harmless"),
     ],
