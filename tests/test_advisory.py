@@ -31,6 +31,7 @@ UNREACHED = {
     *("_warn", "tensors", "versions", "untested", "say", "_write_line", "fitting_job"),
     *("probe", "describe", "sign", "_warn_of_old_shuffle", "_warn_of_same_epoch"),
     "_has_unsaved_state",  # a part of about_training
+    "report",  # of a straggler, at the exit of `hpcai torch`
     "_note_missing_gpus",  # needs a GPU
     *("about_resuming", "about_training"),  # these need Lightning, and the next ones transformers
     *("_collect", "of_unsaved_tensors", "reshuffles", "random_states", "loader_has_drawn"),

@@ -3,6 +3,7 @@
 import socket
 import threading
 
+import numpy as np
 import pytest
 
 from hpcai.comm import stragglers, threads
@@ -80,13 +81,22 @@ class Clock:
         return self.now
 
 
+def moments_of(waited_s, spent_s):
+    """Return the moments of a single step."""
+    values = np.array([waited_s, waited_s / spent_s])
+    return np.array([values, values**2])
+
+
 class Comm:
     """A rank and what others say to `gather_object`; it has waited in the world and in one
     communicator split from it.
     """
 
     def __init__(self, *others):
-        self.others = [stragglers.RankTimes(*times, times[0] ** 2, "other") for times in others]
+        self.others = [
+            stragglers.RankTimes(waited_s, spent_s, moments_of(waited_s, spent_s), "other")
+            for waited_s, spent_s in others
+        ]
         self.size = 1 + len(others)
         self.waited_s, self.family = 3.0, [self, type("Split", (), {"waited_s": 4.0})()]
         for member in self.family:
