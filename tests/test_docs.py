@@ -42,6 +42,7 @@ MAKES = {
 
 INNER = {
     "nn.fields.fcn",
+    "optim.groups.located",
     "nn.fields.with_masked_targets",
     "comm.algorithms.compressed.build",
     "comm.algorithms.table.build_joined",
@@ -227,7 +228,7 @@ OTHERS = {
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to map-by",
     "Slurm": "cpu-bind gpus-per-task multi-prog mpi ntasks-per-node exclude pty qos signal",
-    "srun": "cpus-per-task distribution gpu-bind gpus-per-node",
+    "srun": "cpus-per-task distribution gpu-bind gpus gpus-per-node",
     "sbatch": "requeue",
 }
 """The options that the pages name besides those of training, by program."""

@@ -49,6 +49,7 @@ from hpcai.comm.transport.mpi import ulfm as ulfm
 from hpcai.comm.transport.mpi.requests import NAP_S as NAP_S
 from hpcai.comm.transport.shared_memory import mapping as mapping
 from hpcai.comm.watchdog import background as background
+from hpcai.comm.watchdog import computing as computing
 from hpcai.comm.watchdog import ended_peers as ended_peers
 from hpcai.comm.watchdog import foreign_waits as foreign_waits
 from hpcai.comm.watchdog import heartbeat as heartbeat
@@ -66,6 +67,7 @@ from hpcai.comm.watchdog.background import outstanding as outstanding
 from hpcai.comm.watchdog.background import queued as queued
 from hpcai.comm.watchdog.timeouts import ENDLESS_S as ENDLESS_S
 from hpcai.comm.work_group import ALIGNMENT as ALIGNMENT
+from hpcai.comm.work_group import READING as READING
 from hpcai.comm.work_group import SHARED_BYTES as SHARED_BYTES
 from hpcai.comm.work_group import NodeBuffer as NodeBuffer
 from hpcai.comm.work_group import WorkGroup as WorkGroup

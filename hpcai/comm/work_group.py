@@ -38,6 +38,7 @@ SHARED_BYTES = 1 << 20
 ALIGNMENT = 64
 
 LOADING = "loading the data"
+READING = "reading the weights"
 
 _has_warned = threading.Event()
 """Set once this process has warned of ranks that cannot share memory."""

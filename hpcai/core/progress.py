@@ -21,6 +21,9 @@ MAX_LINE_INTERVAL_S = 60.0
 bytes_read = 0
 """The bytes that all threads of this process have reported."""
 
+computed_at = 0.0
+"""When this process last finished a layer (time.monotonic); see comm/watchdog/computing.py."""
+
 awaited: list[str] = []
 """What the threads of this process are `waiting_for`."""
 
@@ -41,6 +44,12 @@ def advance(nbytes: int = 0) -> None:
     bytes_read += nbytes
     if canceled and threading.get_ident() in canceled:
         raise WorkCanceled
+
+
+def note_layer() -> None:
+    """Report that a layer of a model was computed."""
+    global computed_at
+    computed_at = time.monotonic()
 
 
 @contextlib.contextmanager

@@ -56,7 +56,7 @@ class DataOptions(NamedTuple):
         template: turns a conversation into text; None: a plain template.
         as_released: read conversations (see `conversations.load`) and the comments of tables as
             old checkpoints expect.
-        sample_dim, lead, target_scale: as the options of training.
+        sample_dim, lead, target_scale, test_fraction: as the options of training.
         inputs: the variables of named arrays that the model takes; () for all.
         convolves: whether fields on one grid will get the model fcn.
     """
@@ -87,3 +87,4 @@ class DataOptions(NamedTuple):
     convolves: bool = False
     inputs: Sequence[str] = ()
     target_scale: str | None = None
+    test_fraction: float | None = None

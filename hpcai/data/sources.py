@@ -202,7 +202,7 @@ SOURCES = {
         lambda spec, paths, options: text.load(paths[0], options.context, options.tokens),
         "text",
         suffixes=(".txt", ".md"),
-        options=("context", "tokenizer"),
+        options=("context", "tokenizer", "test_fraction"),
     ),
     "chat:PATH": Source(
         "conversations as JSON lines; the loss counts only the answers",
@@ -216,7 +216,7 @@ SOURCES = {
             options.as_released,
         ),
         "text",
-        options=("context", "tokenizer"),
+        options=("context", "tokenizer", "test_fraction"),
     ),
     "data-files:PATH": Source(
         "files of any size, as a folder, a pattern or a URL: Parquet, HDF5, images and more",
@@ -225,6 +225,7 @@ SOURCES = {
         "arrays",
         suffixes=(".tar", ".tgz", ".h5", ".hdf5", ".nc", ".nc4", ".zarr"),
         options=(
+            "test_fraction",
             "label_column",
             "ignore_columns",
             "categorical_columns",
@@ -247,7 +248,7 @@ SOURCES = {
         _refuse_in_memory,
         _refuse_in_memory,
         "text",
-        options=("context", "tokenizer", "data_memory", "skip_broken"),
+        options=("context", "tokenizer", "test_fraction", "data_memory", "skip_broken"),
         loaded=True,
     ),
 }

@@ -8,6 +8,7 @@ template and generation.
 
 from __future__ import annotations
 
+import json
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,8 @@ from hpcai.data.language import text
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
 from hpcai.export import gpt2, model_files
+from hpcai.nn.rotary import rotary
+from hpcai.nn.transformer import Transformer
 
 
 def write(
@@ -51,6 +54,18 @@ def write(
         # Remove the tokenizer of bytes, even if the model's own tokenizer is missing.
         (folder / text.FILE).unlink()
     copy_files(weights.path, folder)
+    if described.inputs.config is not None:
+        trained_positions = _translate(described.inputs.config).transformer.max_positions
+        if described.transformer.max_positions > trained_positions:
+            _lengthen_tokenizer(folder, described.transformer.max_positions)
+
+
+def _lengthen_tokenizer(folder: Path, positions: int) -> None:
+    """Raise the length at which transformers truncates a text."""
+    path = folder / "tokenizer_config.json"
+    settings = json.loads(path.read_bytes()) if path.exists() else {}
+    if (settings.get("model_max_length") or positions) < positions:
+        path.write_text(json.dumps(settings | {"model_max_length": positions}, indent=2) + "\n")
 
 
 def _write_bytes_tokenizer(weights: Weights, folder: Path) -> None:
@@ -104,7 +119,10 @@ def _translate(config: dict[str, Any]) -> Translation:
 
 
 def _original_config(weights: Weights) -> dict[str, Any] | None:
-    """Return the config.json that the model came with; None if there is none that still fits."""
+    """Return the config.json that the model came with; None if there is none that still fits.
+
+    It gets the positions and the rotary settings of a run that has lengthened the context.
+    """
     described = weights.described
     if described.inputs.config is None:
         return None
@@ -115,12 +133,20 @@ def _original_config(weights: Weights) -> dict[str, Any] | None:
     current_model = described.transformer
     if (current_model.heads, current_model.gelu) != (original_model.heads, original_model.gelu):
         return None
-    if (
-        current_model.family == "llama"
-        and current_model.architecture != original_model.architecture
-    ):
-        return None
-    return dict(described.inputs.config)
+    if current_model.family != "llama" or current_model.architecture == original_model.architecture:
+        return dict(described.inputs.config)
+    config = llama.with_positions_of(current_model, described.inputs.config)
+    return config if _function(_translate(config).transformer) == _function(current_model) else None
+
+
+def _function(model: Transformer) -> tuple[Any, ...]:
+    """Return a value that is equal for architectures that compute the same."""
+    architecture = model.architecture
+    angles = []
+    for settings in (architecture.rope, architecture.window_rope):
+        frequencies, factor = rotary(settings, model.head_width)
+        angles.append((frequencies.tolist(), factor))
+    return architecture._replace(positions=model.max_positions, rope={}, window_rope={}), angles
 
 
 def _llama_config(weights: Weights) -> dict[str, Any]:

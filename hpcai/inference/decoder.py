@@ -19,6 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai import ops
+from hpcai.comm import READING, WorkGroup
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import UsageError
 from hpcai.inference import weights
@@ -149,7 +150,8 @@ class ModelRunner:
         ]
         # For the embedding, and for the KV cache of grouped-query attention.
         self._storage_dtype = np.dtype(bfloat16 if quantize else F32)
-        restored.mesh.world.on_all(lambda: self._load(pages, model.heads // self.tp.size))
+        load = partial(self._load, pages, model.heads // self.tp.size)
+        WorkGroup(restored.mesh.world).on_all(load, READING)
         self._rotaries = {
             id(branch.heads.rotary): branch.heads.rotary for branch in self.branches if branch.heads
         }

@@ -147,7 +147,7 @@ def _split(
     validation = None
     if record.get("validation") and not has_validation_files:
         validation = Validation(*record["validation"])
-    train, test, *_ = held_out.divide(indexes, validation)
+    train, test, *_ = held_out.divide(indexes, validation, record.get("test_fraction"))
     if subset == "test" and record.get("test") != held_out.identity_of(test):
         raise DataError(
             f"{name}: cannot find the rows for --rows test: training did not hold them out of "

@@ -19,7 +19,7 @@ from hpcai.checkpoint.described import ModelInputs, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import config
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
-from hpcai.comm import threads
+from hpcai.comm import READING, WorkGroup, threads
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import cells, log
 from hpcai.core.xp import DTYPES, Array
@@ -184,12 +184,14 @@ def restore(
         params = _lazy_parameters(source, stages.model, full_model)
         digest = ""
     else:
-        flat = mesh.world.on_all(lambda: _read_parameters(source, stages.model, full_model, dtype))
+        ranks = WorkGroup(mesh.world)
+        read = partial(_read_parameters, source, stages.model, full_model, dtype)
+        flat = ranks.on_all(read, READING)
         if is_half_precision:
             # Round the parameters in place: cast them to 16 bits, and back.
             ops.cast_into(flat, ops.cast_into(np.empty(flat.size, training_dtype), flat))
         params = models.per_layer(stages.model, flat)
-        digest = mesh.world.on_root(lambda: source.digest)
+        digest = ranks.on_root(lambda: source.digest, READING)
     identity = dict(described.identity)
     return Restored(stages.model, params, encoding, identity, digest, source.path, mesh, stages)
 
@@ -199,7 +201,7 @@ def _open_on_all(path: str | CheckpointReader, mesh: Mesh) -> CheckpointReader:
     if isinstance(path, CheckpointReader):
         source = path
     else:
-        source = mesh.world.on_root(lambda: _open(str(path)))
+        source = WorkGroup(mesh.world).on_root(lambda: _open(str(path)), READING)
     if "inputs" not in source.meta:
         source.meta = mesh.world.on_root(
             lambda: old_checkpoints.complete_manifest(source.meta, source.path)
@@ -215,7 +217,7 @@ def _require_fits(source: CheckpointReader, mesh: Mesh, quantize: str | None) ->
     if mesh.tp.size > 1:
         splitting.require_tp(described.transformer, mesh.tp.size)
     if not described.quantized:
-        merged = mesh.world.on_root(lambda: adapters.merged_model(source))
+        merged = WorkGroup(mesh.world).on_root(lambda: adapters.merged_model(source), READING)
         memory_check.require(source, merged, mesh, quantize)
 
 
@@ -273,10 +275,11 @@ def _restore_quantized(
     described = source.described
     example = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
     stages, _ = divide(full_model, mesh, example, np.dtype(np.float32))
-    params = mesh.world.on_all(
+    params = WorkGroup(mesh.world).on_all(
         lambda: quantized.per_layer(
             stages.model, full_model, weights.arrays_of(source), described.group
-        )
+        ),
+        READING,
     )
     identity = dict(described.identity)
     return Restored(

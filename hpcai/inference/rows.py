@@ -120,9 +120,9 @@ def open_on_all(
             dataset = as_dataset(chosen, restored.encoding)
             return xarray_storage.XarrayStorage.of(dataset, is_old(restored.encoding["axes"]))
 
-        storage = comm.on_root(write)
+        storage = WorkGroup(comm).on_root(write)
         return _open_files(f"data-files:{xarray_storage.PLACE}", restored, selection, comm, storage)
-    return comm.on_all(lambda: open_data(data, restored, selection))
+    return WorkGroup(comm).on_all(lambda: open_data(data, restored, selection))
 
 
 def _model_variables(data: Any, encoding: Mapping[str, Any], selection: RowSelection) -> Any:
@@ -546,7 +546,7 @@ def _open_text(path: Path, restored: Restored, selection: RowSelection) -> Parte
     tokenizer = load_tokenizer(restored.path, restored.inputs.classes)
     context = restored.inputs.context
     content = text.content(path)
-    test_start = text.first_test_byte(content, tokenizer)
+    test_start = text.first_test_byte(content, tokenizer, restored.identity.get("test_fraction"))
     if selection.subset == "train":
         content = content[:test_start]
     elif selection.subset == "test":

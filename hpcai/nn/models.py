@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 
 from hpcai import ops
-from hpcai.core import arena
+from hpcai.core import arena, progress
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import fusion, layers, losses
@@ -388,6 +388,7 @@ def forward(
         caches[i]["moment"] = moment
         caches[i].update(packing)
         x = fused[i].forward(params[i], caches[i], x)
+        progress.note_layer()
         if last_user.get(id(caches[i])) == i:
             caches[i].clear()
     return x
@@ -456,6 +457,7 @@ def backward(
                 deferred.append((i, dy))
         if need_input_grad or (i > lowest_layer and not _reads_input(model, i, lowest_layer)):
             dy = layer.backward(params[i], caches[i], dy)
+        progress.note_layer()
         if deferred is None and layer.shares_cache_with is None:
             caches[i].clear()
     return dy

@@ -13,7 +13,7 @@ servers may split its arrays.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import inf, isfinite, sqrt
 from typing import Any, NamedTuple
@@ -164,6 +164,8 @@ def lamb(
     beta2: float = 0.999,
     eps: float = 1e-6,
     weight_decay: float = 0.01,
+    *,
+    no_decay: Collection[str] = (),
 ) -> Optimizer:
     """LAMB: Adam's direction, scaled in each array to the norm of the array's parameters.
 
@@ -172,6 +174,7 @@ def lamb(
 
     Args:
         layout: the positions of the arrays.
+        no_decay: the names of those without weight decay.
     Source: You et al., arXiv:1904.00962.
     """
     _check_adam_values(lamb, beta1, beta2, eps, weight_decay)
@@ -211,8 +214,9 @@ def lamb(
             m = mean[part]
             v = square[part]
             u = direction[part]
+            decay = 0.0 if slot.name in no_decay else weight_decay
             p_squares, u_squares = ops.lamb_direction_into.trusted(
-                u, p, g, m, v, beta1, beta2, eps, correction1, correction2, scale, weight_decay
+                u, p, g, m, v, beta1, beta2, eps, correction1, correction2, scale, decay
             )
             ops.lamb_step_into.trusted(p, u, _lamb_rate(lr, p_squares, u_squares, scale))
 
@@ -419,7 +423,9 @@ OPTIMIZERS = {
     ),
     "lamb": Choice(
         "AdamW with a learning rate for each array",
-        lambda layout, **values: lamb(layout, *_adam_arguments(values)),
+        lambda layout, no_decay=(), **values: lamb(
+            layout, *_adam_arguments(values), no_decay=no_decay
+        ),
         {"lr": 5e-3, "weight_decay": 0.01, **_ADAM, "adam_epsilon": 1e-6},
         requires={
             "zero": because(0, "it takes norms of whole arrays"),

@@ -21,13 +21,24 @@ from hpcai.nn import chunked, memory, models
 from hpcai.nn.layers import Cache, Params, buffer, gradients_need_params, to_f32
 from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
-from hpcai.parallel import zero
+from hpcai.parallel import schedules, zero
 from hpcai.parallel.schedules import Action, Plan, TimedAction
 from hpcai.parallel.waits import waiting
 
 ACTIVATIONS = 0
 GRADIENTS = 1
 """Message lanes: activations go to the next stage, gradients to the previous one."""
+
+
+ShouldDrop = Callable[[int, int], bool]
+"""Gets how many parts of a step are done, and of how many; returns whether to drop the step.
+
+All ranks call it together, and get the same answer.
+"""
+
+
+class StepDropped(Exception):
+    """All ranks have left a step before its update, since its `ShouldDrop` said so."""
 
 
 class GradientSink(Protocol):
@@ -110,6 +121,7 @@ class Pipeline:
         step: int | None,
         filled: Callable[[int], None] = lambda layer: None,
         seen: Callable[[Array, Array | None], None] = lambda y, target: None,
+        should_drop: ShouldDrop | None = None,
     ) -> tuple[float, int]:
         """Run the plan. Collective.
 
@@ -123,13 +135,20 @@ class Pipeline:
             filled: is called with a layer's index when it has its gradients of all micro-batches.
             seen: is called in evaluation, on the last stage's rank, with the predictions and the
                 targets of each micro-batch, or of each chunk of a language model's rows.
+            should_drop: is asked between micro-batches.
         Returns: the sum of losses and the number of correct predictions; 0 except on the last
             stage's rank. On a GPU they may be 0-d arrays.
+        Raises: StepDropped.
         """
-        return _Pass(self, plan, micros, params, grads, scale, step, filled, seen).run()
+        return _Pass(self, plan, micros, params, grads, scale, step, filled, seen).run(should_drop)
 
     def deferred(
-        self, micros: Sequence[MicroBatch], params: Sequence[Params], scale: float, step: int
+        self,
+        micros: Sequence[MicroBatch],
+        params: Sequence[Params],
+        scale: float,
+        step: int,
+        should_drop: ShouldDrop | None = None,
     ) -> list[tuple[list[Cache], list[tuple[int, Array]]]]:
         """Run all forward passes, then all backward passes, without the parameters' gradients.
 
@@ -151,7 +170,7 @@ class Pipeline:
             filled=None,
             seen=lambda y, target: None,
         )
-        run.run()
+        run.run(should_drop)
         self.timeline = []
         return [(slot.caches, slot.deferred) for slot in run.slots.values()]
 
@@ -185,12 +204,13 @@ class _Pass:
         self.slots: dict[tuple[int, int], _Slot] = {}  # by (micro-batch, chunk)
         self.dy: dict[int, Array] = {}  # the loss's gradient, by micro-batch
         self.pending_sends: list[tuple[Any, Array]] = []
+        self.sent = dict.fromkeys((ACTIVATIONS, GRADIENTS), 0)  # messages, by lane
         self.loss = 0.0
         self.correct = 0
         self.micros_left = [len(micros)] * len(self.model.layers)
         self.inbox = {lane: _Inbox(self, lane) for lane in (ACTIVATIONS, GRADIENTS)}
 
-    def run(self) -> tuple[float, int]:
+    def run(self, should_drop: ShouldDrop | None) -> tuple[float, int]:
         """Run this rank's actions; return the sum of losses and the correct predictions' count."""
         if self.grads is not None:
             self.grads.begin()
@@ -201,19 +221,45 @@ class _Pass:
             "W": self.weight_gradients,
         }
         timeline = []
+        pauses = schedules.pauses(self.plan)[self.comm.rank] if should_drop else []
+        paused = 0
+        is_dropped = False
         with zero.overlapping(self.params, self.grads, self._layers_in_order()):
-            for action in self.plan[self.comm.rank]:
+            for index, action in enumerate(self.plan[self.comm.rank]):
+                while should_drop and pauses[paused : paused + 1] == [index] and not is_dropped:
+                    paused += 1
+                    is_dropped = should_drop(paused, len(pauses) + 1)
+                if is_dropped:
+                    break
                 begin = handlers[action.kind](action)
                 timeline.append(TimedAction(action, begin, perf_counter()))
-            if self.grads is not None:
+            if is_dropped:
+                self._settle_messages()
+            elif self.grads is not None:
                 self.grads.finish()
         for pending, _ in self.pending_sends:
             with waiting():
                 pending.wait()
         # breaks a reference cycle, so that all memory is free as soon as the pass is over
         self.inbox.clear()
+        if is_dropped:
+            self.slots.clear()  # the checkpoint needs their memory
+            raise StepDropped
         self.pipeline.timeline = timeline
         return self.loss, self.correct
+
+    def _settle_messages(self) -> None:
+        """Complete the messages of a dropped step that only one of their ranks has begun."""
+        if self.comm.size == 1:
+            return
+        shapes = {lane: inbox.shapes for lane, inbox in self.inbox.items()}
+        sent_by, shapes_by = zip(*self.comm.allgather_object((self.sent, shapes)), strict=True)
+        for lane, direction in ((ACTIVATIONS, 1), (GRADIENTS, -1)):
+            to = (self.comm.rank + direction) % self.comm.size
+            for shape in shapes_by[to][lane][self.sent[lane] :]:
+                self._send(self.pipeline.xp.zeros(shape, self.pipeline.dtype), to, lane)
+        for lane, inbox in self.inbox.items():
+            inbox.discard(sent_by[inbox.source][lane])
 
     def forward(self, action: Action) -> float:
         """Run a micro-batch forward through a stage; send the output on, or compute the loss.
@@ -403,6 +449,7 @@ class _Pass:
         self.pending_sends = [
             (pending, x) for pending, x in self.pending_sends if not pending.done()
         ]
+        self.sent[lane] += 1
         if y.size:
             y = namespace(y).ascontiguousarray(y)
             with waiting():  # a GPU may first have to copy it
@@ -436,6 +483,7 @@ class _Inbox:
         self.source = (self.rank - 1 if lane == ACTIVATIONS else self.rank + 1) % self.size
         self.unposted = list(reversed(self._expected())) if self.size > 1 else []
         self.posted: dict[tuple[int, int], tuple[Array, Any]] = {}
+        self.shapes: list[tuple[int, ...]] = []  # of all messages that were ever posted
 
     def take(self, stage: int, micro: int) -> Array:
         """Wait for the message for this stage and micro-batch, and return it."""
@@ -448,6 +496,14 @@ class _Inbox:
             if pending is not None:
                 pending.wait()
         return x
+
+    def discard(self, sent: int) -> None:
+        """Receive and drop the posted messages, and the others among the first `sent`."""
+        while len(self.shapes) < sent:
+            self._post()
+        for _, pending in self.posted.values():
+            if pending is not None:
+                pending.wait()
 
     def _post(self) -> None:
         """Start to receive the next message."""
@@ -462,6 +518,7 @@ class _Inbox:
         x = memory.empty((rows * samples, *rest), pipeline.dtype, pipeline.xp)
         request = message.receive_bare(self.run.comm, x, self.source, self.lane) if x.size else None
         self.posted[stage, micro] = (x, request)
+        self.shapes.append(x.shape)
 
     def _expected(self) -> list[tuple[int, int]]:
         """Return (stage here, micro-batch) of all messages, in the order of the sender's plan."""

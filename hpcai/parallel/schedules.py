@@ -17,6 +17,7 @@ stage it needs F of that stage. All are of the same micro-batch.
 from __future__ import annotations
 
 import functools
+from bisect import bisect_left
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -41,6 +42,9 @@ Plan = tuple[tuple[Action, ...], ...]
 """For each rank its actions in order."""
 
 NAMES = ("gpipe", "1f1b", "interleaved", "zb-h1")
+
+DURATIONS = {"F": 1, "B": 2, "I": 1, "W": 1}
+"""The usual times of the actions, relative to each other."""
 
 
 def plan(name: str, ranks: int, micros: int, chunks: int = 1) -> Plan:
@@ -153,6 +157,40 @@ def forwards(ranks: int, micros: int, chunks: int = 1) -> Plan:
     """Return a plan of forwards only, for evaluation, with any number of micro-batches."""
     actions = tuple(Action("F", micro, chunk) for micro in range(micros) for chunk in range(chunks))
     return (actions,) * ranks
+
+
+@functools.lru_cache(maxsize=4)
+def pauses(plan: Plan) -> list[list[int]]:
+    """Return for each rank the indexes of the actions before which all ranks may confer.
+
+    They lie a micro-batch apart, at the same moments of an ideal run on all ranks. So no action
+    before a pause needs one after it. An index repeats while its rank idles.
+
+    >>> pauses(one_f_one_b(1, 3)), pauses(one_f_one_b(2, 3))
+    ([[2, 4]], [[2, 3], [2, 4]])
+    """
+    ranks = len(plan)
+    chunks = 1 + max(action.chunk for action in plan[0])
+    starts: list[list[int]] = [[] for _ in plan]
+    clocks = [0] * ranks
+    ends: dict[tuple[bool, int, int], int] = {}  # by (is forward, stage, micro-batch)
+    while any(len(times) < len(actions) for times, actions in zip(starts, plan, strict=True)):
+        for rank, actions in enumerate(plan):
+            while len(starts[rank]) < len(actions):
+                kind, micro, chunk = actions[len(starts[rank])]
+                stage = chunk * ranks + rank
+                source = stage - 1 if kind == "F" else stage + 1
+                has_input = kind != "W" and 0 <= source < ranks * chunks
+                arrival = ends.get((kind == "F", source, micro)) if has_input else 0
+                if arrival is None:
+                    break
+                starts[rank].append(max(clocks[rank], arrival))
+                clocks[rank] = starts[rank][-1] + DURATIONS[kind]
+                if kind != "W":
+                    ends[kind == "F", stage, micro] = clocks[rank]
+    period = chunks * (DURATIONS["F"] + DURATIONS["B"])
+    moments = range(period, min(times[-1] for times in starts) + 1, period)
+    return [[bisect_left(times, moment) for moment in moments] for times in starts]
 
 
 class InFlight(NamedTuple):

@@ -28,6 +28,7 @@ from hpcai.core import arena
 from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Addends, Params
 from hpcai.nn.models import Model, per_layer
+from hpcai.optim.groups import located
 from hpcai.optim.optimizers import Optimizer, State
 from hpcai.optim.scale import Scale
 from hpcai.parallel import gradient_sums
@@ -534,7 +535,8 @@ class Backup:
         """
         for piece in self.owned if pieces is None else pieces:
             state = {name: array[piece.shard] for name, array in self.state.items()}
-            optimizer.update(params[piece.flat], self.grads[piece.shard], state, step, lr, factor)
+            update = located(optimizer, piece.flat.start).update
+            update(params[piece.flat], self.grads[piece.shard], state, step, lr, factor)
 
     def _shift_right(self, outgoing: Array, incoming: Array) -> None:
         pending = [self.comm.irecv(part, self.left) for part in _parts(incoming)]

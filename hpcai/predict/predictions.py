@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.described import ModelInputs
-from hpcai.comm import job
+from hpcai.comm import WorkGroup, job
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data.dataset import empty_dataset, merged_unseen
@@ -227,7 +227,9 @@ def _predict_into_file(work: PredictionJob, store: FolderStore, output: str | Pa
         if store.finished_elsewhere:
             raise HpcaiError(f"another command has written {output} meanwhile") from None
         raise
-    return comm.on_root(lambda: _merge_parts(store.join(count, work.empty_columns), work))
+    return WorkGroup(comm).on_root(
+        lambda: _merge_parts(store.join(count, work.empty_columns), work), "writing the predictions"
+    )
 
 
 def _user_model(model: Any, encoding: dict[str, Any]) -> Model:

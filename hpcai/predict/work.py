@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import computing
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk
 from hpcai.data.encoding.preprocessing import class_values, decode_labels, num_outputs, shaped_scale
@@ -67,7 +68,8 @@ class PredictionJob:
 
     def run(self, store: PartStore, done: set[int]) -> int:
         """Predict the parts that are not done, and return the number of all parts. Collective."""
-        return self.comm.on_all(lambda: self._predict_parts(store, done))
+        with computing.extending_waits(self.comm):
+            return self.comm.on_all(lambda: self._predict_parts(store, done))
 
     def _predict_parts(self, store: PartStore, done: set[int]) -> int:
         """Predict the parts that this replica claims, and return the number of all parts."""

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Readable
-from hpcai.comm import Communicator
+from hpcai.comm import READING, Communicator, WorkGroup
 from hpcai.core.integers import ceil_div
 from hpcai.errors import CheckpointError
 
@@ -184,4 +184,4 @@ def check(files: CheckedFiles, name: str, comm: Communicator) -> None:
                         f"{files.path(name)} is not what was registered: {error}"
                     ) from None
 
-    comm.on_all(compare)
+    WorkGroup(comm).on_all(compare, READING)

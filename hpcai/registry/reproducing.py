@@ -13,7 +13,7 @@ import numpy as np
 from hpcai.checkpoint import finding, naming, weights
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm import Communicator
+from hpcai.comm import READING, Communicator, WorkGroup
 from hpcai.core.options import flag
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
@@ -102,7 +102,7 @@ def reproduce(
         differences = _differences(card, new_checkpoint.record, _parse_overrides(others))
         return Reproduced(version, _digest(source), _digest(new_checkpoint), differences)
 
-    return comm.on_root(compare)
+    return WorkGroup(comm).on_root(compare, READING)
 
 
 def _parse_overrides(assignments: Sequence[str]) -> dict[str, str]:

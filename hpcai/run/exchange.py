@@ -25,7 +25,9 @@ NAME = re.compile(r"\w[\w./@-]{0,99}", re.ASCII)
 RESERVED = ("step", "step_ms", "not_finite")
 """The names that a run itself gives to fields of metrics.jsonl."""
 
-CHECKPOINT, STOP, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 4)
+CHECKPOINT = signals.CHECKPOINT
+
+STOP, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 3)
 """Positions in the summed array, after the votes.
 
 From VALUES on, each name has the sum and the count of its values.

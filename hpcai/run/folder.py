@@ -191,6 +191,12 @@ class RunFolder(NamedTuple):
             store.set_aside(checkpoints)
         return bool(checkpoints)
 
+    def set_aside_beside_checkpoints(self, names: Iterable[str]) -> None:
+        """As `set_aside`, for files in a local `checkpoint_dir`. On rank 0."""
+        folder = storage.local(self.checkpoint_dir) if self.checkpoint_dir else None
+        if folder is not None and folder.is_dir():
+            _set_aside(folder, names)
+
     def announce_aside(self, resume: str = "--resume auto") -> None:
         """Print that `set_aside` has moved files.
 

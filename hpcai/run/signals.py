@@ -32,8 +32,8 @@ DEFAULT = ("USR1", "TERM")
 INTERRUPTED = 130
 """The exit code after Ctrl-C."""
 
-COUNT = 6
-LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
+COUNT = 8
+LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE, CHECKPOINT, LONG_STEP = range(COUNT)
 """Positions in the array of votes.
 
 LEAVE: a signal asked this rank to stop.
@@ -42,6 +42,8 @@ WRITTEN: this rank's shard of the checkpoint is on disk.
 FAILED: it could not be written.
 COMMITTED: rank 0 has committed the checkpoint.
 COMPARE: rank 0 asks all ranks for their metrics (see steps.py and train/reporting/rank_stats.py).
+CHECKPOINT: this rank asks for a checkpoint.
+LONG_STEP: this rank's steps take long (see train/optional/long_steps.py).
 """
 
 CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]
@@ -59,7 +61,7 @@ _unanswered = set[int]()
 _received = set[int]()
 """The signals that this rank has got, for the message of Preempted. Votes do not name them."""
 
-RUN_ANSWERS = f"hpcai saves a checkpoint after the step, and exits with {REQUEUE}"
+RUN_ANSWERS = f"hpcai saves a checkpoint, and exits with {REQUEUE}"
 
 _recorders = list[tuple[Sequence[int], str]]()
 """The signals and the answer of each open `recording`. A command opens one before its run does."""
@@ -176,7 +178,7 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
         votes[INTERRUPT] = 1
         if speaks:
             with contextlib.suppress(RuntimeError):  # Ctrl-C may have interrupted a write
-                write_stderr("hpcai: stopping after this step. Ctrl-C again exits at once.\n")
+                write_stderr("hpcai: stopping with a checkpoint. Ctrl-C again exits at once.\n")
 
     handlers = dict.fromkeys(_signal_numbers(names), leave) | {signal.SIGINT: interrupt}
     with handling(handlers), sparing_children():

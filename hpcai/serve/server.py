@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from hpcai.comm import Communicator
+from hpcai.comm import READING, Communicator, WorkGroup
 from hpcai.comm.launch import identity
 from hpcai.core import log
 from hpcai.core.handlers import handling
@@ -67,7 +67,7 @@ def serve(
         # Only rank 0 fills this list; a return value would be sent to the other ranks.
         http_on_root = list[tuple[Mailbox, listener.Listener]]()
         comm.on_root(lambda: http_on_root.append(_open_http(settings, mesh.dp.size, at_end)))
-        path = comm.on_root(newest)
+        path = WorkGroup(comm).on_root(newest, READING)
         initial_model = load(path, replica_mesh)
         signal_count = at_end.enter_context(_count_signals())
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.weights import Weights
+from hpcai.comm import READING, WorkGroup
 from hpcai.core.text import counted
 from hpcai.data.encoding import old_checkpoints
 from hpcai.data.language import text
@@ -70,8 +71,8 @@ def distill(model: Weights, teacher: str, ctx: ShrinkContext) -> Shrunken:
             checkpoint_steps=0,  # only at the end
             run_dir=str(ctx.scratch),
         )
-    student = ctx.comm.on_all(
-        lambda: weights.read(trained.checkpoint, old_checkpoints.complete_manifest)
+    student = WorkGroup(ctx.comm).on_all(
+        lambda: weights.read(trained.checkpoint, old_checkpoints.complete_manifest), READING
     )
     ctx.comm.on_root(lambda: shutil.rmtree(ctx.scratch))
     note = f"{counted(epochs, 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"

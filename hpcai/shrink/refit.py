@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
-from hpcai.comm import threads
+from hpcai.comm import WorkGroup, threads
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.inference.model import Restored
@@ -95,7 +95,7 @@ def refit_layers(
             )
 
     with blas.one_thread():
-        comm.on_all(refit_local_layers)
+        WorkGroup(comm).on_all(refit_local_layers, "refitting the layers")
     for i, (group, _) in enumerate(refittable):
         owner = i % comm.size
         for name in (group.outgoing.name, f"{group.reader}.bias"):

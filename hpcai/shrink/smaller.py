@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.weights import Weights
-from hpcai.comm import Communicator, job
+from hpcai.comm import READING, Communicator, WorkGroup, job
 from hpcai.core.options import flag
 from hpcai.core.text import did_you_mean
 from hpcai.data.encoding import old_checkpoints
@@ -103,7 +103,8 @@ def smaller(
                 model, notes = METHODS[name].shrink(model, value, ctx)
             parent = source | {"relation": name}
             model = model._replace(parents=(*model.parents, parent), ranges={})
-            path = comm.on_root(functools.partial(weights.write, model, temporary_folder))
+            write = functools.partial(weights.write, model, temporary_folder)
+            path = WorkGroup(comm).on_root(write, "writing the model")
             model = model._replace(path=path)
             title = f"{name.replace('_', '-')} {value}"
             stages.append(_evaluate(title, model, notes, ctx, on_stage))
@@ -144,10 +145,12 @@ def _validate(
 
 def _load(checkpoint: str, comm: Communicator) -> tuple[Weights, dict[str, Any]]:
     """Return the model of a checkpoint, and the checkpoint's record as a parent."""
-    stored = comm.on_all(lambda: weights.read(checkpoint, old_checkpoints.complete_manifest))
+    ranks = WorkGroup(comm)
+    read = functools.partial(weights.read, checkpoint, old_checkpoints.complete_manifest)
+    stored = ranks.on_all(read, READING)
     comm.on_all(lambda: stored.require_unquantized("made smaller"))
-    comm.on_all(lambda: require_finite(stored.arrays, stored.path))
-    parent = comm.on_root(lambda: privacy.parent("shrink", finding.newest(stored.path)))
+    ranks.on_all(lambda: require_finite(stored.arrays, stored.path), READING)
+    parent = ranks.on_root(lambda: privacy.parent("shrink", finding.newest(stored.path)), READING)
     return stored._replace(parents=()), parent
 
 

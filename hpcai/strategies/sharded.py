@@ -18,6 +18,7 @@ from hpcai.errors import NonFiniteError
 from hpcai.nn import models
 from hpcai.nn.layers import Params
 from hpcai.optim import clip
+from hpcai.optim.groups import located
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.scale import Scale
 from hpcai.parallel import gradient_sums, zero
@@ -294,14 +295,15 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
         optimizer_state = {name: array[segment.state] for name, array in buffers.optimizer.items()}
         params = buffers.params[segment.params]
         grads = buffers.grads[segment.grads]
+        optimizer = located(state.optimizer, segment.flat.start)
         if on_device is not None and on_device.rounded is not None:
             # The update's kernel also writes the 16-bit parameters.
             segment_scale = on_device._replace(rounded=on_device.rounded[segment.flat])
-            state.optimizer.update(params, grads, optimizer_state, step, lr, segment_scale)
+            optimizer.update(params, grads, optimizer_state, step, lr, segment_scale)
         else:
             if grads.dtype != params.dtype:  # the f32 sums of backward are no longer needed
                 grads = ops.cast_into(buffers.gradients.flat[segment.grads], grads)
-            state.optimizer.update(params, grads, optimizer_state, step, lr, scale)
+            optimizer.update(params, grads, optimizer_state, step, lr, scale)
 
 
 def update_scale(state: Sharded, totals: Totals) -> Scale:

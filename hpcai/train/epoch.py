@@ -53,7 +53,8 @@ def after_step(training: Training) -> None:
     """
     step = training.progress.step
     training.job.advance(step, training.summed_votes)
-    due = training.is_due(step) or signals.check(training.summed_votes, step)
+    summed = training.summed_votes
+    due = training.is_due(step) or summed[signals.CHECKPOINT] or signals.check(summed, step)
     for callback in training.callbacks:
         callback.after_step(bool(due))
     with training.replica.together():

@@ -75,11 +75,16 @@ def while_loading(training: Training) -> Iterator[None]:
         with signals.stopping_slow_work(job.comm, lambda: signals.check(job.votes, job.step)):
             yield
     except Preempted:
-        for callback in training.callbacks:
-            callback.after_step(is_due=True)
-        with training.replica.together(), training.replica.agreed():
-            _leave_if_asked(training, job.comm.allreduce(job.votes.copy()))
+        save_last_step(training)
         raise
+
+
+def save_last_step(training: Training) -> None:
+    """After a signal, save the last finished step and raise Preempted. Collective."""
+    for callback in training.callbacks:
+        callback.after_step(is_due=True)
+    with training.replica.together(), training.replica.agreed():
+        _leave_if_asked(training, training.comm.allreduce(training.job.votes.copy()))
 
 
 def _leave_if_asked(training: Training, votes: Array) -> None:

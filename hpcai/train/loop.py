@@ -8,6 +8,7 @@ from typing import Any
 
 from hpcai.comm import Communicator
 from hpcai.monitor import Sink
+from hpcai.parallel.pipeline import StepDropped
 from hpcai.run import signals
 from hpcai.train import leaving, optional, start
 from hpcai.train.checkpoints import resume
@@ -46,8 +47,11 @@ def train(training: Training) -> RunResult:
     with start.stepping(training):
         after_step(training)  # a resumed run may have work due
         while training.job.step < training.total_steps and not training.job.is_concluded:
-            with leaving.while_loading(training) if reads_files else nullcontext():
-                _step(training)
+            try:
+                with leaving.while_loading(training) if reads_files else nullcontext():
+                    _step(training)
+            except StepDropped:  # a signal came in a long step
+                leaving.save_last_step(training)
             after_step(training)  # evaluations, checkpoints and signals
     return finish(training)
 

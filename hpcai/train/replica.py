@@ -26,7 +26,7 @@ from hpcai.parallel import mesh as meshes
 from hpcai.parallel import stages as parallel_stages
 from hpcai.parallel import tensor, zero
 from hpcai.parallel.mesh import Mesh
-from hpcai.parallel.pipeline import Pipeline
+from hpcai.parallel.pipeline import Pipeline, ShouldDrop
 from hpcai.parallel.predictor import Predictor
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
@@ -39,9 +39,10 @@ from hpcai.strategies.wrappers import mixed, redundant, tied
 from hpcai.train import buckets as bucket_sizes
 from hpcai.train import step_sums
 from hpcai.train.buckets import BUCKET_BYTES
-from hpcai.train.builders import device, parts, user_objects
+from hpcai.train.builders import decay, device, parts, user_objects
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.state import drawing
+from hpcai.train.state.generators import GlobalGenerators
 from hpcai.train.state.snapshot import Snapshot, Undo
 from hpcai.train.state.untrained import UntrainedState
 
@@ -86,6 +87,8 @@ class Replica:
     local_loss: the sum of this rank's losses in the last step.
     bucket_bytes: the size by which `buckets` were cut.
     prefix: the array in which the loss and the votes are summed; None if they are summed as f64.
+    generators: those from which a user's model may draw.
+    should_drop: is asked between the micro-batches of a long step (see optional/long_steps.py).
     """
 
     settings: TrainingSettings
@@ -120,6 +123,8 @@ class Replica:
     idle_ranks: set[int] = field(default_factory=set)
     bucket_bytes: int = BUCKET_BYTES
     prefix: step_sums.Prefix | None = None
+    generators: GlobalGenerators = field(default_factory=GlobalGenerators)
+    should_drop: ShouldDrop | None = None
 
     @property
     def buffers(self) -> Buffers:
@@ -246,7 +251,8 @@ def new_replica(
             settings.adapters, model, full_model, base, split, mesh
         )
         stages = stages._replace(model=model)
-    optimizer = parts.build_optimizer(settings, model, device.library_of(settings.device))
+    spared = decay.spared_slots(settings, model, full_model)
+    optimizer = parts.build_optimizer(settings, model, device.library_of(settings.device), spared)
 
     bucket_bytes, buckets, units, overlap = plan_buckets(settings, model, mesh, xp, bucket_bytes)
     if settings.own_optimizer:
@@ -346,6 +352,8 @@ def new_replica(
         is_drawn=is_drawn,
         bucket_bytes=bucket_bytes,
         prefix=_prefix(setup, state.buffers, sums_in_bucket),
+        # The streams of a private run would tell of its samples.
+        generators=GlobalGenerators(settings.own_model and not settings.private),
     )
 
 

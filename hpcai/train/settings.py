@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 
 from hpcai.core import choices
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import DTYPES
 from hpcai.data import sharding
 from hpcai.data.options import DataOptions
@@ -22,7 +23,7 @@ from hpcai.run.folder import RunFolder
 from hpcai.run.sinks import Monitoring
 from hpcai.strategies import named as strategies
 from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options import defaults
+from hpcai.train.options import compatibility, defaults
 from hpcai.train.options.defaults import suits_fcn
 from hpcai.train.options.options import SMALL_TABLE, Options
 
@@ -38,6 +39,7 @@ class TrainingSettings(Options):
         origins: the run's folder, and the checkpoints that it reads.
         ranks: how many ranks train.
         train_samples: 0 until the data are read.
+        max_micro_batch: the most samples of a micro-batch, if that decides `micro_batches`; else 0.
     """
 
     model: str
@@ -48,6 +50,7 @@ class TrainingSettings(Options):
     origins: Origins
     ranks: int
     train_samples: int
+    max_micro_batch: int = 0
 
     @classmethod
     def of(cls, options: Options, ranks: int = 1, train_samples: int = 0) -> Self:
@@ -67,11 +70,26 @@ class TrainingSettings(Options):
         With parameter servers at least one rank stays a worker, and a single rank needs no server.
         """
         settings = self.replace(ranks=ranks, mesh="")
+        if self.max_micro_batch:
+            settings = settings.replace(**settings.micro_batches_of(self.max_micro_batch))
         if not strategies.has_servers(self.strategy):
             return settings
         if ranks == 1:
             return settings.replace(strategy="sync", redundancy=0)
         return settings.replace(servers=min(self.servers, ranks - 1))
+
+    def micro_batches_of(self, max_size: int) -> dict[str, int]:
+        """Return by name the settings for micro-batches of up to so many samples.
+
+        If the ranks divide the batch, all micro-batches are equally large.
+        """
+        dp, _, pp = self.axes
+        samples = ceil_div(self.batch, dp)
+        size = min(max_size, samples)
+        while self.batch % dp == 0 and samples % size:
+            size -= 1
+        count = compatibility.micro_batch_count(self, samples, size, pp)
+        return {"micro_batches": count, "max_micro_batch": max_size}
 
     def with_codec(self, codec: str) -> Self:
         """Return the settings with this codec. Without compression no layer has another."""
@@ -197,4 +215,5 @@ class TrainingSettings(Options):
             or ("model" in (self.auto_options or ()) and suits_fcn(self)),
             inputs=self.input_columns,
             target_scale=self.target_scale,
+            test_fraction=self.test_fraction,
         )

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
-from hpcai.comm import Communicator, timeouts
+from hpcai.comm import Communicator, WorkGroup, computing, timeouts
+from hpcai.core.batch_job import batch_job
 from hpcai.core.output import ignoring_write_errors
 from hpcai.errors import (
     NonFiniteError,
@@ -18,13 +19,13 @@ from hpcai.run import signals
 from hpcai.run.job import Job
 from hpcai.run.settings import RunSettings
 from hpcai.train import leaving
-from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints import changed_inputs, resume
 from hpcai.train.checkpoints.undo import FolderUndo
 from hpcai.train.epoch import before_first_step
 from hpcai.train.history import Progress
 from hpcai.train.optional import callbacks
 from hpcai.train.options import rank_limits
-from hpcai.train.options.options import Options
+from hpcai.train.options.options import BATCH_CHECKPOINT_MINUTES, Options
 from hpcai.train.planning import files
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import outputs
@@ -41,6 +42,10 @@ def checked_settings(options: Options, comm: Communicator) -> Iterator[TrainingS
         ignoring_write_errors("stdout", "stderr"),
     ):
         settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
+        if settings.checkpoint_minutes is None and settings.checkpoint_steps:
+            in_batch_job = comm.broadcast_object(bool(batch_job().scheduler))
+            minutes = BATCH_CHECKPOINT_MINUTES if in_batch_job else None
+            settings = settings.replace(checkpoint_minutes=minutes)
         if settings.stall_timeout is not None:
             comm.set_timeout(settings.stall_timeout)
         timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
@@ -78,6 +83,10 @@ def resumed_or_fresh(
     tokenizer_files: dict[str, bytes] = {}  # filled in place, since on_root broadcasts a result
     comm.on_root(lambda: tokenizer_files.update(data.tokenizer_files(settings)))
 
+    def warn_of_changes() -> None:
+        changed_inputs.warn_of_weights(settings, progress.parents)
+        changed_inputs.warn_of_tokenizer(settings, tokenizer_files)
+
     with signals.stopping_slow_work(comm):
         resumed = resume.restored(replica, job)
         progress = resumed or Progress()
@@ -86,13 +95,16 @@ def resumed_or_fresh(
             callback.start(resumes=resumed is not None)
         if resumed is None:
             progress.parents = resume.start_afresh(replica)
+        else:
+            WorkGroup(comm).on_root(warn_of_changes, "comparing the inputs")
 
     with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
         folders = settings.origins.folder.local_folders()
         comm.on_root(lambda: outputs.write_tokenizer(tokenizer_files, folders))
         _begin(training)
         with explaining_errors(training), job.voting():
-            before_first_step(training)
+            with computing.extending_waits(comm):
+                before_first_step(training)
             yield training
 
 
@@ -116,6 +128,8 @@ def stepping(training: Training) -> Iterator[None]:
     """Let the present ranks share the samples, within the callbacks' contexts. Collective."""
     try:
         with contextlib.ExitStack() as contexts:
+            if training.settings.is_sync:  # else others may compute while a rank hangs for good
+                contexts.enter_context(computing.extending_waits(training.comm))
             for callback in training.callbacks:
                 contexts.enter_context(callback.stepping())
             with leaving.while_loading(training), training.replica.together():

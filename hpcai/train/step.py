@@ -223,6 +223,7 @@ def forward_and_backward(replica: Replica, batch: Batch, scale: float, unreduced
             scale,
             batch.step,
             on_layer_done,
+            should_drop=replica.should_drop,
         )
     return loss
 

@@ -86,10 +86,10 @@ def unpack(summed: Array, weighted: bool) -> list[float] | None:
 
     >>> import numpy as np
     >>> prefixes = np.zeros((2, PREFIX_SIZE), np.float32)
-    >>> pack(prefixes[0], 0.1, [1, 0, 0, 0, 0, 0], [])
-    >>> pack(prefixes[1], 0.2, [1, 1, 0, 0, 0, 0], [])
+    >>> pack(prefixes[0], 0.1, [1, 0, 0, 0, 0, 0, 0, 0], [])
+    >>> pack(prefixes[1], 0.2, [1, 1, 0, 0, 0, 0, 0, 0], [])
     >>> unpack(prefixes.sum(0), weighted=False)
-    [0.30000000000000004, 2.0, 1.0, 0.0, 0.0, 0.0, 0.0]
+    [0.30000000000000004, 2.0, 1.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0]
     """
     values = summed.tolist()
     if values[_OVERFLOW]:

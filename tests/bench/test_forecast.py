@@ -292,7 +292,7 @@ def test_computing_is_measured_on_the_largest_share_even_of_few_data(monkeypatch
     ("arguments", "message"),
     [
         ("--nodes 2,256 --", "--batch 128 is smaller than the number of ranks, 256"),
-        ("--nodes 3 -- --micro-batches 2", "--batch 128 does not divide into 2 micro-batches"),
+        ("--nodes 3 -- --micro-batches 50", "--batch 128 does not divide into 50 micro-batches"),
         ("--nodes 4 -- --mesh pp=2", "got --mesh pp=2; only data parallelism"),
         ("--nodes 4 -- --data text:none.txt --mesh tp=2", "got --mesh tp=2; only data parallelism"),
         ("--nodes 4 -- --strategy local:4", "got --strategy local:4"),

@@ -53,14 +53,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
         ),
         (
             2,
-            ["--mesh", "pp=2", "--micro-batches", "3"],
-            "--batch 16 is not divisible by --micro-batches 3",
-        ),
-        (
-            2,
             ["--micro-batches", "16"],
-            "--batch 16 does not divide into 16 micro-batches on each of dp=2 ranks; use a "
-            "multiple of 32",
+            "--batch 16 does not divide into 16 micro-batches on each of dp=2 ranks; take at most "
+            "--micro-batches 8, or --batch 32",
         ),
         (
             2,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import sqrt
 from typing import Any, NamedTuple
 
@@ -185,7 +185,6 @@ def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, An
             f"{path} has {unsupported[0]} in its --architecture, which a Llama lacks; take --to "
             "safetensors"
         )
-    rope = {"rope_type": "default", "rope_theta": 10000.0, **architecture.rope}
     return flags | {
         "architectures": [FAMILIES["llama"].name],
         "model_type": "llama",
@@ -199,13 +198,32 @@ def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, An
         "hidden_act": "gelu_pytorch_tanh" if architecture.gelu else "silu",
         "max_position_embeddings": model.max_positions,
         "rms_norm_eps": architecture.epsilon,
-        "rope_theta": rope["rope_theta"],  # the form that transformers 4 and 5 both read
-        "rope_scaling": None if rope["rope_type"] == "default" else rope,
+        **_rope_fields(architecture.rope),
         "tie_word_embeddings": model.tied,
         "bos_token_id": None,
         "eos_token_id": list(eos) or None,
         "dtype": "float32",
     }
+
+
+def with_positions_of(model: Transformer, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a config with this model's longest sequence and rotary settings."""
+    architecture = model.architecture
+    replaced = ("rope_parameters", "original_max_position_embeddings")
+    changed = {name: value for name, value in fields.items() if name not in replaced}
+    changed |= {"max_position_embeddings": model.max_positions, **_rope_fields(architecture.rope)}
+    if "partial_rotary_factor" in architecture.rope:
+        changed["partial_rotary_factor"] = architecture.rope["partial_rotary_factor"]
+    if "rope_theta" in architecture.window_rope:
+        changed["rope_local_base_freq"] = architecture.window_rope["rope_theta"]
+    return changed
+
+
+def _rope_fields(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return rotary settings in the form that transformers 4 and 5 both read."""
+    rope = {"rope_type": "default", "rope_theta": 10000.0, **settings}
+    scaling = None if rope["rope_type"] == "default" else rope
+    return {"rope_theta": float(rope["rope_theta"]), "rope_scaling": scaling}
 
 
 def _architecture(

@@ -169,11 +169,11 @@ class PretrainedReader(CheckpointReader):
     def has_digest(self, digest: str) -> bool:
         """Return whether a stored digest, full or sampled, is that of this model."""
         if self._checksums:  # then the full digest takes no reading
-            return digest == self.digest or digest == self._sampled_digest()
-        return digest == self._sampled_digest() or digest == self.digest
+            return digest == self.digest or digest == self.sampled_digest()
+        return digest == self.sampled_digest() or digest == self.digest
 
-    def _sampled_digest(self) -> str:
-        """Return the digest that old checkpoints store: of the config and the tensors' ends."""
+    def sampled_digest(self) -> str:
+        """Return a quick digest, of the config and the tensors' ends, as old checkpoints store."""
         tensors = self.fetch()._tensors
         chunks = [json.dumps(self._config.fields, sort_keys=True).encode()]
         for tensor in tensors.values():

@@ -296,7 +296,7 @@ details: dict[str, Callable[[], Any]] = {}
 
 "gpu" is set by streams.py, "signals" by signal_log.py, and "program" and "exit_code" by
 ended_peers.py. "step" and "collectives" are described in step_warnings.py, and "foreign" in
-foreign_waits.py.
+foreign_waits.py. computing.py adds one too.
 """
 
 

@@ -19,6 +19,7 @@ import numpy as np
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.watchdog import (
+    computing,
     deadlock,
     election,
     ended_peers,
@@ -446,6 +447,8 @@ class _Warnings:
         call = self._call(comm)
         if not late or not since or call is None:
             return  # the late ranks have arrived
+        if all(computing.age_s(shown[rank]) < warning_s() / 2 for rank in late):
+            return  # they make progress
         by_host = len({process.host for process in self.watcher.processes.values()}) > 1
         groups = findings.causes_first(shown, late, short=True)[: checks.MAX_NAMED_RANKS]
         details = "; ".join(

@@ -98,6 +98,7 @@ def plan(
     template: ChatTemplate | None,
     validation: Validation | None,
     as_released: bool,
+    test_fraction: float | None = None,
 ) -> TokenizingPlan:
     """Read a file, and return the remaining steps of `load`."""
     template = template or plain_template()
@@ -107,7 +108,9 @@ def plan(
         tokens,
         _ChunkTokenizer(path, context, template, as_released),
         settings=("chat", context, template.identity(), as_released),
-        assemble=functools.partial(_assemble, path, context, tokens, validation, audit),
+        assemble=functools.partial(
+            _assemble, path, context, tokens, validation, test_fraction, audit
+        ),
     )
 
 
@@ -116,6 +119,7 @@ def _assemble(
     context: int,
     tokens: Tokens,
     validation: Validation | None,
+    test_fraction: float | None,
     audit: Audit,
     results: list[bytes],
 ) -> Dataset:
@@ -137,7 +141,8 @@ def _assemble(
     def pack(index: Array) -> tuple[Array, Array]:
         return pack_conversations([conversations[i] for i in index], context)
 
-    train, test = hold_out(len(conversations), min(TEST_FRACTION, MAX_TESTED / len(conversations)))
+    test_fraction = test_fraction or min(TEST_FRACTION, MAX_TESTED / len(conversations))
+    train, test = hold_out(len(conversations), test_fraction)
     x_validation = y_validation = None
     if validation is not None:
         kept, held = validation_split(len(train), validation)

@@ -328,34 +328,44 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     return plan(path, context, known).run()
 
 
-def plan(path: Path, context: int, known: Tokens) -> TokenizingPlan:
+def plan(
+    path: Path, context: int, known: Tokens, test_fraction: float | None = None
+) -> TokenizingPlan:
     """Read a file, and return the remaining steps of `load`."""
     text = content(path)
-    train, test = np.split(text, [first_test_byte(text, known)])
+    train, test = np.split(text, [first_test_byte(text, known, test_fraction)])
     train_chunks, test_chunks = ([], []) if known is BYTES else (_chunks(train), _chunks(test))
     dtype = token_dtype(known.size)
 
     def assemble(results: list[bytes]) -> Dataset:
         if known is BYTES:
-            return _dataset(path, context, known, text, train, test)
+            return _dataset(path, context, known, text, train, test, test_fraction)
         train_tokens = join_tokens(results[: len(train_chunks)], dtype)
         test_tokens = join_tokens(results[len(train_chunks) :], dtype)
-        return _dataset(path, context, known, text, train_tokens, test_tokens)
+        return _dataset(path, context, known, text, train_tokens, test_tokens, test_fraction)
 
     tokenize = partial(_tokenize_chunk, path, dtype)
     return TokenizingPlan(train_chunks + test_chunks, known, tokenize, ("text", dtype), assemble)
 
 
 def _dataset(
-    path: Path, context: int, known: Tokens, text: Array, train: Array, test: Array
+    path: Path,
+    context: int,
+    known: Tokens,
+    text: Array,
+    train: Array,
+    test: Array,
+    test_fraction: float | None,
 ) -> Dataset:
     """Return the data set of a text, given the tokens of its two parts. Raises: DataError."""
-    test_start = first_test_byte(text, known)
+    test_start = first_test_byte(text, known, test_fraction)
+    fraction = test_fraction or 0.1
+    needed = max(round((context + 1) / fraction), 3 * context, round(2 * context / (1 - fraction)))
     if len(test) < context + 1 or len(train) < 2 * context:
         length = counted(len(train) + len(test), "byte" if known is BYTES else "token")
         raise DataError(
             f"text {path} has {length}, {len(test):,} of them for testing; --context {context} "
-            f"needs {max(10 * (context + 1), 3 * context):,} at least: take a longer text or a "
+            f"needs {needed:,} at least: take a longer text or a "
             "smaller --context"
         )
     no_labels = np.zeros(0, np.int64)
@@ -370,6 +380,7 @@ def _dataset(
         classes=known.size,
         context=context,
         bytes_a_token=token_bytes,
+        notes=(f"{path}: the last {100 * fraction:g}% is held out for testing (--test-fraction)",),
     )
     if is_json(text[:HEAD_BYTES].tobytes()):
         advice = (
@@ -385,12 +396,12 @@ def is_json(head: bytes) -> bool:
     return bool(_JSON_START.match(head))
 
 
-def first_test_byte(text: Array, tokens: Tokens) -> int:
-    """Return where the last tenth of a text begins.
+def first_test_byte(text: Array, tokens: Tokens, fraction: float | None = None) -> int:
+    """Return where the last fraction of a text begins; by default its last tenth.
 
     Unless tokens are bytes, move on to the beginning of a character.
     """
-    start = len(text) - len(text) // 10
+    start = len(text) - (len(text) // 10 if fraction is None else int(len(text) * fraction))
     # The continuation bytes of UTF-8 begin with the bits 10.
     while tokens is not BYTES and start < len(text) and text[start] >> 6 == 0b10:
         start += 1

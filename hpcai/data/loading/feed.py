@@ -84,6 +84,16 @@ class _LoadedSpan(NamedTuple):
     store: SampleStore
 
 
+def _imbalance(index: SourceIndex, ranks: int) -> int:
+    """Return the bytes that a rank may hold beyond the mean, since ranks get entire blocks."""
+    return int(index.sizes.max()) if ranks > 1 else 0
+
+
+def fits_cache(index: SourceIndex, ranks: int, memory: int) -> bool:
+    """Return whether so many ranks, each with this memory, can keep all samples."""
+    return index.size / ranks + _imbalance(index, ranks) <= CACHE_SHARE * memory
+
+
 class Feed:
     """Reads the samples of an index into the ranks' memory, and hands out batches of them.
 
@@ -107,11 +117,9 @@ class Feed:
         self.memory = memory
         self.lent = lent
         self._has_media = any(column.kind in columnar.MEDIA for column in index.columns)
-        # Ranks get entire blocks, so one may hold up to a block more than the mean.
-        self._imbalance = int(index.sizes.max()) if ranks.size > 1 else 0
+        self._imbalance = _imbalance(index, ranks.size)
         self._working_bytes = max(0, reading.working_bytes(index) - reading.FIXED_WORKING_BYTES)
-        cache_bytes = index.size / ranks.size + self._imbalance
-        self.caches = cache and cache_bytes <= CACHE_SHARE * (memory - lent)
+        self.caches = cache and fits_cache(index, ranks.size, memory - lent)
         self.broken: dict[int, Broken] = {}
         self._cache: SampleStore | None = None
         self._cursor = BlockCursor(index)

@@ -21,6 +21,8 @@ MAX_SHUFFLED = 1 << 21
 MIN_BLOCKS = 25
 """The minimum number of blocks for holding out entire blocks."""
 
+TEST_FRACTION = 0.2
+
 FILES = "files"
 """The field of an encoding that records the split of files."""
 
@@ -46,18 +48,25 @@ def has_test_files(indexes: Mapping[str, SourceIndex]) -> bool:
     return "test" in indexes or "validation" in indexes
 
 
-def divide(indexes: Mapping[str, SourceIndex], validation: Validation | None) -> list[SourceIndex]:
+def divide(
+    indexes: Mapping[str, SourceIndex],
+    validation: Validation | None,
+    test_fraction: float | None = None,
+) -> list[SourceIndex]:
     """Return the samples for training, testing and maybe validation.
 
-    Without test files a fixed fifth is for testing: the same rows as of a table in memory.
+    Without test files a fixed fraction is for testing. By default it is a fifth: the same rows as
+    of a table in memory.
 
     Raises: UsageError, DataError.
     """
     train = indexes["train"] if "train" in indexes else indexes[ALL]
     others = [indexes[split] for split in ("test", "validation") if split in indexes]
     if not others:
-        train, test = _split(train, None)
+        train, test = _split(train, None, test_fraction)
         others.append(test)
+    elif test_fraction is not None:
+        raise UsageError(f"{others[0].name} gives the test samples; leave --test-fraction out")
     if validation is not None:
         if len(others) > 1:
             raise UsageError(
@@ -68,7 +77,9 @@ def divide(indexes: Mapping[str, SourceIndex], validation: Validation | None) ->
     return [train, *others]
 
 
-def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceIndex, SourceIndex]:
+def _split(
+    index: SourceIndex, validation: Validation | None, test_fraction: float | None = None
+) -> tuple[SourceIndex, SourceIndex]:
     """Return (remaining, held out): held out for validation, or for testing if that is None."""
     is_forecast = (index.format.options.axes or {}).get("lead")
     if index.samples <= MAX_SHUFFLED or is_forecast:
@@ -76,7 +87,7 @@ def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceInd
             raise DataError(
                 f"{index.name}: expected a sample for training and one to hold out, got only 1"
             )
-        held_out_ids = _held_out_ids(index.samples, validation)
+        held_out_ids = _held_out_ids(index.samples, validation, test_fraction)
         if is_forecast:  # the last in time
             held_out_ids = np.arange(index.samples - len(held_out_ids), index.samples)
         return index.subset(held_out_ids, invert=True), index.subset(held_out_ids)
@@ -89,16 +100,16 @@ def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceInd
         )
     if validation is not None:
         validation = validation._replace(fraction=max(validation.fraction, 1 / num_blocks))
-    held_out_ids = _held_out_ids(num_blocks, validation)
+    held_out_ids = _held_out_ids(num_blocks, validation, test_fraction)
     return index.of_blocks(np.delete(np.arange(num_blocks), held_out_ids)), index.of_blocks(
         held_out_ids
     )
 
 
-def _held_out_ids(count: int, validation: Validation | None) -> Array:
+def _held_out_ids(count: int, validation: Validation | None, test_fraction: float | None) -> Array:
     """Return the numbers below `count` to hold out: for validation, or else for testing."""
     if validation is None:
-        _, test_ids = hold_out(count)
+        _, test_ids = hold_out(count, test_fraction or TEST_FRACTION)
         return np.sort(test_ids)
     _, validation_ids = validation_split(count, validation)
     return validation_ids

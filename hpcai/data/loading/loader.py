@@ -187,7 +187,12 @@ def _unclaimed_memory(default: int, ranks: WorkGroup) -> int:
 
 def memory_limit(memory: int | str | None, ranks: WorkGroup) -> int:
     """Return the bytes that each rank may use; see `loader`. Collective. Raises: UsageError."""
-    return _parse_bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
+    return _parse_bytes(memory) or memory_of(None, ranks.memory_per_rank())
+
+
+def memory_of(memory: int | str | None, free_bytes: int) -> int:
+    """As `memory_limit`, for a rank with this share of its node's free memory."""
+    return _parse_bytes(memory) or max(MIN_MEMORY, free_bytes // 2)
 
 
 def _ranks_of(comm: Any) -> WorkGroup:

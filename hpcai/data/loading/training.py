@@ -72,6 +72,8 @@ def dataset_of(
             "validation": list(options.reading.validation or ()),
             "transformed": bool(train.plain.steps),
         }
+        if options.reading.test_fraction:
+            record["test_fraction"] = options.reading.test_fraction
         if isinstance(index.format, NamedArrays):
             record["sorted"] = True  # its columns, by name
             record["fills"] = index.format.options.fills

@@ -9,6 +9,7 @@ import numpy as np
 
 from hpcai.comm import Inbox, Pending, message
 from hpcai.core.xp import Array
+from hpcai.optim.groups import located
 from hpcai.strategies.parameter_server.ledger import (
     NO_PART,
     Applied,
@@ -153,7 +154,7 @@ class Server:
         for piece in self.ledger.missing(request.task, base.owned):
             state = {name: array[piece.shard] for name, array in base.buffers.optimizer.items()}
             gradient = self.served.pushes.gradient(int(request.worker), piece)
-            base.optimizer.update(
+            located(base.optimizer, piece.flat.start).update(
                 self.params[piece.flat],
                 gradient,
                 state,

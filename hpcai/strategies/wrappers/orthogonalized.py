@@ -11,7 +11,7 @@ broadcast of each matrix.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from math import prod
 
@@ -64,7 +64,11 @@ class Orthogonalized(Wrapped):
 
 
 def with_orthogonalized_updates(
-    inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float, weight_decay: float
+    inner: Strategy,
+    matrices: Sequence[HiddenMatrix],
+    mu: float,
+    weight_decay: float,
+    spared: Collection[int] = (),
 ) -> Strategy:
     """Return `inner` with steps of Muon for these matrices; `inner` updates all other arrays.
 
@@ -72,6 +76,7 @@ def with_orthogonalized_updates(
     rank has failed.
 
     mu: the momentum coefficient.
+    spared: the positions in the layout at which arrays without weight decay start.
     """
 
     def init(inner_state: State, setup: Setup) -> Orthogonalized:
@@ -126,8 +131,9 @@ def with_orthogonalized_updates(
             for elements, segment in state.segments[i].items():
                 params = buffers.params[segment.params]
                 local_direction = direction[elements.start : elements.stop]
+                decay = 0.0 if matrix.where.start in spared else weight_decay
                 with unless_skipped(scale, params):
-                    orthogonal.step_into(params, local_direction, matrix.shape, lr, weight_decay)
+                    orthogonal.step_into(params, local_direction, matrix.shape, lr, decay)
 
     return wrap_strategy(inner, init)._replace(update=update)
 

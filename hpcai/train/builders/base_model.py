@@ -13,7 +13,7 @@ from hpcai.checkpoint.assembly import ALONE, Readers
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.streams import Destinations
-from hpcai.comm import NodeBuffer, WorkGroup, broadcast_to_nodes, votes
+from hpcai.comm import READING, NodeBuffer, WorkGroup, broadcast_to_nodes, votes
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
 from hpcai.core.text import name_list
@@ -29,7 +29,6 @@ from hpcai.parallel.mesh import Mesh
 from hpcai.train.builders import new_tokens
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.checkpoints import source_model
-from hpcai.train.checkpoints.source_model import READING
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.state import drawing
 

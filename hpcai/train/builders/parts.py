@@ -14,14 +14,14 @@ from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import votes
 from hpcai.compress.codec import Codec
 from hpcai.core import choices
-from hpcai.core.arena import Layout
+from hpcai.core.arena import Layout, Slot
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.table import LANGUAGE, ModelSpec
-from hpcai.optim import schedules
+from hpcai.optim import groups, schedules
 from hpcai.optim.optimizers import OPTIMIZERS, Optimizer
 from hpcai.optim.schedules import Schedule
 from hpcai.parallel import schedules as plans
@@ -32,7 +32,7 @@ from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, divide
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Setup, Strategy
-from hpcai.train.builders import class_weights, own_codec, user_objects
+from hpcai.train.builders import class_weights, decay, own_codec, user_objects
 from hpcai.train.options import own_name
 from hpcai.train.settings import TrainingSettings
 
@@ -182,12 +182,25 @@ def count_parameters(model: Model) -> int:
     return sum(map(prod, full_shapes(model).values()))
 
 
-def build_optimizer(settings: TrainingSettings, model: Model, xp: Any = np) -> Optimizer:
-    """Return the optimizer. `xp` is the library of the run's arrays."""
+def build_optimizer(
+    settings: TrainingSettings, model: Model, xp: Any = np, spared: Sequence[Slot] = ()
+) -> Optimizer:
+    """Return the optimizer.
+
+    xp: the library of the run's arrays.
+    spared: the arrays without weight decay.
+    """
+    if spared and settings.optimizer != "lamb":
+        decayed = build_optimizer(settings, model, xp)
+        undecayed = build_optimizer(settings.replace(weight_decay=0.0), model, xp)
+        return groups.sparing(decayed, undecayed, spared)
     if settings.own_optimizer:
         optimizer = user_objects.optimizer(settings.optimizer, model, xp)
     else:
-        optimizer = OPTIMIZERS[settings.optimizer].make(model.layout, **_optimizer_values(settings))
+        values = _optimizer_values(settings)
+        if spared:  # LAMB updates array by array anyway
+            values["no_decay"] = {slot.name for slot in spared}
+        optimizer = OPTIMIZERS[settings.optimizer].make(model.layout, **values)
     if settings.prune not in (None, "keep") and settings.prune_importance == "movement":
         from hpcai.optim.movement import with_movement
 
@@ -225,6 +238,7 @@ def with_muon(
         matrices.hidden(model, full_model),
         values["momentum"],
         values["weight_decay"],
+        {slot.start for slot in decay.spared_slots(settings, model, full_model)},
     )
 
 

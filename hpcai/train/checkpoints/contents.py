@@ -47,7 +47,7 @@ class ReplicaState:
         if replica.role.servers:
             meta["servers"] = replica.role.servers
         is_pruned = any(entry.name == "pruned" and entry.counter for entry in replica.persistent())
-        runs = arrays.runs(replica)
+        runs = arrays.runs(replica) + replica.generators.runs(replica.mesh)
         if world.rank == 0:
             of_cells = cells.arrays(replica.dataset.encoding)
             runs += [ArrayRun(name, 0, array) for name, array in of_cells.items()]

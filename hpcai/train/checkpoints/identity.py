@@ -72,11 +72,13 @@ def of(settings: TrainingSettings, replica: Replica) -> dict[str, Any]:
     }
     if settings.own_model:  # its function may have moved to another module
         values["model"] = replica.full_model.name
-    # These two are left out unless they are used, to match checkpoints that do not know them.
+    # These are left out unless they are used, to match checkpoints that do not know them.
     if settings.architecture is None:
         values.pop("architecture", None)
     if settings.augment:
         values["augment"] = list(settings.augment)
+    if settings.test_fraction:
+        values["test_fraction"] = settings.test_fraction
     if replica.base is not None:
         values |= replica.base.identity
     return values | {
@@ -96,7 +98,7 @@ def check(checkpoint: CheckpointReader, settings: TrainingSettings, replica: Rep
     weights.require_run(checkpoint)
     _check_privacy(checkpoint, bool(settings.private))
 
-    optional = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY))
+    optional = dict.fromkeys(("augment", "architecture", "test_fraction", *adapters.IDENTITY))
     new = optional | of(settings, replica)
     # Old checkpoints lack some of the model's options, and the teacher's digest.
     model = settings.model
@@ -104,8 +106,8 @@ def check(checkpoint: CheckpointReader, settings: TrainingSettings, replica: Rep
     old |= checkpoint.meta.get("identity", {})
     if old.get("teacher") == "" and new["teacher"]:
         old["teacher"] = new["teacher"]
-    if old.get("validation") == new["validation"]:
-        # Otherwise the message should be about --validation, the cause of other data.
+    if all(old.get(name) == new[name] for name in ("validation", "test_fraction")):
+        # Otherwise the message should be about that option, the cause of other data.
         _check_data(checkpoint, replica)
     for name in new:
         if old.get(name) != new[name]:
@@ -156,7 +158,7 @@ def _check_arrays(checkpoint: CheckpointReader, replica: Replica) -> None:
 def _as_option(name: str, value: Any) -> str:
     """Return an option as it is written on the command line."""
     if value is None or (name == "lora_targets" and not value):
-        return f"no --{name.replace('lora_', 'lora-')}"
+        return f"no --{name.replace('_', '-')}"
     flag = RENAMED.get(name, name).replace("_", "-")
     text = ",".join(map(str, value)) if isinstance(value, list) else value
     return short_repr(f"--{flag} {text}").strip("'")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from hpcai.checkpoint import privacy
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.comm import Communicator
+from hpcai.comm import READING, Communicator, WorkGroup
+from hpcai.train.checkpoints import changed_inputs
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays, drawing
 
@@ -41,7 +42,11 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
         checkpoint = replica.base.source
         replica.strategy.restored(replica.state)
     keep_eos_tokens(replica, checkpoint)
-    return [comm.on_root(lambda: privacy.parent("weights", checkpoint))]
+
+    def record() -> dict[str, str]:
+        return privacy.parent("weights", checkpoint) | changed_inputs.stamp(checkpoint)
+
+    return [WorkGroup(comm).on_root(record, READING)]
 
 
 def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:

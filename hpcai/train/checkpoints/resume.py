@@ -120,6 +120,7 @@ def start_afresh(replica: Replica) -> list[dict[str, str]]:
     def set_aside() -> None:
         if folder.set_aside(name for name in WRITTEN if name != kept_file):
             folder.announce_aside()
+        folder.set_aside_beside_checkpoints(COMPANION_FILES)
 
     WorkGroup(comm).on_root(set_aside, "moving an earlier run aside")
     return parents
@@ -156,6 +157,7 @@ def restored(replica: Replica, job: Job | None = None) -> Progress | None:
     named_counters = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
     restoring.restore(replica, state, layout_counters, named_counters)
+    replica.generators.restore(source, replica.mesh, layout_index)
     if comm.rank == 0 and (saved := meta.get("unsaved")):
         unsaved.warn_of_changes(saved, unsaved.in_code(replica.full_model, "model", set()))
 

@@ -9,14 +9,12 @@ from hpcai.checkpoint import adapters, finding, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
-from hpcai.comm import Communicator, WorkGroup
+from hpcai.comm import READING, Communicator, WorkGroup
 from hpcai.core import log
 from hpcai.data.encoding.spec import DataSpec, require_match
 from hpcai.errors import CheckpointError, DataError
 from hpcai.nn.models import Model
 from hpcai.train.builders.parts import full_shapes
-
-READING = "reading the weights"
 
 
 def download(path: str, comm: Communicator) -> None:

@@ -6,10 +6,12 @@ early_stopping.py       --keep-best and --patience
 elastic/                --elastic and --spare-ranks
 fixed_micro_batches.py  --compress reproducible
 guard.py                --guard, with replay_random.py
+long_steps.py           a signal between micro-batches
 private/                --private
 pruning.py              --prune
 queued.py               steps that keep a GPU busy, with prefetch.py
 sampling.py             --sample-bytes
+timed_checkpoints.py    --checkpoint-minutes
 
 What changes the mean or the update wraps the strategy instead, as --quantize and --robust do; see
 replica.py. All options are declared in options/options.py, so that --help loads no feature.

@@ -10,6 +10,17 @@ from hpcai.train.training import Callback
 
 def asked_for(settings: TrainingSettings) -> Iterator[type[Callback]]:
     """Import and yield the callbacks of a run, in the order in which their hooks are called."""
+    has_micro_batches = settings.micro_batches > 1 or settings.exact_micro_batch
+    if settings.is_sync and (
+        has_micro_batches or (settings.is_elastic and settings.max_micro_batch)
+    ):
+        from hpcai.train.optional.long_steps import LongSteps
+
+        yield LongSteps
+    if settings.checkpoint_minutes:
+        from hpcai.train.optional.timed_checkpoints import TimedCheckpoints
+
+        yield TimedCheckpoints
     if settings.device == "cuda":
         from hpcai.train.optional.queued import GpuQueue
 

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.nn import models
@@ -23,6 +24,7 @@ from hpcai.nn.losses import weights_of
 from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
 from hpcai.ops.gpu import payload_launches
+from hpcai.parallel.pipeline import ShouldDrop, StepDropped
 from hpcai.reduce import exponent_of, largest_magnitude, unit_for
 from hpcai.strategies.strategy import get_state
 from hpcai.strategies.wrappers.compressed import ReproducibleState
@@ -64,6 +66,8 @@ def sum_into(
         unit = unit_for(exponent)
         limit = 2.0**exponent
         passes = _micro_batch_losses(replica, x, target, scale, position)
+        if replica.should_drop is not None:
+            passes = _unless_dropped(passes, replica.should_drop, _fewest(replica, batch))
         sums = namespace(grads).zeros(grads.size, np.int64)
         if namespace(grads) is np:
             losses, largest = _add_on_host(sums, grads, passes, unit, limit)
@@ -88,6 +92,20 @@ def sum_into(
         if replica.model.loss.is_weighted:
             extra_sums.append(exact_sum(comm, weights))
         return [exact_sum(comm, losses), *extra_sums]
+
+
+def _fewest(replica: Replica, batch: int) -> int:
+    """Return the number of micro-batches that every rank has at least."""
+    shares = replica.shares or (1,) * replica.mesh.dp.size
+    return ceil_div(batch, replica.settings.exact_micro_batch) * min(shares) // sum(shares)
+
+
+def _unless_dropped(losses: Iterator[Any], should_drop: ShouldDrop, parts: int) -> Iterator[Any]:
+    """Yield the losses, and ask after each of the first ones. Collective. Raises: StepDropped."""
+    for done, loss in enumerate(losses, 1):
+        yield loss
+        if done < parts and should_drop(done, parts):
+            raise StepDropped
 
 
 def exact_sum(comm: Communicator, values: Sequence[float]) -> float:
@@ -123,8 +141,6 @@ def _add_on_host(
         magnitude = largest_magnitude(grads)
         losses.append(float(loss))
         largest = magnitude if math.isnan(magnitude) else max(largest, magnitude)
-        if math.isnan(largest):
-            break
         if largest < limit:
             integers.add_fixed_into(sums, grads, unit)
     return losses, largest

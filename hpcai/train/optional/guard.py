@@ -27,6 +27,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import NonFiniteError, RankFailed, SilentCorruption, UsageError
 from hpcai.nn import untrained
 from hpcai.ops import blas, native, threads
+from hpcai.parallel.pipeline import ShouldDrop
 from hpcai.reduce import Fault, verify
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import Batch, State, Totals, get_state
@@ -224,7 +225,7 @@ def _checked_step(guard: StepGuard, share: Batch) -> Totals | Fault:
     replica.untrained.agree()
     buffers_before = untrained.copied(access, access.names())
 
-    def digest_at(shift: int) -> Hashable:
+    def digest_at(shift: int, should_drop: ShouldDrop | None = None) -> Hashable:
         """Replay the samples of the replica `shift` places back in the ring; return the digest."""
         ring = members if mesh.dp.rank in members else [mesh.dp.rank]
         position = ring.index(mesh.dp.rank)
@@ -232,9 +233,9 @@ def _checked_step(guard: StepGuard, share: Batch) -> Totals | Fault:
         replayer = ring[(position + shift) % len(ring)]
         with untrained.preserved(access):
             access.write(buffers_before)
-            return _replay(guard, _share_of(guard, share, owner, replayer), owner)
+            return _replay(guard, _share_of(guard, share, owner, replayer), owner, should_drop)
 
-    replayed_digest = digest_at(1)
+    replayed_digest = digest_at(1, replica.should_drop)
     outcome, local_digest, transfer_fault = _verified_step(guard, share)
     replay_fault = verify.cross_check(
         mesh.dp, local_digest, replayed_digest, digest_at, "a gradient", members, mesh.world
@@ -323,7 +324,7 @@ def _share_of(guard: StepGuard, local: Batch, part: int, replayer: int) -> Batch
     return local._replace(x=x, target=target)
 
 
-def _replay(guard: StepGuard, share: Batch, part: int) -> Hashable:
+def _replay(guard: StepGuard, share: Batch, part: int, should_drop: ShouldDrop | None) -> Hashable:
     """Compute the loss and the unreduced gradients of rank `part`, and return their digests."""
     replica = guard.replica
     step = share.step
@@ -334,7 +335,13 @@ def _replay(guard: StepGuard, share: Batch, part: int) -> Hashable:
     _, scale = steps.targets_and_scale(replica, share.target, share.samples, step)
     with np.errstate(all="ignore"), _seeded(guard.settings, step, part):
         loss, _ = replica.pipeline.run(
-            replica.plan, micro_batches, replica.weights, replica.gradients, scale, step
+            replica.plan,
+            micro_batches,
+            replica.weights,
+            replica.gradients,
+            scale,
+            step,
+            should_drop=should_drop,
         )
     digests = [verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets]
     return (repr(float(loss)), *digests)

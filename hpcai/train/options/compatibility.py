@@ -130,7 +130,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     *(({name: ON}, {"data": _or_own(data_of(names_with_option(name)))}) for name in TABLE_OPTIONS),
     *(
         ({name: ON}, {"data": data_of(names_with_option(name))})
-        for name in ("data_memory", "skip_broken")
+        for name in ("data_memory", "skip_broken", "test_fraction")
     ),
     *(
         ({name: ON}, {"data": _or_own(data_of(names_with_option(name)))})
@@ -165,6 +165,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
         ({name: other_than(None)}, {"optimizer": choices_with_option(OPTIMIZERS, name)})
         for name in ("momentum", "adam_beta1", "adam_beta2", "adam_epsilon")
     ),
+    ({"no_decay": ON}, {"optimizer": because(_BUILTIN, "your own decides what it decays")}),
     # fine-tuning
     ({"data": data_of(["chat:PATH"])}, _FOR_CONVERSATIONS),
     ({"lora_rank": ON}, _FOR_LORA),
@@ -548,10 +549,6 @@ def _check_numbers(options: Options) -> None:
     """Raise UsageError for numbers that do not fit each other."""
     batch = options.batch
     strategy = options.strategy
-    if batch % options.micro_batches:
-        raise UsageError(
-            f"--batch {batch} is not divisible by --micro-batches {options.micro_batches}"
-        )
     if (
         options.compress == "reproducible"
         and batch > options.fixed_micro_batch * reduce.MAX_CONTRIBUTIONS
@@ -576,6 +573,12 @@ def _check_numbers(options: Options) -> None:
                 )
 
 
+def micro_batch_count(options: Options, samples: int, max_size: int, pp: int) -> int:
+    """Return the fewest micro-batches of up to `max_size` for a rank's samples."""
+    count = ceil_div(samples, max_size)
+    return round_up(count, pp) if options.pipeline_schedule == "interleaved" else count
+
+
 def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
     """Raise UsageError for numbers that do not fit the number of data-parallel ranks."""
     batch = options.batch
@@ -586,14 +589,14 @@ def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
             f"workers too: start {counted(options.servers + 1, 'rank')} at least, not {axes.dp}, "
             "or give fewer --servers"
         )
-    parts = workers * options.micro_batches
     # A resumed run must keep its batch; planning/checks.py covers runs without a checkpoint.
     is_fresh = options.resume == "never"
-    if is_fresh and batch % parts and options.micro_batches > 1 and options.elastic == "never":
+    most = micro_batch_count(options, ceil_div(batch, workers), 1, axes.pp)
+    if is_fresh and options.micro_batches > most and options.elastic == "never":
         raise UsageError(
             f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each "
-            f"of dp={workers} ranks; use a multiple of {parts}, such as --batch "
-            f"{round_up(batch, parts)}"
+            f"of dp={workers} ranks; take at most --micro-batches {most}, or --batch "
+            f"{workers * options.micro_batches}"
         )
     if is_fresh and batch < workers:
         raise UsageError(

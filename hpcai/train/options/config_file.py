@@ -6,17 +6,21 @@ The limits also hold after aliases are expanded.
 from __future__ import annotations
 
 import os
+import re
 import stat
 from dataclasses import dataclass
 from typing import Any
 
 import yaml
 
+from hpcai.core import log
 from hpcai.errors import UsageError
 
 MAX_BYTES = 1 << 16
 MAX_VALUES = 2000
 MAX_DEPTH = 5
+
+_VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})", re.ASCII)
 
 _NULL = "tag:yaml.org,2002:null"
 _STANDARD = "tag:yaml.org,2002:"
@@ -48,6 +52,32 @@ def read(path: str) -> dict[str, Any]:
             f"--config: expected a YAML file of options, got a file that starts with {text[:40]!r}"
         )
     return _plain_value(path, root)
+
+
+def with_variables(path: str, where: str) -> str:
+    """Return a path with $NAME and ${NAME} replaced by their values, as a shell would.
+
+    where: the option and its file, for messages.
+    Raises: UsageError if a variable is not set, or is empty.
+    """
+    literal = path.partition(":")[2] or path  # without the KIND of --data
+
+    def value(match: re.Match[str]) -> str:
+        name = match[1] or match[2]
+        if os.environ.get(name):
+            return os.environ[name]
+        if not literal.startswith("$") and os.path.exists(literal):  # a name that has a dollar sign
+            return match[0]
+        state = "is empty" if name in os.environ else "is not set"
+        raise UsageError(f"{where}: ${name} {state}; export {name}, or write the path in full")
+
+    expanded = _VARIABLE.sub(value, path)
+    if expanded != path and os.path.exists(literal):
+        log.warn(
+            f"{where} now means {expanded}, but a path named {literal} exists too, as version 0.6 "
+            "made it. If you need its files, move them there."
+        )
+    return expanded
 
 
 def _read_text(path: str) -> str:

@@ -78,7 +78,7 @@ def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple
             excluded.add("epochs")
         if options.optimizer not in ("adam", "adamw"):
             excluded.add("lr")
-        if options.strategy != "sync" or options.private or options.compress == "reproducible":
+        if not may_accumulate(options):
             excluded |= {"clip_norm", "micro_batches"}
         return tuple(name for name in FINE_TUNING if name not in excluded)
     if model not in ("mlp", "softmax"):
@@ -105,11 +105,16 @@ def _for_fields(options: Options, given: Collection[str]) -> tuple[str, ...]:
     excluded = set(given)
     if options.optimizer not in ("adam", "adamw"):
         excluded.add("lr")
-    if options.strategy != "sync" or options.private or options.compress == "reproducible":
+    if not may_accumulate(options):
         excluded.add("micro_batches")
     if options.compress == "reproducible":  # its results must not depend on the ranks
         excluded.add("batch")
     return tuple(name for name in FIELDS if name not in excluded)
+
+
+def may_accumulate(options: Options) -> bool:
+    """Return whether a default may cut a rank's batch into micro-batches."""
+    return options.strategy == "sync" and not options.private and options.compress != "reproducible"
 
 
 def suits_fcn(options: Options) -> bool:

@@ -132,6 +132,9 @@ FINE_TUNING: dict[str, Any] = {
 }
 """The defaults for fine-tuning a language model, from which planning/fine_tuning.py begins."""
 
+BATCH_CHECKPOINT_MINUTES = 10.0
+"""The default of --checkpoint-minutes in a batch job, as for `Run`."""
+
 LORA_LR = 4e-4
 """The default learning rate of adapters."""
 
@@ -289,6 +292,14 @@ class Options:
         None,
         "fraction of the training samples to hold out for validation: the same fraction of each "
         "class, or the end of a text",
+        number(above=0, below=1),
+        metavar="FRACTION",
+    )
+    test_fraction: float | None = _data(
+        None,
+        "text, chat, token-files, data-files: fraction of the samples to hold out for testing, "
+        "unless there are test files (default: 0.1 of a text, 0.1 of the conversations up to 500, "
+        "and 0.2 of files)",
         number(above=0, below=1),
         metavar="FRACTION",
     )
@@ -484,9 +495,17 @@ class Options:
     )
     weight_decay: float | None = _optimizer(
         None,
-        f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})",
+        "weight decay of all arrays, also of norms and biases unless --no-decay spares them "
+        f"(default: {defaults(OPTIMIZERS, 'weight_decay')})",
         number(min=0, max=MAX_F32),
         metavar="FACTOR",
+    )
+    no_decay: tuple[str, ...] = _optimizer(
+        (),
+        "arrays without weight decay: norms, biases, embeddings, or names, in which * is a "
+        "wildcard; the Trainer of transformers spares norms,biases",
+        names,
+        metavar="ARRAY,...",
     )
     adam_beta1: float | None = _optimizer(
         None,
@@ -624,7 +643,7 @@ class Options:
     micro_batches: int = _parallelism(
         1,
         "split a rank's batch into this many micro-batches, for pipelining or gradient "
-        "accumulation",
+        "accumulation; their sizes may differ by one sample",
         integer(1, 4096),
     )
     pipeline_schedule: Literal["gpipe", "1f1b", "interleaved", "zb-h1"] = _parallelism(
@@ -854,6 +873,14 @@ class Options:
     )
     checkpoint_steps: int = _checkpoints(
         500, "write a checkpoint every N steps and after each epoch (0: only at the end of the run)"
+    )
+    checkpoint_minutes: float | None = _checkpoints(
+        None,
+        "also write one after the step in which so many minutes have passed since the last (0: "
+        f"never; default: {BATCH_CHECKPOINT_MINUTES:g} in a job of Slurm or PBS, unless "
+        "--checkpoint-steps is 0)",
+        number(min=0, max=1e6),
+        metavar="MINUTES",
     )
     checkpoint_dir: str | None = _checkpoints(
         None,

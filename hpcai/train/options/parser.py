@@ -28,6 +28,11 @@ from hpcai.train.options import defaults, readers
 from hpcai.train.options.options import RENAMED, Options
 from hpcai.train.options.readers import Reader
 
+PATH_READERS = (readers.path, readers.textfile, readers.resume_source)
+
+MAY_HOLD_PATHS = ("data", "model", "optimizer", "compress")
+"""Options whose value may be KIND:PATH or file.py:function."""
+
 
 def parse(arguments: Sequence[str]) -> Options:
     """Return the checked options from flags, variables and files, with their defaults filled in.
@@ -186,6 +191,9 @@ def _from_file(kind: type, path: str) -> dict[str, Any]:
         if name not in readers_of(kind):
             hint = did_you_mean(name, readers_of(kind))
             raise _refusal(f"--config {path} has {short_repr(name)}, which is not an option{hint}")
+        is_path = readers_of(kind)[name] in PATH_READERS or name in MAY_HOLD_PATHS
+        if is_path and isinstance(value, str):
+            value = config_file.with_variables(value, f"{name} in {path}")
         if value is not None:
             options[name] = _read(kind, name, value, f"{name} in {path}")
     return options

@@ -48,6 +48,7 @@ FREE = (
     "lr",
     "momentum",
     "weight_decay",
+    "no_decay",
     "adam_beta1",
     "adam_beta2",
     "adam_epsilon",
@@ -74,6 +75,7 @@ FREE = (
     # The ledger counts lost and repeated steps.
     "resume",
     "checkpoint_steps",
+    "checkpoint_minutes",
     "checkpoint_dir",
     "keep_checkpoints",
     "signals",

@@ -100,6 +100,7 @@ AFFECT_RESULTS = (
     "lr",
     "momentum",
     "weight_decay",
+    "no_decay",
     "adam_beta1",
     "adam_beta2",
     "adam_epsilon",
@@ -147,10 +148,10 @@ Other options change the last bits, or nothing.
 AFFECT_COSINE = ("epochs", "steps")
 """Options that change the learning rates of --lr-schedule cosine and wsd."""
 
-_BEFORE_OPTIONS = {
+_BEFORE_OPTIONS: dict[str, Any] = {
     name: getattr(Options, name)
     for name in ("adam_beta1", "adam_beta2", "adam_epsilon", "lr_final", "eval_samples")
-}
+} | {"no_decay": []}
 """The values with which runs were trained before these options existed."""
 
 MAX_LINE_LENGTH = 900

@@ -14,7 +14,7 @@ from hpcai.errors import UsageError
 from hpcai.nn.split import UNSPLIT
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.parallel import schedules, stages
-from hpcai.train.builders import device, own_codec, parts, user_objects
+from hpcai.train.builders import decay, device, own_codec, parts, user_objects
 from hpcai.train.options import compatibility, own_name, rank_limits
 from hpcai.train.settings import TrainingSettings
 
@@ -72,6 +72,9 @@ def require_data(settings: TrainingSettings, dataset: Dataset) -> None:
         from hpcai.train.builders import base_model
 
         base_model.require(settings, parts.build_model(settings, dataset))
+    if settings.no_decay:  # only for its errors
+        trained = parts.describe_trained(settings, parts.build_model(settings, dataset))
+        decay.spared_names(settings, trained)
     if settings.teacher:
         from hpcai.train.builders import teacher
 

@@ -58,16 +58,16 @@ def choose(settings: TrainingSettings, dataset: Dataset) -> dict[str, Any]:
         channels = tuple(earlier["identity"]["channels"])
     if settings.device != "cpu":
         at_once = max(at_once, FIELD_ELEMENTS_ON_GPU // _field_elements(dataset, channels))
-    per_rank, remainder = divmod(batch, ranks)
-    size = max(size for size in range(1, min(at_once, batch) + 1) if per_rank % size == 0)
-    micro_batches = 1 if remainder else per_rank // size
-    values = FIELDS | {"batch": batch, "channels": channels, "micro_batches": micro_batches}
+    values = FIELDS | {"batch": batch, "channels": channels}
     if earlier and is_field:
         stored = (settings.origins.readable_resumed_meta().get("provenance") or {}).get(
             "options", {}
         )
         values |= {name: stored[name] for name in ("batch", "lr") if name in stored}
-    return {name: values[name] for name in names} | {"auto_options": names}
+    chosen = {name: values[name] for name in names}
+    if "micro_batches" in names:
+        chosen |= settings.replace(**chosen).micro_batches_of(at_once)
+    return chosen | {"auto_options": names}
 
 
 def _field_elements(dataset: Dataset, channels: Sequence[int]) -> int:

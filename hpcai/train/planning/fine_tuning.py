@@ -16,6 +16,7 @@ from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.language import conversations
 from hpcai.errors import CheckpointError, DataError
+from hpcai.nn.table import LANGUAGE
 from hpcai.train.options.compatibility import fine_tunes
 from hpcai.train.options.options import FINE_TUNING, LORA_LR
 from hpcai.train.planning import inherited
@@ -101,7 +102,9 @@ def defaults(settings: TrainingSettings, dataset: Dataset | None = None) -> dict
     Without the data set the values are good enough to check the options, before the data are read.
     """
     if not fine_tunes(settings):
-        return {}
+        # A resumed run whose --weights are gone has its other defaults from the checkpoint.
+        is_resumed = settings.model in LANGUAGE and settings.auto_options == ("micro_batches",)
+        return _micro_batches(settings) if is_resumed else {}
     known = FINE_TUNING | {"context": settings.context}
     values: dict[str, Any] = {name: known[name] for name in settings.auto_options or ()}
     axes = settings.axes
@@ -118,12 +121,14 @@ def defaults(settings: TrainingSettings, dataset: Dataset | None = None) -> dict
         resumed = settings.origins.readable_resumed_meta()
         if "identity" in resumed:
             values["batch"] = resumed["identity"]["batch"]
-    windows_per_rank, remainder = divmod(values.get("batch", settings.batch), axes.dp)
-    if "micro_batches" in values and windows_per_rank and not remainder:
-        max_size = 1 if axes.pp > 1 else max(1, MICRO_BATCH_TOKENS // settings.context)
-        divisors = [size for size in range(1, max_size + 1) if windows_per_rank % size == 0]
-        values["micro_batches"] = windows_per_rank // max(divisors)
+    if "micro_batches" in values:
+        values |= _micro_batches(settings.replace(**values))
     if "lr_warmup_steps" in values and dataset is not None:
         steps = settings.replace(**values, train_samples=dataset.train_samples).total_steps
         values["lr_warmup_steps"] = min(values["lr_warmup_steps"], int(WARMUP_FRACTION * steps))
     return values
+
+
+def _micro_batches(settings: TrainingSettings) -> dict[str, Any]:
+    max_size = 1 if settings.axes.pp > 1 else max(1, MICRO_BATCH_TOKENS // settings.context)
+    return settings.micro_batches_of(max_size)

@@ -12,13 +12,18 @@ from hpcai.checkpoint import finding
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.options import flag
+from hpcai.data import sources
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import table
-from hpcai.nn.transformer import Architecture, merged_architecture
+from hpcai.nn.transformer import Architecture, Transformer, merged_architecture
+from hpcai.train.options.defaults import may_accumulate
 from hpcai.train.options.options import FINE_TUNING, Options
 
 FREE = ("context", "gelu", "norm", "tied", "architecture")
 """The options that may differ from those of --weights, as long as parameters keep their shapes."""
+
+UNSCALED_ROPE = ("rope_theta", "partial_rotary_factor")
+"""The settings of rotary positions that belong to no scaling."""
 
 
 def shape_of_weights(
@@ -65,22 +70,59 @@ def shape_of_weights(
     values = stored | overrides
     positions = model.transformer.max_positions
     if "architecture" in overrides:
-        values["architecture"] = merged_architecture(
-            stored.get("architecture"), overrides["architecture"]
-        )
+        values["architecture"] = _architecture(options, stored.get("architecture"), positions)
     if max_context:
         values["context"] = min(values["context"], max_context)
-    if values["context"] > positions and is_pretrained:
-        raise UsageError(
-            f"expected a --context of at most {positions}, as --weights {weights} has, got "
-            f"{options.context}"
-        )
     architecture = values.get("architecture") or options.architecture
+    if is_pretrained:
+        _require_positions(weights, model.transformer, architecture, values["context"])
     if values["context"] < positions and not Architecture.from_json(architecture).positions:
         values["architecture"] = merged_architecture(
             architecture, json.dumps({"positions": positions})
         )
     return values | {"weights": weights}
+
+
+def _architecture(options: Options, stored: str | None, positions: int) -> str | None:
+    """Return the stored architecture with the settings of --architecture.
+
+    Its `rope` keeps the stored settings that it does not name, except those of another scaling.
+    """
+    assert options.architecture is not None
+    merged = merged_architecture(stored, options.architecture)
+    given = Architecture.from_json(options.architecture).rope
+    if not given or _resumed_meta(options).get("identity", {}).get("architecture") == merged:
+        return merged  # up to version 0.6 the given rope replaced the stored one
+    rope = {"rope_type" if name == "type" else name: value for name, value in given.items()}
+    kept = Architecture.from_json(stored).rope
+    if rope.get("rope_type") not in (None, kept.get("rope_type")):
+        kept = {name: kept[name] for name in UNSCALED_ROPE if name in kept}
+        if rope["rope_type"] in ("llama3", "yarn"):
+            kept["original_max_position_embeddings"] = positions
+    return merged_architecture(merged, json.dumps({"rope": {**kept, **rope}}))
+
+
+def _require_positions(
+    weights: str, stored: Transformer, architecture: str | None, context: int
+) -> None:
+    """Raise UsageError unless a pretrained model has, or is given, positions for this context."""
+    chosen = Architecture.from_json(architecture)
+    limit = stored.max_positions
+    if stored.family == "gpt":
+        advice = "a gpt has learned each of its positions"
+    elif chosen.rope.get("rope_type") == "longrope":
+        advice = "hpcai lacks longrope's angles for longer sequences"
+    else:
+        limit = max(limit, chosen.positions)
+        advice = (
+            f"""to lengthen it, add --architecture '{{"positions": {context}}}', usually with """
+            'a larger "rope": {"rope_theta": N}'
+        )
+    if context > limit:
+        raise UsageError(
+            f"expected a --context of at most {limit}, as --weights {weights} has, got {context}; "
+            f"{advice}"
+        )
 
 
 def _resumed_meta(options: Options) -> dict[str, Any]:
@@ -130,4 +172,7 @@ def _without_weights(options: Options, given: Collection[str]) -> dict[str, Any]
     if "steps" in given:
         names.discard("epochs")
     values = {name: stored_options[name] for name in names if name in stored_options}
-    return values | {"weights": None, "auto_options": ()}
+    is_fine_tuned = meta.get("inputs", {}).get("config") or sources.is_chat(options.data)
+    sizes_micro_batches = is_fine_tuned and "micro_batches" in names and may_accumulate(options)
+    auto_options = ("micro_batches",) if sizes_micro_batches else ()
+    return values | {"weights": None, "auto_options": auto_options}

@@ -16,6 +16,7 @@ from hpcai.core import log
 from hpcai.data.dataset import Dataset
 from hpcai.data.language.token_store import TokenStore
 from hpcai.errors import UsageError
+from hpcai.nn.table import LANGUAGE
 from hpcai.train.builders import class_weights, device
 from hpcai.train.optional import callbacks
 from hpcai.train.options import compatibility
@@ -105,7 +106,7 @@ def _with_data(
 ) -> tuple[TrainingSettings, Dataset]:
     """Return the settings with the defaults for their data, and the data set. Collective."""
     provisional: dict[str, Any] = {}
-    if settings.weights:
+    if settings.weights or settings.model in LANGUAGE:
         from hpcai.train.planning import fine_tuning
 
         provisional = comm.on_root(lambda: fine_tuning.defaults(settings))

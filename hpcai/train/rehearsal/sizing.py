@@ -14,13 +14,14 @@ from hpcai.comm import Communicator
 from hpcai.core import memory
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes
+from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.parallel import mesh
 from hpcai.train.options.options import Options
 from hpcai.train.planning import resolve
 from hpcai.train.settings import TrainingSettings
-from hpcai.train.setup import memory_account, memory_check
+from hpcai.train.setup import data_files, memory_account, memory_check
 from hpcai.train.setup.memory_account import CHECKPOINT, PROCESS, Account, ModelSizes
 from hpcai.train.setup.memory_check import MemoryPool, PoolUse
 
@@ -66,7 +67,14 @@ def size(settings: TrainingSettings, comm: Communicator) -> SizedJob:
     def on_root() -> SizedJob:
         job = settings.replace(device="cuda") if on_gpus else settings
         sizes = memory_account.model_sizes(settings, dataset)
-        sizes = sizes._replace(cache_bytes=dataset.source().pending_bytes() * comm.size)
+        cache_bytes = dataset.source().pending_bytes() * comm.size
+        if sources.uses_loader(settings.data):
+            node_bytes = memory.available()  # without better knowledge, the nodes are like this one
+            if settings.job_memory_gb and not on_gpus:
+                node_bytes = int(1e9 * settings.job_memory_gb)
+            free_bytes = node_bytes // _node_ranks(settings)
+            cache_bytes = data_files.cache_bytes(settings, dataset, free_bytes)
+        sizes = sizes._replace(cache_bytes=cache_bytes)
         if memory_check.can_estimate(job, sizes, memory.available()):
             sizes = sizes._replace(sample=memory_account.sample_activations(job, dataset))
         return _describe(job, dataset, sizes, process_bytes)

@@ -28,6 +28,7 @@ from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.step_log import common_fields, read_summary, write_summary
 from hpcai.strategies.strategy import StepReport, find_state
+from hpcai.train.builders import decay
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.history import Progress
 from hpcai.train.options import remarks
@@ -400,7 +401,7 @@ class Reporter:
 def remarks_on(replica: Replica) -> list[str]:
     """Return a line for each option that has no effect in this run, or a surprising one."""
     settings = replica.settings
-    return remarks.at_start(
+    lines = remarks.at_start(
         settings,
         settings.axes,
         settings.train_samples,
@@ -409,6 +410,7 @@ def remarks_on(replica: Replica) -> list[str]:
         replica.dataset.validates,
         [slot.name for slot in replica.full_model.layout.slots],
     )
+    return [*lines, *filter(None, [decay.describe(settings, replica.full_model)])]
 
 
 def _print_sample(text: str) -> None:

@@ -127,10 +127,16 @@ def load_text(
         tokens = load_tokens(settings, reading.with_settings, reading.as_released)
         (path,) = sources.files(settings.data, folder)
         if template is None:
-            return text.plan(path, settings.context, tokens)
+            return text.plan(path, settings.context, tokens, settings.test_fraction)
         dated = template._replace(now=reading.time)
         return conversations.plan(
-            path, settings.context, tokens, dated, held_out, reading.as_released
+            path,
+            settings.context,
+            tokens,
+            dated,
+            held_out,
+            reading.as_released,
+            settings.test_fraction,
         )
 
     def finish(dataset: Any, reading: _Reading) -> Dataset:
@@ -346,7 +352,7 @@ def tokenizer_files(settings: TrainingSettings) -> dict[str, bytes]:
 
 def _resumed_file(settings: TrainingSettings, name: str) -> Path | None:
     """Return a file that the resumed run keeps in its folder or beside its checkpoints, or None."""
-    if settings.resume == "never":
+    if not settings.origins.has_checkpoints():  # the folder's files are of a run that has died
         return None
     if settings.resume == "auto":
         in_run_dir = settings.folder / name

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.core.options import flag
-from hpcai.core.text import name_list
+from hpcai.core.text import counted, name_list
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import old_checkpoints
@@ -29,6 +29,7 @@ from hpcai.train.settings import TrainingSettings
 
 if TYPE_CHECKING:
     from hpcai.data.loading.file_source import FileSource
+    from hpcai.data.loading.index import SourceIndex
     from hpcai.data.loading.loader import Loader
 
 
@@ -122,13 +123,15 @@ def dataset(
         lambda: (settings.origins.readable_resumed_meta(), settings.origins.readable_parent_meta())
     )
     warnings: list[str] = []
+    notes: list[str] = []
 
     def open_splits(rule: str) -> list[FileSource]:
         warnings.clear()
+        notes.clear()
         if loaders:
             return _sources_of_loaders(loaders, settings, comm, rule, fills, warnings)
         axes = _axes(settings, like, bool(resumed))
-        return _open(settings, comm, vocabulary, rule, fills, warnings, axes)
+        return _open(settings, comm, vocabulary, rule, fills, warnings, notes, axes)
 
     like = old_checkpoints.encoding_of(resumed or parent)
     stored = resumed.get("data") or {}
@@ -174,7 +177,7 @@ def dataset(
     )
     warnings += sample_times.shared(train_source.feed.index, parts[1].feed.index)
     result = training.dataset_of(parts, options, tokenizer)
-    return result._replace(warnings=(*warnings, *result.warnings))
+    return result._replace(warnings=(*warnings, *result.warnings), notes=(*result.notes, *notes))
 
 
 def _fill_rule(settings: TrainingSettings, like: dict[str, Any] | None, resumes: bool) -> str:
@@ -280,6 +283,7 @@ def _open(
     rule: str,
     fills: str,
     warnings: list[str],
+    notes: list[str],
     axes: dict[str, Any] | None,
 ) -> list[FileSource]:
     """Open the splits of --data KIND:PATH, within one memory limit. Collective.
@@ -288,7 +292,7 @@ def _open(
         vocabulary: for token files, the size of the tokenizer; else 0.
         rule: how files are listed; one of LISTINGS.
         fills: which numbers of arrays are missing; one of FILL_RULES, or "" for the default.
-        warnings: the warnings about skipped files are appended to it.
+        warnings, notes: get the warnings about skipped files, and a note on held-out samples.
     Returns: the sources for training, testing and maybe validation.
     """
     from hpcai.data.loading import (
@@ -338,19 +342,52 @@ def _open(
             "model never sees the whole grid. To train on whole grids, give --data several, such "
             "as one for each time step."
         )
-        return _open(settings, comm, vocabulary, rule, fills, warnings, axes=None)
+        return _open(settings, comm, vocabulary, rule, fills, warnings, notes, axes=None)
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
-    divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
+    validation = settings.reading.validation
+    divide = functools.partial(held_out.divide, indexes, validation, settings.test_fraction)
     holds_out = settings.validation is not None or not held_out.has_test_files(indexes)
     divided = ranks.share(divide) if holds_out else divide()
-    sample_bytes = divided[0].size // divided[0].samples
-    if sample_bytes >= LARGE_SAMPLE and not settings.data_memory:
-        memory_bytes = min(memory_bytes, LARGE_SAMPLES_HELD * sample_bytes)
-    train, *others = feed.make_feeds(divided, ranks, memory_bytes)
+    if not held_out.has_test_files(indexes):
+        notes.append(_held_out_note(settings, divided))
+    train, *others = feed.make_feeds(divided, ranks, _limited(settings, divided[0], memory_bytes))
     return [
         file_source.FileSource(train, window=train.default_window()),
         *map(file_source.FileSource, others),
     ]
+
+
+def _limited(settings: TrainingSettings, train: SourceIndex, memory_bytes: int) -> int:
+    """Return a rank's memory for samples, which by default holds only a few large ones."""
+    sample_bytes = train.size // train.samples
+    if sample_bytes >= LARGE_SAMPLE and not settings.data_memory:
+        return min(memory_bytes, LARGE_SAMPLES_HELD * sample_bytes)
+    return memory_bytes
+
+
+def cache_bytes(settings: TrainingSettings, dataset: Dataset, free_bytes: int) -> int:
+    """Return the bytes of the samples that `settings.ranks` would cache, whatever was launched.
+
+    free_bytes: a rank's share of its node's free memory.
+    """
+    from hpcai.data.loading import feed, loader
+
+    source: Any = dataset.source()
+    index = source.feed.index
+    memory_bytes = _limited(settings, index, loader.memory_of(settings.data_memory, free_bytes))
+    return int(index.size) if feed.fits_cache(index, settings.ranks, memory_bytes) else 0
+
+
+def _held_out_note(settings: TrainingSettings, divided: Sequence[SourceIndex]) -> str:
+    test = divided[1]
+    total = sum(split.samples for split in divided)
+    note = (
+        f"{divided[0].name}: {test.samples:,} of {counted(total, 'sample')} "
+        f"({100 * test.samples / total:.2g}%) are held out for testing (--test-fraction)"
+    )
+    if (settings.eval_samples or test.samples) < test.samples:
+        note += f"; only {settings.eval_samples:,} of them are ever evaluated"
+    return note
 
 
 def _sources_of_loaders(

@@ -21,12 +21,11 @@ from hpcai.checkpoint.delivery import Delivery
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.checkpoint.streams import Destination
-from hpcai.comm import Communicator, WorkGroup, votes
+from hpcai.comm import READING, Communicator, WorkGroup, votes
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.reduce import ResidualSpan, residuals
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.strategies.wrappers.compressed import residual_spans
-from hpcai.train.checkpoints.source_model import READING
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays
 

@@ -28,8 +28,7 @@ def test_the_lowest_rank_that_got_the_signal_logs_it(signaled, tmp_path):
     code, _, err = command.run(3, tmp_path, signaled, program=("-c", RUN), HPCAI_RANKS_PER_NODE="2")
     assert code == 85, err
     assert [line.rpartition(" (")[0] for line in err.splitlines() if "arrived" in line] == [
-        f"hpcai: SIGUSR1 arrived on rank {signaled[0]}: hpcai saves a checkpoint after the step, "
-        "and exits with 85"
+        f"hpcai: SIGUSR1 arrived on rank {signaled[0]}: hpcai saves a checkpoint, and exits with 85"
     ]
 
 

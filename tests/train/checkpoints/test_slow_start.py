@@ -14,6 +14,9 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.safetensors import StoredTensor
 from hpcai.comm import heartbeat, work_group
 from hpcai.errors import Preempted
+from hpcai.inference.engine import Engine
+from hpcai.inference.model import restore
+from hpcai.parallel import mesh
 from hpcai.run import folder
 from hpcai.train.state import drawing
 from tests.support.checkpoint.pretrained_folders import folder_of
@@ -126,3 +129,21 @@ def test_a_frozen_model_is_the_same_without_shared_memory(monkeypatch):
     monkeypatch.setattr(work_group, "_free_bytes", lambda handle: 0)
     monkeypatch.setattr(work_group, "_has_warned", threading.Event())
     np.testing.assert_equal(fit(2, weights="model", lora_rank=2).parameters, expected)
+
+
+@pytest.mark.parametrize("quantize", [None, ""], ids=["predict", "generate"])
+@pytest.mark.parametrize("axes", ["dp=2", "tp=2"])
+def test_inference_reads_a_base_model_with_a_heartbeat(monkeypatch, axes, quantize):
+    fit(1, weights="model", lora_rank=2)
+    calls = set()
+    for name in ("read", "checksum"):
+        before(monkeypatch, StoredTensor, name, lambda name: calls.add(heartbeat.is_working()))
+
+    def load(comm):
+        this.rank = comm.rank
+        restored = restore("run", mesh.mesh(comm, mesh.sizes(axes, 2)), quantize=quantize)
+        if quantize is not None:
+            Engine(restored, slots=1, cache_tokens=64)
+
+    hpcai.run_threads(2, load)
+    assert calls == {True}

@@ -200,3 +200,20 @@ def test_a_variable_names_the_config_file_unless_a_flag_does(tmp_path, monkeypat
 
 def test_an_option_can_be_read_by_its_earlier_name():
     assert parser.parse(["--keep-checkpoints", "5"]).keep == 5
+
+
+@pytest.mark.parametrize("written", ["$SCRATCH", "${SCRATCH}"])
+def test_paths_in_a_file_may_have_variables(tmp_path, monkeypatch, written):
+    file = tmp_path / "run.yaml"
+    file.write_text(f"run_dir: {written}/a\ndata: csv:{written}/b\nlabel_column: {written}\n")
+    monkeypatch.setenv("SCRATCH", str(tmp_path))
+    options = parser.parse(["--config", str(file)])
+    assert (options.run_dir, options.data) == (f"{tmp_path}/a", f"csv:{tmp_path}/b")
+    assert options.label_column == written
+
+    monkeypatch.setenv("SCRATCH", "")
+    with pytest.raises(UsageError, match=r"run_dir in .*: \$SCRATCH is empty"):
+        parser.parse(["--config", str(file)])
+    monkeypatch.delenv("SCRATCH")
+    with pytest.raises(UsageError, match=r"\$SCRATCH is not set"):
+        parser.parse(["--config", str(file)])

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 AROUND = {
     "data_dir sample_bytes trace_file epochs steps run_dir metrics_file metrics_textfile "
     "metrics_port tensorboard carbon_intensity plot resume checkpoint_steps eval_steps checkpoint_dir "
-    "keep_checkpoints elastic spare_ranks redundancy",
+    "checkpoint_minutes keep_checkpoints elastic spare_ranks redundancy",
     "stall_timeout signals patience keep_best dry_run find_lr weights",
     "job_ranks job_nodes job_memory_gb",
     "guard guard_every guard_action",
@@ -40,7 +40,7 @@ DATA = (
     "data tokenizer hash_bits label_column ignore_columns categorical_columns impute task "
     "image_channels teacher data_memory skip_broken columns missing_values decimal encoding "
     "no_header group_column time_column weight_column auto_options sample_dim lead "
-    "input_columns target_scale fill_values"
+    "input_columns target_scale fill_values test_fraction"
 )
 
 
@@ -140,6 +140,8 @@ REFUSED = {
     "decimal": "--decimal ,",
     "encoding": "--encoding utf-8",
     "data_memory": "--data-memory 1GB",
+    "test_fraction": "--test-fraction 0.1",
+    "no_decay": "--no-decay norms --optimizer tests.train.mine:optimizer",
     "job_ranks": "--job-ranks 2",
     "job_nodes": "--job-nodes 2",
     "job_memory_gb": "--job-memory-gb 2",
@@ -175,7 +177,7 @@ ALWAYS = (
     "compress run_dir metrics_file metrics_textfile metrics_port tensorboard carbon_intensity "
     "plot resume checkpoint_steps checkpoint_dir keep_checkpoints elastic stall_timeout signals "
     "augment validation patience keep_best dry_run find_lr strategy device prune quantize private "
-    "guard robust target_scale eval_steps eval_samples"
+    "guard robust target_scale eval_steps eval_samples checkpoint_minutes"
 )
 """Options that act in any company; those of REFUSED are refused where they would not."""
 

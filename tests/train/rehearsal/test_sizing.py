@@ -59,14 +59,17 @@ def advice_for(sized, flags):
     return options, ranks and int(ranks)
 
 
-def test_the_manual_s_recipe_prints_what_it_shows(folder, tmp_path, monkeypatch):
+@pytest.mark.parametrize("block", [1, 4], ids=["gpus", "cpus"])
+def test_the_manual_s_recipe_prints_what_it_shows(folder, tmp_path, monkeypatch, block):
     section = (pages.DOCS / "training/parallelism.md").read_text().partition("## Llama-3-8B")[2]
-    recipe, dry_run_line, shown = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:3]
+    recipe, *_ = blocks = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
+    dry_run_line, shown = blocks[block : block + 2]
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SCRATCH", str(tmp_path))
     (tmp_path / "llama.yaml").write_text(recipe)
     (tmp_path / "Meta-Llama-3-8B").symlink_to(folder / "8b")
     (tmp_path / "corpus").mkdir()
-    np.save("corpus/tokens.npy", np.zeros(2_000_000, np.uint32))
+    np.save("corpus/tokens.npy", np.zeros(10_000_000, np.uint32))
     code, output, errors = command.run(1, *dry_run_line.replace("\\", "").split()[2:])
     assert code == 0, errors
     assert set(shown.splitlines()) <= set(output.splitlines())

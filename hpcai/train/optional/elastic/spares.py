@@ -51,7 +51,7 @@ def warm_up(settings: TrainingSettings, dataset: Dataset) -> None:
     """
     if not memory_check.full_model_fits(settings, dataset) or settings.own_model:
         return
-    settings = settings.for_ranks(1).replace(batch=1, device="cpu")
+    settings = settings.for_ranks(1).replace(batch=1, micro_batches=1, device="cpu")
     with contextlib.suppress(Exception):  # the run itself will raise and report the error
         replica = new_replica(settings, dataset, threads.alone())
         x, target = dataset.source().gather(np.zeros(1, np.int64), replica.params.dtype)

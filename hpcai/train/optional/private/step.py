@@ -21,7 +21,7 @@ from hpcai.nn import clipping, memory, models, per_sample
 from hpcai.nn.clipping import PerSample
 from hpcai.nn.layers import Addends, Params
 from hpcai.parallel import tensor
-from hpcai.parallel.pipeline import MicroBatch
+from hpcai.parallel.pipeline import MicroBatch, StepDropped
 from hpcai.strategies.strategy import StepReport, Totals
 from hpcai.train.optional.private import randomness
 from hpcai.train.replica import Replica
@@ -89,6 +89,9 @@ def noisy_mean_into(
     replica.gradients.begin()
     with np.errstate(all="ignore"):  # a sample whose gradient is not finite is left out, silently
         for group_index, group in enumerate(groups):
+            drops = replica.should_drop
+            if group_index and drops and drops(group_index, len(groups)):
+                raise StepDropped
             group_std = std if group_index == 0 else 0.0  # noise is added once
             _add_clipped(replica, group, mechanism, dataset.targets_a_sample, group_std)
     comm_started = perf_counter()
@@ -153,7 +156,7 @@ def _per_sample_gradients(
     split = tensor.split(replica.mesh.tp)
     layers = replica.model.layers
     passes = replica.pipeline.deferred(
-        micro_batches, replica.weights, 1 / targets, randomness.secret_number()
+        micro_batches, replica.weights, 1 / targets, randomness.secret_number(), replica.should_drop
     )
     gradients: list[dict[str, PerSample]] = []
     for micro_batch, (caches, deferred) in zip(micro_batches, passes, strict=True):
