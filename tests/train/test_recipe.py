@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 import yaml
 
 import hpcai
-from hpcai.errors import UsageError
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.__main__ import main as export
 from hpcai.inference.model import restore
 from hpcai.train import loop
@@ -216,3 +217,28 @@ def test_a_longer_context_trains_resumes_and_exports(name):
     expected = exported(torch.tensor(tokens)).logits[0].detach()
     (actual,) = restore("run").predictor.scores(tokens)
     np.testing.assert_allclose(actual, expected, atol=1e-4)
+
+
+def test_a_corpus_s_copy_of_the_tokenizer_does_not_hide_the_model_s_settings():
+    write_pretrained("model")
+    Path("model/tokenizer_config.json").write_text('{"eos_token": "w1", "chat_template": "{{1}}"}')
+    shutil.copy("model/tokenizer.json", "corpus")
+    fit(weights="model", data="token-files:corpus", steps=1, run_dir="run")
+    assert not export(["run", "--to", "hf", "--output", "out"])
+    import transformers
+
+    tokenizer = transformers.AutoTokenizer.from_pretrained("out")
+    assert (tokenizer.eos_token, tokenizer.chat_template) == ("w1", "{{1}}")
+
+
+def test_a_resume_with_another_context_is_refused_by_that_name():
+    fit(**FILES, steps=1, run_dir="run")
+    with pytest.raises(CheckpointError, match="--context 8"):
+        fit(**FILES | {"context": 16}, steps=2, run_dir="run", resume="auto")
+
+
+def test_a_file_may_give_the_architecture_as_a_mapping():
+    architecture = "{positions: 64, head_norm: true, rope: {rope_type: linear, factor: 4e0}}"
+    Path("run.yaml").write_text(f"data: text:text\nmodel: llama\narchitecture: {architecture}")
+    expected = {"positions": 64, "head_norm": True, "rope": {"rope_type": "linear", "factor": 4}}
+    assert json.loads(parser.parse(["--config", "run.yaml"]).architecture) == expected

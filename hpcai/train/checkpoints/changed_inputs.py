@@ -14,6 +14,8 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core import log
 from hpcai.core.text import name_list
+from hpcai.data import sources
+from hpcai.data.language.text import FILE
 from hpcai.errors import CheckpointError
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data
@@ -73,9 +75,10 @@ def warn_of_tokenizer(settings: TrainingSettings, used: Mapping[str, bytes]) -> 
     given = data.tokenizer(fresh)
     if given is None:
         return
-    changed = [
-        name for name, content in data.tokenizer_files(fresh).items() if content != stored.get(name)
-    ]
+    files = data.tokenizer_files(fresh)
+    # Token files are tokenized already, so no setting or template matters.
+    names = [FILE] if sources.uses_loader(settings.data) else files
+    changed = [name for name in names if files.get(name) != stored.get(name)]
     if not changed:
         return
     is_replaced = any(used.get(name) != stored.get(name) for name in changed)

@@ -106,7 +106,7 @@ def check(checkpoint: CheckpointReader, settings: TrainingSettings, replica: Rep
     old |= checkpoint.meta.get("identity", {})
     if old.get("teacher") == "" and new["teacher"]:
         old["teacher"] = new["teacher"]
-    if all(old.get(name) == new[name] for name in ("validation", "test_fraction")):
+    if all(old.get(name) == new.get(name) for name in ("validation", "test_fraction", "context")):
         # Otherwise the message should be about that option, the cause of other data.
         _check_data(checkpoint, replica)
     for name in new:

@@ -33,6 +33,7 @@ from hpcai.train.options.readers import (
     column_kinds,
     column_names,
     integer,
+    json_object,
     names,
     number,
     optional_text,
@@ -42,7 +43,6 @@ from hpcai.train.options.readers import (
     prune_target,
     resume_source,
     signal_names,
-    text,
     textfile,
     widths,
 )
@@ -429,7 +429,7 @@ class Options:
         None,
         f"{_models('architecture')}: further settings as a JSON object, such as rotary positions "
         "and windows; with --weights the other settings stay",
-        text,
+        json_object,
         metavar="JSON",
     )
     dropout: float = _model(

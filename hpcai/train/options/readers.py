@@ -8,6 +8,7 @@ digits 0 to 9, without underscores or leading zeros, since other programs read t
 
 from __future__ import annotations
 
+import json
 import re
 import signal
 import unicodedata
@@ -83,6 +84,23 @@ def text(value: Any) -> str:
     if any(unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp") for character in value):
         raise ValueError
     return value
+
+
+def json_object(value: Any) -> str:
+    """a JSON object in one line, or a mapping"""
+    return text(json.dumps(_with_types(value)) if isinstance(value, dict) else value)
+
+
+def _with_types(value: Any) -> Any:
+    """Return a value in which the texts of a configuration file are numbers and booleans again."""
+    if isinstance(value, dict):
+        return {name: _with_types(one) for name, one in value.items()}
+    if isinstance(value, list):
+        return [_with_types(one) for one in value]
+    try:
+        return json.loads(value)
+    except (TypeError, ValueError):
+        return value
 
 
 def optional_text(value: Any) -> str:

@@ -336,13 +336,15 @@ def tokenizer(settings: TrainingSettings) -> Path | None:
         raise UsageError(f"--tokenizer {named} is not a file, nor a folder with a {FILE}")
     if stored:
         return stored
+    of_weights = None
+    if settings.weights:
+        of_weights = finding.find_file(finding.newest(settings.weights).path, FILE)
     if sources.uses_loader(settings.data):
         beside_data = Path(sources.place_of(settings.data, settings.data_dir)) / FILE
-        if beside_data.is_file():
+        # A copy lacks the settings and the chat template that lie beside the model's.
+        if beside_data.is_file() and not (of_weights and _is_copy(beside_data, of_weights)):
             return beside_data
-    if settings.weights:
-        return finding.find_file(finding.newest(settings.weights).path, FILE)
-    return None
+    return of_weights
 
 
 def tokenizer_files(settings: TrainingSettings) -> dict[str, bytes]:
