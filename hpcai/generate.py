@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcai.comm import Communicator, asks_help, job, run_command
+from hpcai.comm import Communicator, asks_help, computing, job, run_command
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, integer, number
 from hpcai.core.options import option, positional
@@ -82,7 +82,8 @@ def _generate(arguments: Sequence[str] | None) -> None:
             seed=options.seed,
             stop=options.stop,
         )
-        return _write(comm, pieces)
+        with computing.extending_waits(comm):
+            return _write(comm, pieces)
 
     if not options.chat:
         answer(options.prompt)

@@ -20,6 +20,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import READING, WorkGroup
+from hpcai.core import progress
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import UsageError
 from hpcai.inference import weights
@@ -200,6 +201,7 @@ class ModelRunner:
             buffers.angles[key][:row_count, 1] = sin
         for call in self._plans[row_count]:
             call()
+            progress.note_layer()
         x[...] = buffers.x[:row_count]
         return x
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -14,7 +14,7 @@ from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.writer import FULL_DISK_WARNING
 from hpcai.comm import Communicator
 from hpcai.core import log
-from hpcai.core.text import counted
+from hpcai.core.text import counted, name_list
 from hpcai.errors import CheckpointError
 from hpcai.run import lock, step_log
 
@@ -191,11 +191,16 @@ class RunFolder(NamedTuple):
             store.set_aside(checkpoints)
         return bool(checkpoints)
 
-    def set_aside_beside_checkpoints(self, names: Iterable[str]) -> None:
-        """As `set_aside`, for files in a local `checkpoint_dir`. On rank 0."""
-        folder = storage.local(self.checkpoint_dir) if self.checkpoint_dir else None
-        if folder is not None and folder.is_dir():
-            _set_aside(folder, names)
+    def set_aside_leftovers(self, names: Sequence[str]) -> None:
+        """Move these files from the local folders, unless the run has a checkpoint. On rank 0."""
+        for folder in self.local_folders():
+            present = [name for name in names if (folder / name).exists()]
+            if present and not self.open_store().names():
+                _set_aside(folder, present)
+                log.notice(
+                    f"{folder} had {name_list(present)} of another model; see its newest "
+                    "previous-N directory if you need that."
+                )
 
     def announce_aside(self, resume: str = "--resume auto") -> None:
         """Print that `set_aside` has moved files.

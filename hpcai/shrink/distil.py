@@ -22,7 +22,7 @@ from hpcai.run.requeue import REQUEUE, RequeueGuard
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.train.api import fit
 
-RUN_OPTIONS = ("batch", "seed", "dtype", "validation")
+RUN_OPTIONS = ("batch", "seed", "dtype", "validation", "test_fraction")
 """Options that are copied from the model's original run, so that training sees the same rows."""
 
 DATA_OPTIONS = (*TABLE_OPTIONS, "task")
@@ -83,7 +83,7 @@ def distill(model: Weights, teacher: str, ctx: ShrinkContext) -> Shrunken:
 def _original_options(model: Weights, ctx: ShrinkContext) -> dict[str, Any]:
     """Return the options with which training builds this model and reads its data. Collective."""
     origin = model.parents[0]["path"] if model.parents else model.path
-    original = ctx.comm.on_all(lambda: finding.newest(origin))
+    original = WorkGroup(ctx.comm).on_all(lambda: finding.newest(origin), READING)
     # An old checkpoint records no options, but has these in its identity.
     recorded = original.record.options or {
         "label_column": model.identity.get("label"),

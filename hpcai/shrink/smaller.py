@@ -168,7 +168,7 @@ def _evaluate(
             model.path, ctx.data, ctx.comm, rows="test", data_dir=ctx.folder
         ).summary
     parameter_count = sum(array.size for array in model.arrays.values())
-    stored_bytes = ctx.comm.on_root(lambda: weights.stored_bytes(model.path))
+    stored_bytes = WorkGroup(ctx.comm).on_root(lambda: weights.stored_bytes(model.path), READING)
     stage = Stage(name, parameter_count, stored_bytes, metrics, notes)
     callback(stage)
     return stage

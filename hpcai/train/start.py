@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
+from hpcai.checkpoint.pretrained.hub import COMPANION_FILES
 from hpcai.comm import Communicator, WorkGroup, computing, timeouts
 from hpcai.core.batch_job import batch_job
 from hpcai.core.output import ignoring_write_errors
@@ -100,6 +101,9 @@ def resumed_or_fresh(
 
     with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
         folders = settings.origins.folder.local_folders()
+        if replica.dataset.context:
+            foreign = [name for name in COMPANION_FILES if name not in tokenizer_files]
+            comm.on_root(lambda: settings.origins.folder.set_aside_leftovers(foreign))
         comm.on_root(lambda: outputs.write_tokenizer(tokenizer_files, folders))
         _begin(training)
         with explaining_errors(training), job.voting():

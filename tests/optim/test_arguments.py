@@ -181,7 +181,7 @@ def test_the_default_hyperparameters_are_those_of_the_papers():
     betas = {"beta1": 0.9, "beta2": 0.999}
     assert defaults(optimizers.adam).items() >= (betas | {"eps": 1e-8, "weight_decay": 0}).items()
     assert defaults(optimizers.adamw) == betas | {"eps": 1e-8, "weight_decay": 0.01}
-    assert defaults(optimizers.lamb) == betas | {"eps": 1e-6, "weight_decay": 0.01}
+    assert defaults(optimizers.lamb) == betas | {"eps": 1e-6, "weight_decay": 0.01, "no_decay": ()}
     assert (
         defaults(optimizers.momentum)
         == defaults(optimizers.nesterov)

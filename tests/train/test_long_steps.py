@@ -11,9 +11,11 @@ import numpy as np
 import pytest
 
 import hpcai
+from hpcai import generate
 from hpcai.checkpoint import format
 from hpcai.core import progress
 from hpcai.errors import Preempted, StallError
+from hpcai.inference import decoder
 from hpcai.nn import models
 from hpcai.parallel import pipeline, schedules
 from hpcai.run import signals
@@ -298,3 +300,17 @@ def stages_program(case):
 def test_a_stage_that_computes_is_no_stall_but_a_hung_one_is(case):
     status, _, errors = launch(3, f"stages_program({case!r})")
     assert (bool(status), StallError.__name__ in errors) == (case == "hung",) * 2, errors[-3000:]
+
+
+def slow_generation():
+    bind = decoder.ModelRunner._bind
+    decoder.ModelRunner._bind = lambda *given: [*bind(*given), lambda: time.sleep(0.5)]
+    raise SystemExit(generate.main(["run", "--mesh", "pp=2", "--prompt", "a", "--max-tokens", "1"]))
+
+
+@needs_mpirun
+def test_a_slow_stage_of_generation_is_no_stall(monkeypatch):
+    hpcai.fit(run_dir="run", **LLAMA | {"layers": 10, "steps": 1})
+    monkeypatch.setenv("HPCAI_TIMEOUT_S", "3")
+    status, _, errors = launch(2, "slow_generation()")
+    assert status == 0, errors[-3000:]

@@ -13,6 +13,7 @@ import hpcai
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.__main__ import main as export
 from hpcai.inference.model import restore
+from hpcai.shrink.__main__ import main as shrink
 from hpcai.train import loop
 from hpcai.train.options import parser
 from tests.support import device, pages
@@ -242,3 +243,38 @@ def test_a_file_may_give_the_architecture_as_a_mapping():
     Path("run.yaml").write_text(f"data: text:text\nmodel: llama\narchitecture: {architecture}")
     expected = {"positions": 64, "head_norm": True, "rope": {"rope_type": "linear", "factor": 4}}
     assert json.loads(parser.parse(["--config", "run.yaml"]).architecture) == expected
+
+
+@pytest.mark.parametrize(
+    "rope, message",
+    [
+        ({"theta": 5e5}, "got theta"),
+        ({"factor": 4}, "of the rope_type default, .* got factor"),
+        ({"rope_type": "dynamic", "factor": 2}, "lacks the angles"),
+    ],
+)
+def test_a_longer_context_refuses_rotary_settings_that_would_do_nothing(rope, message):
+    write_pretrained("model")
+    architecture = {"positions": 64, "rope": rope}
+    with pytest.raises(UsageError, match=message):
+        fit(weights="model", data="token-files:corpus", context=64, architecture=architecture)
+
+
+def test_a_norm_that_its_name_hides_is_reported(capsys):
+    torch = pytest.importorskip("torch")
+    module = torch.nn.Sequential(
+        torch.nn.Flatten(), torch.nn.LayerNorm(64), torch.nn.Linear(64, 10)
+    )
+    fit(model=module, data="digits", steps=1, weight_decay=0.1, no_decay="norms,biases")
+    assert "add them if they are norms: module.1.weight" in capsys.readouterr().err
+
+
+def test_distillation_holds_out_the_same_rows(capsys):
+    rows = [json.dumps({"x": i / 7, "y": "ab"[i % 2]}) for i in range(200)]
+    Path("rows.jsonl").write_text("\n".join(rows))
+    table = {"data": "data-files:rows.jsonl", "label_column": "y", "hidden": (4,)}
+    fit(**table, steps=1, test_fraction=0.5, run_dir="run")
+    capsys.readouterr()
+    flags = "run --data data-files:rows.jsonl --prune 0.3 --teacher run --finetune 1 --output small"
+    assert not shrink(flags.split())
+    assert "100 of 200 samples (50%) are held out" in capsys.readouterr().err

@@ -92,7 +92,7 @@ def one_step(chosen, monkeypatch, step=0, losses=None):
         replica.votes[signals.WRITTEN] = 1
         if losses is not None:
             run = replica.pipeline.run
-            replica.pipeline.run = lambda *arguments: (losses[comm.rank], run(*arguments)[1])
+            replica.pipeline.run = lambda *given, **named: (losses[comm.rank], run(*given)[1])
         share = slice(5 * comm.rank, 5 * comm.rank + 5)
         before = callers.count(comm)
         report = train_step(
@@ -133,7 +133,7 @@ def test_the_loss_and_the_votes_need_no_call_of_their_own(
         assert report.loss_sum == pytest.approx(
             math.fsum(loss for _, loss, _ in outcomes), rel=1e-15
         )
-        assert report.votes[: signals.COUNT].tolist() == [1, 0, 3, 0, 0, 0]
+        assert report.votes[: signals.COUNT].tolist() == [1, 0, 3, 0, 0, 0, 0, 0]
 
 
 def test_one_node_has_no_prefix(tmp_path, monkeypatch):
@@ -147,7 +147,7 @@ def test_a_loss_without_digits_on_one_rank_takes_a_second_call_on_all(tmp_path, 
         options(tmp_path, "--model", "softmax"), monkeypatch, losses=[0.0, 1e-40, 0.0]
     ):
         assert (report.loss_sum, calls) == (1e-40, 2)
-        assert report.votes.tolist() == [1, 0, 3, 0, 0, 0]
+        assert report.votes.tolist() == [1, 0, 3, 0, 0, 0, 0, 0]
 
 
 def test_a_nan_on_one_rank_is_an_error(tmp_path, nodes, monkeypatch):

@@ -19,7 +19,7 @@ KINDS = ("norms", "biases", "embeddings")
 def _matching(full_model: Model, word: str) -> set[str]:
     """Return the names of the arrays of one of KINDS, or of those that match a pattern.
 
-    Norms and biases go by their names, as in the Trainer of transformers.
+    Kinds go by names, which tell them in all of hpcai's models; `describe` warns of others.
     """
     names = models.parameters(full_model)
     if word == "norms":
@@ -70,7 +70,16 @@ def describe(settings: TrainingSettings, full_model: Model) -> str:
             "add --no-decay norms,biases"
         )
     listed = name_list([name for name in names if name in spared]) if spared else "none"
-    return (
+    line = (
         f"weight decay {decay:g} applies to {len(names) - len(spared):,} of "
         f"{counted(len(names), 'array')}; --no-decay spares {listed}"
     )
+    known = spared | _matching(full_model, "biases")
+    shapes = {slot.name: slot.shape for slot in full_model.layout.slots}
+    vectors = [name for name in shapes if len(shapes[name]) == 1 and name not in known]
+    if settings.own_model and "norms" in settings.no_decay and vectors:
+        line += (
+            ". It knows norms only by their names, so these vectors decay; add them if they are "
+            f"norms: {name_list(vectors)}"
+        )
+    return line

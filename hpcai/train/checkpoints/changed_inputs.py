@@ -6,6 +6,7 @@ Other data or another shape of the model are refused (identity.py), and changed 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -47,6 +48,17 @@ def warn_of_weights(settings: TrainingSettings, parents: Sequence[Mapping[str, A
             "as it was then). It is ignored, and the run continues from its checkpoint. "
             f"{TO_START_ANEW}"
         )
+    elif SAMPLED_DIGEST in parent and not _is_same_place(settings.weights, parent["path"]):
+        log.notice(
+            f"--weights {settings.weights} is ignored, since the run continues from its "
+            f"checkpoint. It began from {parent['path']}. {TO_START_ANEW}"
+        )
+
+
+def _is_same_place(path: str, began: str) -> bool:
+    """Return whether --weights names the same place; a name on the hub may leave out its commit."""
+    is_same_name = path in (began, began.partition("@")[0])
+    return is_same_name or os.path.realpath(path) == os.path.realpath(began)
 
 
 def _is_parent(path: str, parent: Mapping[str, Any]) -> bool:

@@ -120,7 +120,6 @@ def start_afresh(replica: Replica) -> list[dict[str, str]]:
     def set_aside() -> None:
         if folder.set_aside(name for name in WRITTEN if name != kept_file):
             folder.announce_aside()
-        folder.set_aside_beside_checkpoints(COMPANION_FILES)
 
     WorkGroup(comm).on_root(set_aside, "moving an earlier run aside")
     return parents

@@ -60,7 +60,7 @@ def with_variables(path: str, where: str) -> str:
     where: the option and its file, for messages.
     Raises: UsageError if a variable is not set, or is empty.
     """
-    literal = path.partition(":")[2] or path  # without the KIND of --data
+    literal = re.sub(r"^[a-z-]+:", "", path)  # without the KIND of --data
 
     def value(match: re.Match[str]) -> str:
         name = match[1] or match[2]
@@ -71,6 +71,8 @@ def with_variables(path: str, where: str) -> str:
         state = "is empty" if name in os.environ else "is not set"
         raise UsageError(f"{where}: ${name} {state}; export {name}, or write the path in full")
 
+    if "${" in _VARIABLE.sub("", path):
+        raise UsageError(f"{where}: expected a variable as $NAME or ${{NAME}}, got {path}")
     expanded = _VARIABLE.sub(value, path)
     if expanded != path and os.path.exists(literal):
         log.warn(

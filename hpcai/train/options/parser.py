@@ -13,7 +13,7 @@ import functools
 import json
 import os
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -107,7 +107,7 @@ def collect(
         paths = [_path(f"${variable('config')}", variables["config"])]
     values: dict[str, Any] = {}
     for path in paths:
-        values |= _from_file(kind, path)
+        values |= _from_file(kind, path, overridden={*flags, *variables})
     variables = {name: value for name, value in variables.items() if name != "config"}
     for name, value in _by_new_names(variables, lambda name: f"${variable(name)}").items():
         values[name] = _read(kind, name, value, f"${variable(name)}")
@@ -175,8 +175,11 @@ def variable(name: str) -> str:
     return f"HPCAI_{name.upper()}"
 
 
-def _from_file(kind: type, path: str) -> dict[str, Any]:
-    """Return the options that a file gives. A null means that the option is not given."""
+def _from_file(kind: type, path: str, overridden: Collection[str]) -> dict[str, Any]:
+    """Return the options that a file gives. A null means that the option is not given.
+
+    overridden: options whose paths are not used, so their variables need not be set.
+    """
     options = {}
     # here, since importing yaml costs each rank 80 file calls
     from hpcai.train.options import config_file
@@ -192,7 +195,7 @@ def _from_file(kind: type, path: str) -> dict[str, Any]:
             hint = did_you_mean(name, readers_of(kind))
             raise _refusal(f"--config {path} has {short_repr(name)}, which is not an option{hint}")
         is_path = readers_of(kind)[name] in PATH_READERS or name in MAY_HOLD_PATHS
-        if is_path and isinstance(value, str):
+        if is_path and isinstance(value, str) and name not in overridden:
             value = config_file.with_variables(value, f"{name} in {path}")
         if value is not None:
             options[name] = _read(kind, name, value, f"{name} in {path}")

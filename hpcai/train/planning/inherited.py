@@ -11,10 +11,12 @@ from typing import Any
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.pretrained import hub
+from hpcai.core import log
 from hpcai.core.options import flag
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import table
+from hpcai.nn.rotary import SCALINGS
 from hpcai.nn.transformer import Architecture, Transformer, merged_architecture
 from hpcai.train.options.defaults import may_accumulate
 from hpcai.train.options.options import FINE_TUNING, Options
@@ -24,6 +26,15 @@ FREE = ("context", "gelu", "norm", "tied", "architecture")
 
 UNSCALED_ROPE = ("rope_theta", "partial_rotary_factor")
 """The settings of rotary positions that belong to no scaling."""
+
+_BLENDED = ("factor", "original_max_position_embeddings")
+_OF_YARN = ("beta_fast", "beta_slow", "truncate", "mscale", "mscale_all_dim", "attention_factor")
+SCALED_ROPE = {
+    "linear": ("factor",),
+    "llama3": (*_BLENDED, "low_freq_factor", "high_freq_factor"),
+    "yarn": (*_BLENDED, *_OF_YARN),
+}
+"""The further settings of each scaling that can lengthen a context."""
 
 
 def shape_of_weights(
@@ -44,6 +55,10 @@ def shape_of_weights(
     except (CheckpointError, OSError):
         resumed_options = _without_weights(options, given)
         if resumed_options:
+            log.notice(
+                f"--weights {weights} was not found and is ignored, since the run needs only its "
+                "checkpoint. To start anew with other weights, give another --run-dir."
+            )
             return resumed_options
         if hub.is_name(weights) or hub.folder_of(weights):
             raise
@@ -107,12 +122,15 @@ def _require_positions(
 ) -> None:
     """Raise UsageError unless a pretrained model has, or is given, positions for this context."""
     chosen = Architecture.from_json(architecture)
+    rope_type = chosen.rope.get("rope_type", "default")
     limit = stored.max_positions
     if stored.family == "gpt":
         advice = "a gpt has learned each of its positions"
-    elif chosen.rope.get("rope_type") == "longrope":
-        advice = "hpcai lacks longrope's angles for longer sequences"
+    elif rope_type in ("longrope", "dynamic"):
+        advice = f"hpcai lacks the angles of the rope_type {rope_type} for longer sequences"
     else:
+        if context > limit:
+            _require_used(rope_type, chosen.rope.keys() - stored.architecture.rope.keys())
         limit = max(limit, chosen.positions)
         advice = (
             f"""to lengthen it, add --architecture '{{"positions": {context}}}', usually with """
@@ -122,6 +140,17 @@ def _require_positions(
         raise UsageError(
             f"expected a --context of at most {limit}, as --weights {weights} has, got {context}; "
             f"{advice}"
+        )
+
+
+def _require_used(rope_type: Any, names: Collection[str]) -> None:
+    """Raise UsageError for a setting that this type of rotary positions would ignore."""
+    used = ("rope_type", *UNSCALED_ROPE, *SCALED_ROPE.get(str(rope_type), ()))
+    unused = sorted(set(names) - set(used))
+    if unused and str(rope_type) in SCALINGS:  # another type is refused later
+        raise UsageError(
+            f"--architecture: expected settings of the rope_type {rope_type}, which are "
+            f"{', '.join(used)}; got {unused[0]}"
         )
 
 

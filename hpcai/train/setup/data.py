@@ -357,6 +357,10 @@ def _resumed_file(settings: TrainingSettings, name: str) -> Path | None:
     if not settings.origins.has_checkpoints():  # the folder's files are of a run that has died
         return None
     if settings.resume == "auto":
+        # A job with another --checkpoint-dir may have written into the run's folder since.
+        folders = settings.origins.folder.local_folders()
+        if folders and (folders[-1] / FILE).is_file():
+            return folders[-1] / name if (folders[-1] / name).is_file() else None
         in_run_dir = settings.folder / name
         if in_run_dir.is_file():
             return in_run_dir

@@ -129,12 +129,36 @@ def test_a_start_inherits_nothing_or_names_what_has_changed(monkeypatch, capsys,
     assert any(sign in " ".join(lines) for sign in ("ignore", "changed", "other", "was ")), said
 
 
-def test_a_resume_with_the_same_inputs_warns_of_none_even_if_they_have_moved(monkeypatch, capsys):
+@pytest.mark.parametrize("weights", ["./model", "copy", "./mistyped"])
+def test_a_resume_names_weights_in_another_place(monkeypatch, capsys, weights):
     die(monkeypatch, "after-a-checkpoint")
-    shutil.move("model", "moved")
+    shutil.copytree("model", "copy")
     capsys.readouterr()
-    train("run", weights="moved", steps=4)
-    assert "start anew" not in capsys.readouterr().err
+    train("run", weights=weights, steps=4)
+    assert capsys.readouterr().err.count("start anew") == (weights != "./model")
+
+
+def test_a_resume_takes_the_tokenizer_beside_its_checkpoints(monkeypatch):
+    train("run", checkpoint_dir="store")
+    write_model("other", WORDS[::-1])
+    die(monkeypatch, "in-a-step", weights="other", checkpoint_dir="other-store")
+    train("empty", checkpoint_dir="empty-store")
+    expected = train("empty", checkpoint_dir="empty-store", steps=4)
+    assert train("run", checkpoint_dir="store", steps=4) == expected
+
+
+def test_a_resume_from_elsewhere_keeps_no_file_of_a_dead_run(monkeypatch):
+    train("first")
+    write_model("other")
+    Path("other/generation_config.json").write_text("{}")
+    die(monkeypatch, "in-a-step", weights="other")
+    hpcai.fit(run_dir="run", resume="first", **JOB | {"steps": 4})
+    assert not Path("run/generation_config.json").exists()
+
+
+def test_a_run_without_tokens_moves_no_tokenizer_in_its_directory_of_checkpoints():
+    hpcai.fit("softmax", "digits", steps=1, run_dir="run", checkpoint_dir="model")
+    assert Path("model/tokenizer.json").exists()
 
 
 def test_a_directory_of_checkpoints_keeps_no_tokenizer_of_a_dead_run(monkeypatch):

@@ -217,3 +217,11 @@ def test_paths_in_a_file_may_have_variables(tmp_path, monkeypatch, written):
     monkeypatch.delenv("SCRATCH")
     with pytest.raises(UsageError, match=r"\$SCRATCH is not set"):
         parser.parse(["--config", str(file)])
+    flags = ["--config", str(file), "--run-dir", "a", "--data", "csv:b"]
+    assert parser.parse(flags).run_dir == "a"
+
+
+def test_a_variable_with_a_default_is_refused(tmp_path):
+    (tmp_path / "run.yaml").write_text("run_dir: ${SCRATCH:-/tmp}/a")
+    with pytest.raises(UsageError, match="expected a variable as"):
+        parser.parse(["--config", str(tmp_path / "run.yaml")])

@@ -83,7 +83,7 @@ class Clock:
 
 def moments_of(waited_s, spent_s):
     """Return the moments of a single step."""
-    values = np.array([waited_s, waited_s / spent_s])
+    values = np.array([waited_s, waited_s / (spent_s or 1)])
     return np.array([values, values**2])
 
 
