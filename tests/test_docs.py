@@ -200,7 +200,7 @@ def test_pages_name_no_option_that_there_is_not():
 
 
 OTHERS = {
-    "hpcai data": "test vocab-size special-token",
+    "hpcai data": "test vocab-size special-token end-token",
     "hpcai doctor": "tune largest kernels",
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "

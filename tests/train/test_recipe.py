@@ -109,7 +109,6 @@ def test_the_manual_s_recipe_equals_the_trainer_of_transformers(monkeypatch, mod
     transformers.Trainer(reference, arguments, train_dataset=rows).train()
     actual = transformers.AutoModelForCausalLM.from_pretrained("out").state_dict()
     errors = [(actual[name] - one).abs().max() for name, one in reference.state_dict().items()]
-    print("largest difference", max(errors))
     assert max(errors) < 1e-5
 
 

@@ -12,6 +12,7 @@ from hpcai.parallel import pipeline
 from hpcai.train.options import parser
 from hpcai.train.planning import fine_tuning
 from hpcai.train.rehearsal import dry_run
+from hpcai.train.settings import TrainingSettings
 from tests.support.checkpoint.pretrained_folders import folder_of
 from tests.support.train.llama_files import write_tokenizer
 
@@ -70,6 +71,12 @@ def test_a_resume_on_fewer_ranks_keeps_the_size_without_the_weights(sizes):
     shutil.rmtree("model")
     fit(3, steps=2, resume="auto")
     assert (max(sizes), sum(sizes)) == (2, 2 * 16)
+
+
+def test_the_survivors_of_an_elastic_run_keep_the_size():
+    options = parser.parse(["--batch", "1024", "--elastic", "shrink"])
+    settings = TrainingSettings.of(options, ranks=128).replace(micro_batches=8, max_micro_batch=1)
+    assert [settings.for_ranks(ranks).micro_batches for ranks in (128, 126, 64)] == [8, 9, 16]
 
 
 def test_a_given_count_need_not_divide_the_batch(sizes):

@@ -266,7 +266,7 @@ def test_the_memory_table_is_printed_before_the_first_step(tmp_path, monkeypatch
             10**7,
             "--hidden 4000 --batch 1438",
             r"activations, about \d\d",
-            r"activations do not fit.*MB are free.*would fit with --zero 1 on \d+ ranks",
+            r"activations do not fit.*MB are free.*would fit with --zero 1 .*on \d+ ranks",
         ),
     ],
 )
