@@ -37,6 +37,7 @@ from tests.train.elastic.runs import FLAGS, parameters, struck
         ("1 backward 7 3 recovering 7", "--zero 1"),
         ("1 backward 7 3 shrunk 7", ""),
         ("1 backward 7", "--micro-batches 2"),
+        ("1 backward 1", "--micro-batches 2"),  # while ranks look for signals
     ],
 )
 @pytest.mark.slow
