@@ -20,6 +20,7 @@ from hpcai.train.options import parser
 STRICT = {"parse_constant": lambda word: pytest.fail(f"{word} is not JSON")}
 
 OTHERS = {
+    "readers.py",
     "step_ranks.py",  # runs over Gloo too, so it must not import hpcai
     "simulated_network.py",  # runs in the system's Python, without hpcai
     "parser.py",
