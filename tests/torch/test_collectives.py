@@ -184,8 +184,12 @@ def test_a_short_blocking_call_runs_little_python(world, comm, dtype):
     if dtype == torch.bfloat16:
         others += ("reduce",)  # which is an all-reduce in f32 on more than two ranks
     counts = {name: warm_calls(call) for name, call in calls(64, dtype=dtype).items()}
+    most = 9
+    if comm.gains_by_rounding:  # one call looks at the dtype, and for 16 bits one at the operation
+        most += 1 + (dtype == torch.bfloat16)
     if hasattr(dist.AllToAllOptions(), "asyncOp"):
-        assert {n: c for n, c in counts.items() if c > limits.get(n, 9) and n not in others} == {}
+        excess = {name: count for name, count in counts.items() if count > limits.get(name, most)}
+        assert {name: count for name, count in excess.items() if name not in others} == {}
 
 
 @pytest.mark.parametrize("n", [2, HEAD_ELEMENTS])
