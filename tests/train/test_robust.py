@@ -50,6 +50,13 @@ def test_a_run_learns_despite_a_rank_with_wrong_samples(monkeypatch, rule, facto
     assert np.isfinite(summary["epoch_losses"]).all()
 
 
+@pytest.mark.parametrize("options", [{"prune": 0.5}, {"quantize": "int4"}], ids=str)
+def test_pruning_and_quantization_learn_despite_a_wrong_rank(monkeypatch, options):
+    spoil(monkeypatch, [1], 1e6)
+    summary = train(robust="median", steps=40, batch=128, **options).summary
+    assert summary["test_loss"] < 2.5  # of log(16) = 2.77
+
+
 @pytest.mark.parametrize("rule, ranks", [(None, [1]), ("median", [1, 2]), ("clip", [0, 1, 2, 3])])
 def test_too_many_wrong_ranks_end_the_run(monkeypatch, rule, ranks):
     spoil(monkeypatch, ranks, np.nan)

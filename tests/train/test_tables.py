@@ -103,6 +103,12 @@ def test_every_format_gives_the_model_and_the_predictions_of_the_frame(homes, na
         )
 
 
+def test_an_arrow_table_gives_the_model_of_the_frame(homes):
+    table = pytest.importorskip("pyarrow").Table.from_pandas(homes, preserve_index=False)
+    expected = fit((homes, "price"), **READING).parameters
+    np.testing.assert_equal(fit((table, "price"), **READING).parameters, expected)
+
+
 def test_a_frame_may_come_beside_its_labels_and_with_its_own_test_rows(homes):
     x = homes.drop(columns="price")
     y = homes["price"]
