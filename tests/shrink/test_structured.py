@@ -245,3 +245,11 @@ def test_blocks_that_stay_keep_their_order_whatever_their_importance(tmp_path):
         np.testing.assert_array_equal(
             small.arrays[f"block{now}{name}"], model.arrays[f"block{before}{name}"]
         )
+
+
+@pytest.mark.parametrize("model", ["resnet", "llama"])
+def test_a_resnet_or_llama_is_refused(tmp_path, model):
+    data, options = (text(tmp_path), GPT) if model == "llama" else (images(), {"batch": 16})
+    path, _ = trained(tmp_path, model, data, **options)
+    with pytest.raises(UsageError, match=f"has model {model}, which has no units to remove"):
+        smaller(path, tmp_path / "small", {"structured": 0.5})
