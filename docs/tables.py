@@ -146,7 +146,7 @@ def _patch_row(name: str, patch: patches.Patch) -> tuple[str, ...]:
         patch.when,
         patch.reason,
         patch.noticed,
-        patch.tested.versions,
+        patch.written_for.versions,
         f"{outcome}: {as_markdown(patch.without)}" if patch.targets else "it is skipped",
     )
 

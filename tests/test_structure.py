@@ -237,7 +237,9 @@ def test_no_file_imports_a_test_file():
         assert not [name for name in imports(path) if re.search(r"\btest_", name)], path
 
 
-def test_no_import_cycle_not_even_for_types(modules):
+def test_no_import_cycle_not_even_in_functions_or_for_types(modules):
+    planted = {"a": ast.parse("import b"), "b": ast.parse("def late():\n    import a")}
+    assert structure.import_cycle(planted)
     assert structure.import_cycle(modules) == []
 
 

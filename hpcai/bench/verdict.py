@@ -23,7 +23,7 @@ MAX_SPREAD = 0.25
 MAX_UNSTEADY = 0.2
 """A run is noisy if more than this fraction of its comparisons have an unsteady time."""
 
-NOTHING_TO_COMPARE = (
+NOTHING_TO_COMPARE_NOTICE = (
     "The link has no rival, and a collective needs at least 4 bytes: check --parts and --end."
 )
 
@@ -70,7 +70,7 @@ def judge(results: BenchResults) -> BenchVerdict:
         return BenchVerdict(
             "none",
             "nothing was compared.",
-            list(_describe_omissions(results)) or [NOTHING_TO_COMPARE],
+            list(_describe_omissions(results)) or [NOTHING_TO_COMPARE_NOTICE],
         )
 
     outcome = _overall({outcome_of(speedup) for speedup in speedups})

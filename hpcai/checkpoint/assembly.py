@@ -3,7 +3,7 @@
 The runs of an array are dealt out to the ranks as they lie in the files, whichever ranks need them.
 Reading by need would make a request for every bucket on every rank.
 
-`load` streams the runs into the ranks' arrays (see delivery.py). Arrays whose copies must be summed
+`load` streams the runs into the ranks' arrays (redistribute.py). Arrays whose copies must be summed
 take another way: each rank puts its runs into an array of zeros, its *share*, and `assemble` sums
 the shares.
 """
@@ -18,8 +18,8 @@ import numpy as np
 from hpcai.checkpoint import boxes, streams
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import FlatLayout, Shard
-from hpcai.checkpoint.delivery import Delivery
 from hpcai.checkpoint.format import CheckpointReader
+from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
 from hpcai.checkpoint.streams import Block, Destination, Destinations
 from hpcai.comm import Communicator
@@ -53,7 +53,7 @@ ALONE = Readers(0, 1)
 
 
 def load(
-    delivery: Delivery,
+    redistribution: Redistribution,
     source: CheckpointReader,
     array: str,
     target: FlatLayout,
@@ -64,8 +64,8 @@ def load(
 
     Raises: BrokenCheckpoint, on all ranks; the destinations are then partly filled.
     """
-    layout, blocks = _assigned_blocks(source, array, target, Readers.of(delivery.comm), like)
-    delivery.to_owners(blocks, layout, destinations)
+    layout, blocks = _assigned_blocks(source, array, target, Readers.of(redistribution.comm), like)
+    redistribution.to_owners(blocks, layout, destinations)
 
 
 def read_share(

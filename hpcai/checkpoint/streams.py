@@ -2,7 +2,7 @@
 
 A seed, a checkpoint, a pretrained model and the survivors of a failure all fill a sharded state in
 this way. Each rank produces a part of the stream, and holds only a window of it at a time.
-delivery.py moves the blocks between ranks.
+redistribute.py moves the blocks between ranks.
 """
 
 from __future__ import annotations

@@ -28,9 +28,9 @@ from hpcai.comm.gpu import memory as _gpu_memory
 from hpcai.comm.gpu import pinned as pinned
 from hpcai.comm.gpu.device import device_of as device_of
 from hpcai.comm.jobs import ase_warning as ase_warning
-from hpcai.comm.jobs import farewell as farewell
 from hpcai.comm.jobs import guest as guest
 from hpcai.comm.jobs import job as job
+from hpcai.comm.jobs import rank_exit as rank_exit
 from hpcai.comm.jobs import rank_failure as rank_failure
 from hpcai.comm.jobs.command import asks_help as asks_help
 from hpcai.comm.jobs.command import run_command as run_command

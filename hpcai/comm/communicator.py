@@ -497,7 +497,7 @@ class Communicator:
             is_vector = isinstance(x, np.ndarray) and x.ndim == 1 and not x.dtype.names
             if is_vector and checks.needs_c_order("allreduce", x):
                 # Programs catch this error.
-                self.dispatch.refuse("allreduce", ValueError(checks.STRIDED_VECTOR))
+                self.dispatch.refuse("allreduce", ValueError(checks.STRIDED_VECTOR_ERROR))
             return self._checked(status, "allreduce", x, op, 0, algorithm, out)
         return x
 

@@ -20,8 +20,8 @@ from hpcai.core import importing, log
 from hpcai.errors import LaunchError
 
 
-class Tested(NamedTuple):
-    """A library's tested versions, and how to get one."""
+class Versions(NamedTuple):
+    """The versions of a library for which a patch is written, and how to get one."""
 
     versions: str
     advice: str
@@ -35,11 +35,11 @@ class Patch(NamedTuple):
         when: what applies the patch.
         reason: what the replacements are for.
         noticed: what a program that is right under torchrun can notice, or why it cannot.
-        tested: the versions of the targets' library that are tested.
+        written_for: the versions of the targets' library that have these targets.
         without: what happens without the patch.
         refuses: whether a missing name is an error. Otherwise it is a warning.
         needs: other names that the replacements use, written as the targets are.
-        optional: further targets, which some tested versions lack. They are skipped in silence.
+        optional: further targets, which some of those versions lack. They are skipped in silence.
         formerly: the names that some targets have in older versions.
     """
 
@@ -47,7 +47,7 @@ class Patch(NamedTuple):
     when: str
     reason: str
     noticed: str
-    tested: Tested
+    written_for: Versions
     without: str
     refuses: bool = False
     needs: tuple[str, ...] = ()
@@ -55,17 +55,17 @@ class Patch(NamedTuple):
     formerly: Mapping[str, str] = {}
 
 
-PYTHON = Tested("Python 3.11 to 3.14", "use one of these")
-MPI4PY = Tested("mpi4py 4.0 to 4.1", "pip install 'mpi4py==4.1.*'")
+PYTHON = Versions("Python 3.11 to 3.14", "use one of these")
+MPI4PY = Versions("mpi4py 4.0 to 4.1", "pip install 'mpi4py==4.1.*'")
 ONE_CUDA = "(in a new environment if this one has CUDA 12)"
 """Follows advice to install a newer PyTorch, whose NCCL for CUDA 13 would overwrite the other."""
 
-TORCH = Tested("PyTorch 2.6 to 2.15", f"pip install 'torch>=2.6,<2.16' {ONE_CUDA}")
-FSDP2_TORCH = Tested("PyTorch 2.13 to 2.15", f"pip install 'torch>=2.13,<2.16' {ONE_CUDA}")
-LIGHTNING = Tested(
+TORCH = Versions("PyTorch 2.6 to 2.15", f"pip install 'torch>=2.6,<2.16' {ONE_CUDA}")
+FSDP2_TORCH = Versions("PyTorch 2.13 to 2.15", f"pip install 'torch>=2.13,<2.16' {ONE_CUDA}")
+LIGHTNING = Versions(
     "Lightning 2.4 and 2.6", "pip install 'lightning==2.6.*' 'pytorch-lightning==2.6.*'"
 )
-TRANSFORMERS = Tested("transformers 5.27", "pip install 'transformers==5.27.*'")
+TRANSFORMERS = Versions("transformers 5.27", "pip install 'transformers==5.27.*'")
 
 IMPORT = "`import hpcai`"
 BRIDGE = "`import hpcai.torch`"
@@ -106,7 +106,7 @@ def _lightning(package: str) -> Patch:
         noticed="One more callback during `fit`, and an exit after SIGUSR1. A checkpoint has a "
         "temporary name while it is written. After a resume in a new directory, that has the best "
         "checkpoints so far",
-        tested=LIGHTNING,
+        written_for=LIGHTNING,
         without="Lightning saves no checkpoint when the job is preempted",
         needs=(f"{package}.callbacks:ModelCheckpoint._save_last_checkpoint",),
         formerly=loops,
@@ -122,7 +122,7 @@ def _lightning_cli(package: str) -> Patch:
         "override the numbers of ranks and nodes that `hpcai torch` sets",
         noticed='With `devices="auto"` all ranks train one model, where on CPUs torchrun lets '
         "each train alone",
-        tested=LIGHTNING,
+        written_for=LIGHTNING,
         without="LightningCLI needs its settings trainer.devices and trainer.num_nodes",
     )
 
@@ -136,7 +136,7 @@ def _lightning_nodes(package: str) -> Patch:
         "that `hpcai torch` sets",
         noticed="With one rank on each node it still gets all nodes, unless an earlier Trainer had "
         "other arguments for them. `PL_TRAINER_NUM_NODES=1` prevents that",
-        tested=LIGHTNING,
+        written_for=LIGHTNING,
         without="a Trainer for one rank needs num_nodes=1",
     )
 
@@ -152,7 +152,7 @@ PATCHES = {
         "scheduler's signals. Outside a run every signal acts as without hpcai",
         noticed="Each worker imports hpcai. During a run it survives the signals that its rank "
         "answers",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="a scheduler's signal may end spawned workers before the checkpoint",
     ),
     "signals of DataLoader workers": Patch(
@@ -160,7 +160,7 @@ PATCHES = {
         when="the first worker of a process that has imported hpcai and PyTorch",
         reason="A worker sets its own handler for SIGTERM, and then gets the filter back",
         noticed="During a run a worker survives the scheduler's SIGTERM. Nothing at other times",
-        tested=TORCH,
+        written_for=TORCH,
         without="a scheduler's SIGTERM may end a DataLoader's workers before the checkpoint",
     ),
     "delayed signal handlers": Patch(
@@ -170,7 +170,7 @@ PATCHES = {
         "it, so they may make collectives. `signal.signal` and `signal.getsignal` call these two",
         noticed="A handler runs after the backward pass or the collective, and not within their "
         "hooks; Ctrl-C is not delayed. `signal.set_wakeup_fd` finds hpcai's descriptor",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="a signal handler that makes a collective may fail or deadlock",
     ),
     "late CUDA variables": Patch(
@@ -179,7 +179,7 @@ PATCHES = {
         reason="They warn of a change that CUDA will not read, as of `CUDA_VISIBLE_DEVICES`. "
         "`os.environ` calls these two",
         noticed="One warning for each such variable, also if it is meant for a child process",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="CUDA ignores such a change without a warning",
     ),
     "MPI's start and end": Patch(
@@ -187,7 +187,7 @@ PATCHES = {
         when=COMMAND,
         reason="They do nothing while the program runs, since MPI runs before and after it",
         noticed="`Is_initialized()` is true from the start, and `Is_finalized()` stays false",
-        tested=MPI4PY,
+        written_for=MPI4PY,
         without="a program that starts or finalizes MPI itself fails",
     ),
     "hidden mpi4py": Patch(
@@ -197,7 +197,7 @@ PATCHES = {
         "order to work in parallel",
         noticed="After its own import `COMM_WORLD` has all ranks, where torchrun gives each "
         "process a world of one",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="libraries may work in parallel, since they find mpi4py imported",
     ),
     "world of one": Patch(
@@ -205,7 +205,7 @@ PATCHES = {
         when="`hpcai torch --mpi-world self`",
         reason="The program gets a copy of the module, whose `COMM_WORLD` is `COMM_SELF`",
         noticed="Code in C or Fortran still finds all ranks in `MPI_COMM_WORLD`",
-        tested=MPI4PY,
+        written_for=MPI4PY,
         without="--mpi-world self cannot work",
         refuses=True,
     ),
@@ -215,7 +215,7 @@ PATCHES = {
         reason="Each rank reads and writes its own files, even if another library imports mpi4py. "
         "`ASE_PARALLEL_WORLD_HOOK` stays free for the program, and older versions lack it",
         noticed="Nothing: under torchrun ASE's world has one rank too",
-        tested=Tested("ASE 3.30", "pip install 'ase==3.30.*', or give --mpi-world self"),
+        written_for=Versions("ASE 3.30", "pip install 'ase==3.30.*', or give --mpi-world self"),
         without="ASE may give rank 0's samples to every rank",
         needs=("ase.parallel:DummyMPI",),
     ),
@@ -224,7 +224,7 @@ PATCHES = {
         when=f"the import of DeePMD-kit under {COMMAND}; not with `--mpi-world all`",
         reason="It would gather the hosts of all ranks, but only one rank of a node calls it",
         noticed="Nothing: under torchrun it returns the rank's own host too",
-        tested=Tested(
+        written_for=Versions(
             "DeePMD-kit 3.2", "pip install 'deepmd-kit==3.2.*', or give --mpi-world self"
         ),
         without="DeePMD-kit may hang at its start",
@@ -236,7 +236,7 @@ PATCHES = {
         "they run only on the rank that plays the parent",
         noticed="Nothing without a spawn. After one, an exit function that an installed package "
         "has registered runs on every rank",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="the exit functions of a program that spawns would run on every rank",
         refuses=True,
     ),
@@ -247,7 +247,7 @@ PATCHES = {
         "the function",
         noticed="The process and its other threads live until all ranks have ended. In a spawned "
         "function `finally` blocks run. A call on another thread ends the job",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
     ),
     'backend "mpi"': Patch(
@@ -257,7 +257,7 @@ PATCHES = {
         'reads "hpcai" as the default for CPUs',
         noticed="`is_mpi_available()` is true, and accelerate reports `MULTI_CPU` with the "
         'backend "mpi"',
-        tested=TORCH,
+        written_for=TORCH,
         without="accelerate, Trainer and Lightning do not choose hpcai by themselves",
     ),
     "default backend of the command": Patch(
@@ -266,7 +266,7 @@ PATCHES = {
         reason='The default for CPUs is "gloo" again, which the command replaces. With '
         '`--backend gloo`, "mpi" is not offered',
         noticed="`is_mpi_available()` is true, unless you give `--backend gloo`",
-        tested=TORCH,
+        written_for=TORCH,
         without="accelerate, Trainer and Lightning may choose another backend",
     ),
     "choice of backend": Patch(
@@ -277,7 +277,7 @@ PATCHES = {
         noticed="Groups are of hpcai's class, and sums may round differently. A meta or fake "
         "tensor, and a call under `torch.func.functionalize`, raise an error. See "
         "[the other differences](../bridges/torch-differences.md#other-differences)",
-        tested=TORCH,
+        written_for=TORCH,
         without='only groups that ask for the backend "hpcai" use it',
         needs=(f"{C10D}:_world.pg_map",),
     ),
@@ -288,7 +288,7 @@ PATCHES = {
         "scheme that exists",
         noticed="No store listens at `MASTER_PORT`, so a program's own `TCPStore` there needs "
         "`is_master=True` on rank 0",
-        tested=TORCH,
+        written_for=TORCH,
         without="init_process_group needs MASTER_ADDR and MASTER_PORT",
     ),
     "monitored barrier": Patch(
@@ -297,7 +297,7 @@ PATCHES = {
         reason="PyTorch's function accepts only Gloo",
         noticed="Nothing: it takes the same arguments, and its error is a `RuntimeError` that "
         "names the late ranks",
-        tested=TORCH,
+        written_for=TORCH,
         without='monitored_barrier refuses the backend "hpcai"',
     ),
     "flight recorder": Patch(
@@ -306,7 +306,7 @@ PATCHES = {
         when=f"{BRIDGE}, with PyTorch 2.15 or later",
         reason="Adds hpcai, since attaching the flight recorder fails for a group in Python",
         noticed="The recorder's dumps hold none of hpcai's collectives",
-        tested=TORCH,
+        written_for=TORCH,
         without="nothing is lost",
     ),
     "short all-reduce": Patch(
@@ -316,7 +316,7 @@ PATCHES = {
         "inside the decorator is replaced, since `torch.compile` knows the outer one",
         noticed="Nothing: it is the same collective. Each call checks anew for a tensor subclass, "
         "a `TorchFunctionMode`, the profiler and coalescing, and then takes PyTorch's way",
-        tested=TORCH,
+        written_for=TORCH,
         without="short all-reduces are slower",
         needs=(
             f"{C10D}:_world.default_pg",
@@ -329,7 +329,7 @@ PATCHES = {
         when=BRIDGE,
         reason="Keeps the Python part of the handle by which `join` counts the ranks with data",
         noticed="Nothing: the call goes on to PyTorch unchanged",
-        tested=TORCH,
+        written_for=TORCH,
         without="DistributedDataParallel.join must not be used over hpcai",
     ),
     "DDP's rebuilds": Patch(
@@ -338,7 +338,7 @@ PATCHES = {
         reason="Tells hpcai's hook on all ranks that the buckets are new, and must move into "
         "shared memory",
         noticed="Nothing: the call goes on to PyTorch unchanged",
-        tested=TORCH,
+        written_for=TORCH,
         without="DDP's buckets stay in private memory",
     ),
     "order of DDP hooks": Patch(
@@ -348,7 +348,7 @@ PATCHES = {
         "before those of the next bucket on all ranks",
         noticed="A callback that waits for the collective of a later bucket never ends. Other "
         "hooks get an order that Gloo could give too",
-        tested=TORCH,
+        written_for=TORCH,
         without="a DDP hook whose callbacks make collectives may sum the wrong tensors",
     ),
     "DDP's built-in hook": Patch(
@@ -356,7 +356,7 @@ PATCHES = {
         when=BRIDGE,
         reason="Over hpcai, PyTorch's hooks in Python take the place of those in C++",
         noticed="Nothing: both hooks compute the same",
-        tested=TORCH,
+        written_for=TORCH,
         without="DDP's built-in FP16 hook fails over hpcai",
     ),
     "SyncBatchNorm": Patch(
@@ -364,7 +364,7 @@ PATCHES = {
         when=BRIDGE,
         reason="The layer trains on CPU tensors, and DDP accepts it there",
         noticed="Nothing: it acts only where PyTorch raises an error",
-        tested=TORCH,
+        written_for=TORCH,
         without="SyncBatchNorm does not train on CPUs",
         needs=(
             "torch.nn:SyncBatchNorm._check_input_dim",
@@ -383,7 +383,7 @@ PATCHES = {
         noticed="Results have the same bits, and any use of `grad` first ends the reduction. Until "
         "then its parameters have one more tensor hook. It blocks if the program could reach its "
         "result in another way",
-        tested=FSDP2_TORCH,
+        written_for=FSDP2_TORCH,
         without="FSDP2 waits for each collective",
         needs=(
             f"{FSDP2}._fsdp_collectives:DefaultAllGather",
@@ -396,7 +396,7 @@ PATCHES = {
         reason="Reading, setting or deleting a parameter's gradient first ends its reduction",
         noticed="Code that goes round the attribute in the middle of a backward pass, in C++ or by "
         "`Tensor.grad.__get__`, may find no gradient yet",
-        tested=FSDP2_TORCH,
+        written_for=FSDP2_TORCH,
         without="FSDP2 waits for each reduction of gradients",
     ),
     "prefetch of FSDP2": Patch(
@@ -409,7 +409,7 @@ PATCHES = {
         reason="Each block starts the gather of the next. The end of the pass drops an unused one, "
         "which `set_modules_to_forward_prefetch` would keep until it is stale",
         noticed="Stale weights or a hang, if the program breaks the promise in the option's help",
-        tested=FSDP2_TORCH,
+        written_for=FSDP2_TORCH,
         without="--fsdp-prefetch has no effect",
         needs=(f"{FSDP2}._fsdp_param_group:FSDPParamGroup._prefetch_unshard",),
     ),
@@ -418,7 +418,7 @@ PATCHES = {
         when=UNLESS_PLAIN,
         reason="A job that encrypts refuses RPC",
         noticed="Nothing, unless you ask for encryption",
-        tested=TORCH,
+        written_for=TORCH,
         without="a job that encrypts could send data unencrypted",
         refuses=True,
         needs=(
@@ -431,7 +431,7 @@ PATCHES = {
         when=UNLESS_PLAIN,
         reason="A job that encrypts refuses Gloo groups, also those that are constructed directly",
         noticed="Nothing, unless you ask for encryption",
-        tested=TORCH,
+        written_for=TORCH,
         without="a job that encrypts could send data unencrypted",
         refuses=True,
         needs=GROUP_CREATION,
@@ -449,7 +449,7 @@ PATCHES = {
         noticed="Two more callbacks, and marker files in `output_dir`. A requeued job finds "
         "`args.resume_from_checkpoint` set. A resume skips a half-written checkpoint, and "
         "sets the loader's epoch",
-        tested=TRANSFORMERS,
+        written_for=TRANSFORMERS,
         without="Trainer saves no checkpoint when the job is preempted",
         needs=(
             "transformers.trainer_callback:TrainerCallback.on_save",
@@ -467,7 +467,7 @@ PATCHES = {
         noticed="Every rank runs the code before the first spawn, and only the parent goes on. "
         "Libraries keep their state. To spawn helpers on each rank, call "
         "`init_process_group` first",
-        tested=TORCH,
+        written_for=TORCH,
         without="torch.multiprocessing.spawn starts its processes on every rank, over Gloo",
         needs=(DEFAULT_DEVICE, "multiprocessing.util:_finalizer_registry"),
     ),
@@ -477,7 +477,7 @@ PATCHES = {
         reason="With `tcp://` and `file://` the ranks meet through MPI too, since localhost or a "
         "local file would not reach other nodes",
         noticed="Nothing listens at the address, and the file is not made",
-        tested=TORCH,
+        written_for=TORCH,
         without="spawned functions meet at the address that the program names",
     ),
     "exit functions of spawned functions": Patch(
@@ -486,7 +486,7 @@ PATCHES = {
         reason="The function's exit functions run when it returns",
         noticed="Those that a library registers run when the rank ends, and not when the function "
         "returns",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="the exit functions of a spawned function would not run",
         refuses=True,
     ),
@@ -496,7 +496,7 @@ PATCHES = {
         "`LOCAL_RANK`; not with `--pass-local-rank` or `--no-local-rank`",
         reason="Each parser or subparser that has the option gets the rank on the node",
         noticed="The option has the local rank, where torchrun leaves its default. Rank 0 says so",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="the program gets no --local_rank, unless you give --pass-local-rank",
     ),
     "Intel's bindings": Patch(
@@ -505,7 +505,7 @@ PATCHES = {
         reason="Adds an empty module `oneccl_bindings_for_pytorch` or `torch_ccl`",
         noticed="The import succeeds, so an `except ImportError` does not run. The module has no "
         "attributes",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="the import fails",
     ),
     "Horovod's modules": Patch(
@@ -514,7 +514,7 @@ PATCHES = {
         reason="Adds hpcai's modules as `horovod`, `horovod.torch`, `horovod.common` and "
         "`horovod.runner`",
         noticed="`import horovod` gives hpcai's modules, which is what the command is for",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="the import fails",
     ),
     "symmetric buckets": Patch(
@@ -524,7 +524,7 @@ PATCHES = {
         "shared memory. The program's own hook takes its place",
         noticed="Only rounding: the sum is divided, and not each term. Gradients stay in private "
         "memory, and a model with `gradient_as_bucket_view=True` is left alone",
-        tested=TORCH,
+        written_for=TORCH,
         without="DDP's buckets stay in private memory",
         needs=("torch.distributed:_register_comm_hook", f"{DDP}._register_builtin_comm_hook"),
     ),
@@ -534,7 +534,7 @@ PATCHES = {
         reason="Each model gets hpcai's communication hook, and a second hook is refused",
         noticed="What you ask for: compressed gradients, or with `--symmetric` ones that the next "
         "step overwrites. A forked child shares gradients that are views of buckets",
-        tested=TORCH,
+        written_for=TORCH,
         without="--compress and --symmetric have no effect on DDP models",
     ),
     "hook on FSDP2": Patch(
@@ -542,7 +542,7 @@ PATCHES = {
         when="`hpcai torch --compress`",
         reason="Each model gets hpcai's communication hook",
         noticed="What you ask for: compressed gradients",
-        tested=TORCH,
+        written_for=TORCH,
         without="--compress has no effect on FSDP2 models",
     ),
     "pretended GPUs": Patch(
@@ -560,7 +560,7 @@ PATCHES = {
         reason="The program sees a GPU for each rank of its node. No `TorchFunctionMode` sees "
         "these calls",
         noticed="What you ask for: GPUs, although `torch.cuda.is_available()` is false",
-        tested=TORCH,
+        written_for=TORCH,
         without=NEEDS_GPU,
         refuses=True,
         needs=(
@@ -582,7 +582,7 @@ PATCHES = {
         when=CUDA_AS_CPU,
         reason="The same GPUs for the program; PyTorch and the frameworks get the real answers",
         noticed="What you ask for: the program and its frameworks count different devices",
-        tested=TORCH,
+        written_for=TORCH,
         without="nothing is lost",
     ),
     "pretended GPUs in arguments": Patch(
@@ -595,7 +595,7 @@ PATCHES = {
         reason="`device_ids`, `output_device` and `device_id` are ignored, and `torch.load` "
         "accepts a GPU as `map_location`",
         noticed="What you ask for: DDP's `device_ids` is `None`, and loaded tensors are on the CPU",
-        tested=TORCH,
+        written_for=TORCH,
         without=NEEDS_GPU,
         refuses=True,
         needs=GROUP_CREATION,
@@ -605,7 +605,7 @@ PATCHES = {
         when=CUDA_AS_CPU,
         reason="The program's threads enter the `TorchFunctionMode` that keeps tensors on the CPU",
         noticed="What you ask for: a `TorchFunctionMode` on each thread",
-        tested=PYTHON,
+        written_for=PYTHON,
         without="only the main thread can use the pretended GPUs",
     ),
 }
@@ -674,7 +674,7 @@ def report_missing(name: str, missing: str) -> None:
     Raises: LaunchError if the row refuses.
     """
     patch = PATCHES[name]
-    advice = f"hpcai is written for {patch.tested.versions}: {patch.tested.advice}"
+    advice = f"hpcai is written for {patch.written_for.versions}: {patch.written_for.advice}"
     if patch.refuses:
         raise LaunchError(
             f"expected {missing}, got a version without it, so {patch.without}. {advice}"

@@ -56,7 +56,7 @@ NETWORK_MOUNTS = (
 Other FUSE mounts may be a container's image.
 """
 
-STAGING = (
+STAGING_ADVICE = (
     "copy the environment to the nodes' own disks: `export HPCAI_STAGE=/tmp` in slurm/site.sh, or "
     "`python -m hpcai.stage /tmp`"
 )
@@ -187,10 +187,11 @@ def imports(seconds: float, slowest_host: str, kind: str, ranks: int) -> Verdict
         took = f"took {seconds:.1f} s on the slowest rank ({slowest_host})"
     text = f"{took}, from {kind or 'an unknown file system'}"
     if kind.startswith(NETWORK_MOUNTS) and (seconds >= SLOW_IMPORTS_S or ranks >= MANY_RANKS):
-        return f"{text}; {STAGING}", seconds < SLOW_IMPORTS_S
+        return f"{text}; {STAGING_ADVICE}", seconds < SLOW_IMPORTS_S
     if seconds >= SLOW_IMPORTS_S:
         return (
-            f"{text}; if that lies on a shared file system, as a container's image may, {STAGING}",
+            f"{text}; if that lies on a shared file system, as a container's image may, "
+            f"{STAGING_ADVICE}",
             True,
         )
     return text, True

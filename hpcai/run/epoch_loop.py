@@ -23,7 +23,7 @@ from hpcai.run.loops import LoopRecord, misfit
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.forgotten import CarriedNumbers
 
-DECIDE_LATER = (
+DECIDE_LATER_ADVICE = (
     "after a resume, the code before an epoch's inner loop sees the state from the middle of that "
     "epoch, so decide on a break after the loop"
 )
@@ -160,7 +160,7 @@ class EpochLoop:
         if self.ahead:
             raise CheckpointError(
                 f"expected epoch {self.done:,} to reach {self.ahead[-1]} as in the checkpoint, got "
-                f"its end; {DECIDE_LATER}"
+                f"its end; {DECIDE_LATER_ADVICE}"
             )
         self.feeds |= {str(loop.number): loop.data for loop in self.loops if loop.kind == "batches"}
         self.done += 1

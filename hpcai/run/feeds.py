@@ -118,7 +118,7 @@ class LoaderFeed(BatchFeed):
 
     def state(self) -> dict[str, Any]:
         """Return the loader's state."""
-        return self._inner.state()
+        return dict(self._inner.state())
 
     def from_state(self, state: dict[str, Any]) -> None:
         """Move the loader."""

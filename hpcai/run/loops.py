@@ -21,12 +21,12 @@ from hpcai.errors import CheckpointError, UsageError
 MAX_LEFT_OUT = 10_000
 """The rounds that a resume passes after an early stop. The outer loop may be endless."""
 
-CHANGED_LOOPS = (
+CHANGED_LOOPS_ADVICE = (
     "keep the loops' lengths the same in each start and on any number of ranks, as "
     "run.batches(loader, epochs=N) does"
 )
 
-ALIKE_ROUNDS = (
+ALIKE_ROUNDS_WARNING = (
     "A resume skips the finished iterations of your outer loop by itself. It cannot tell the "
     "iterations apart, so it counts them. If your code skips them too, as range(start_epoch, N) "
     "does, some are never trained: write `for epoch in run.epochs(N)` instead. If the loop goes "
@@ -193,7 +193,7 @@ class LoopHistory:
         is_first_call = loop.place not in self.called
         has_twin = is_first_call and saved and saved.round in (other.round for other in self.ahead)
         if self._is_saved and (has_twin or loop.round in self._rounds):
-            self._warn(ALIKE_ROUNDS)
+            self._warn(ALIKE_ROUNDS_WARNING)
         self._rounds.add(loop.round)
         self._latest_statement = former_place
         self.calls += 1
@@ -287,7 +287,7 @@ class LoopHistory:
                 self._warn(
                     f"The checkpoint was saved in {last}, but the run resumes in {loop} and trains "
                     "to that loop's end. If you meant to change the loop, no action is needed. "
-                    f"Otherwise {CHANGED_LOOPS}."
+                    f"Otherwise {CHANGED_LOOPS_ADVICE}."
                 )
         index = len(self.ahead) if saved is None else self.ahead.index(saved)
         skipped = self.ahead[:index]
@@ -331,7 +331,7 @@ class LoopHistory:
             self._warn(NEW_FILE_WARNING.format(loop.paths[-1]))
             return None
         if len(fitting) > 1 or best.paths:
-            self._warn(ALIKE_ROUNDS)
+            self._warn(ALIKE_ROUNDS_WARNING)
         return best
 
     def _was_left_out(self, loop: LoopRecord, statement: str) -> bool:

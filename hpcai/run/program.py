@@ -15,18 +15,18 @@ from hpcai.core.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
 from hpcai.run.data_loaders import samples_of
-from hpcai.run.epoch_loop import DECIDE_LATER, EpochLoop
+from hpcai.run.epoch_loop import DECIDE_LATER_ADVICE, EpochLoop
 from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.file_order import FileOrder
 from hpcai.run.job import Job
-from hpcai.run.lookout import Lookout
-from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord, content_of
+from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, LoopRecord, content_of
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState
+from hpcai.run.untracked_warnings import UntrackedWarnings
 
-_SKIPPED_LOOP = (
+_SKIPPED_LOOP_NOTE = (
     "hpcai: this resume has skipped a loop that was finished; move code that needs the loop's "
     "variables into its last step, as under `if run.ends_epoch`"
 )
@@ -36,20 +36,20 @@ _SAME_DECISIONS = (
     'run.comm.allreduce(loss.item(), "mean")'
 )
 
-_RUNS_AGAIN = (
+_RUNS_AGAIN_WARNING = (
     "A resume skips finished training loops, but runs your code between them again. If that code "
     "must run only once, such as saving a file or lowering the learning rate, put it under "
     "`if not run.is_catching_up`. Otherwise no action is needed."
 )
 
-_OTHER_ROUND = (
+_OTHER_ROUND_WARNING = (
     "The checkpoint was saved in another iteration of your outer `for` loop, so the resume may "
     "skip epochs that were never trained. Remove any code of yours that skips finished iterations. "
     "Then write the outer loop as `for item in run.epochs(all_items)`, and keep the inner "
     "run.epochs() nested in it."
 )
 
-_COUNTS_AGAIN = (
+_COUNTS_AGAIN_WARNING = (
     "enumerate() and zip() around run.epochs() start again after a resume, and then give wrong "
     "indices or pairs. Use run.epoch as the index, and put zip inside: run.epochs(zip(a, b))."
 )
@@ -80,7 +80,7 @@ class LoopProgram:
         self._file_order: FileOrder | None = None
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
         self.tracked.implicit.wrappers = epochs.wrappers.state
-        self._lookout = Lookout(job, self.tracked.values)
+        self._untracked = UntrackedWarnings(job, self.tracked.values)
         self.entered: call_site.CallStack = {}
         self.unread: dict[str, bool] = {}
         self.has_guard = False
@@ -172,7 +172,7 @@ class LoopProgram:
     def rounds_around(self, caller: FrameType) -> list[int]:
         """Return the counters of the plain loops around a call of `Run.epochs`, for a warning."""
         if self._job.folder and forgotten.counts_epochs(caller):
-            self._warn(_COUNTS_AGAIN)
+            self._warn(_COUNTS_AGAIN_WARNING)
         return self._job.comm.on_root(lambda: self._counters_around(caller))
 
     @advisory(list)
@@ -207,7 +207,7 @@ class LoopProgram:
         self._arrive(loop, site, caller, has_data)
         if loop.has_ended(job.step):
             return job.step
-        if not self._lookout.is_watching:
+        if not self._untracked.is_watching:
             self._watch(caller, kept, has_data)
         is_later = loop.number or loop.outer or outer is not None
         if is_later and (not saved or saved.has_ended(job.step)) and self.steps.first < 0:
@@ -292,7 +292,7 @@ class LoopProgram:
             loops.contents |= self._contents_of(loop.paths)
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
         if (may_save or loop.place in loops.called) and job.folder and not self.has_guard:
-            self._warn(_RUNS_AGAIN)
+            self._warn(_RUNS_AGAIN_WARNING)
         ahead = loops.ahead.copy()
         saved = loops.begin(loop, site.former_place)
         if self._file_order is not None:
@@ -307,7 +307,7 @@ class LoopProgram:
         loops = self.loops
         saved, site = self._record(record, caller)
         if saved is not None and saved.outer != record.outer and not record.name:
-            self._warn(_OTHER_ROUND)
+            self._warn(_OTHER_ROUND_WARNING)
         outer = EpochLoop(record, items, caller)
         job.comm.on_root(outer.require_same_items)
         self._note_state(record, is_finished=loops.is_catching_up)
@@ -357,9 +357,9 @@ class LoopProgram:
             self.steps.exchange.request(STOP)
         if not outer.has_loops:
             self.tracked.after_epoch_as_step(self._job.step - self.steps.first)
-        if not self._lookout.is_watching:
+        if not self._untracked.is_watching:
             self._watch(None, self._note_state(outer.record, is_finished=False), has_data=True)
-        self._lookout.after_epoch(outer.numbers)
+        self._untracked.after_epoch(outer.numbers)
         self.tracked.is_in_epoch = False
         if not (is_left or is_stopped or outer.done == len(outer.items)):
             return False
@@ -370,7 +370,7 @@ class LoopProgram:
         self.outer.pop()
         if not self.outer:
             self.steps.is_in_epoch = False
-            self._lookout.end()
+            self._untracked.end()
             self._epochs.leave_outer_loop()
         return True
 
@@ -424,7 +424,7 @@ class LoopProgram:
             self.steps.exchange = StepExchange(job.votes)
 
     def _watch(self, caller: FrameType | None, kept: list[Any], has_data: bool) -> None:
-        self._lookout.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
+        self._untracked.begin(caller, [outer.caller for outer in self.outer], kept, has_data)
 
     def _contents_of(self, paths: Iterable[str]) -> dict[str, str]:
         return self._job.comm.on_root(lambda: {path: content_of(path) for path in paths})
@@ -494,13 +494,13 @@ class LoopProgram:
         loop = self._latest
         if is_last and not loop.has_ended(job.step):
             loop.end = job.step
-        self._lookout.after_step()
+        self._untracked.after_step()
         if is_last and self.outer:
             self._epochs.record_position(loop)
             self._epochs.wrappers.end_passes()
             self.tracked.implicit.mark(loop.place, None)
         elif is_last:
-            self._lookout.end()
+            self._untracked.end()
         if made > 2:
             return
         self.tracked.after_early_step(job.step - self.steps.first, is_saved=job.saver is not None)
@@ -513,7 +513,7 @@ class LoopProgram:
         if isinstance(error, RankMismatch) and self.steps.is_in_step:
             error.args = (f"{error}{_SAME_DECISIONS}", *error.args[1:])
         elif has_skipped and isinstance(error, NameError | ZeroDivisionError | IndexError):
-            error.add_note(_SKIPPED_LOOP)
+            error.add_note(_SKIPPED_LOOP_NOTE)
         elif isinstance(error, SystemExit) and not self.loops.is_catching_up:
             self._end_in_order()
 
@@ -528,7 +528,7 @@ class LoopProgram:
             self._warn(
                 "No step was made: the resumed program ended before the loop that saved the "
                 f"checkpoint at step {job.step:,}. The program must reach that loop again: "
-                f"{DECIDE_LATER if self.outer else CHANGED_LOOPS}."
+                f"{DECIDE_LATER_ADVICE if self.outer else CHANGED_LOOPS_ADVICE}."
             )
             return
         loop = self.loops.records[-1]

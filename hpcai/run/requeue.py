@@ -70,7 +70,7 @@ class RequeueGuard:
         self._directory = os.path.abspath(directory) if is_local else directory
         self._how_to_resume = how_to_resume
         self._record: JobRecord | None = None
-        self._repeats = False
+        self._restarted_without_resume = False
         self._never_resumes = False
 
     def may_start(self) -> bool:
@@ -96,7 +96,7 @@ class RequeueGuard:
         is_same_directory = earlier.directory == self._directory
         is_other_training = has_own_checkpoint and not is_same_directory
         if step < earlier.saved and step in (0, earlier.began) and not is_other_training:
-            self._repeats = True
+            self._restarted_without_resume = True
             # In the same directory, the newest checkpoint may only have been damaged.
             self._never_resumes = not (step and is_same_directory)
             self._warn(
@@ -118,13 +118,14 @@ class RequeueGuard:
         if self._record is None or step <= self._record.saved:
             return
         self._record = self._record._replace(checkpoint=path, saved=step)
-        if not self._repeats:
+        if not self._restarted_without_resume:
             self._allocation.idle_allocations = 0
         self._write(self._record)
 
     def finish(self) -> None:
         """Note that the training has ended, so that the program's next one may begin at step 0."""
-        if self._repeats:  # a sweep may have given up its stopped trial, and yet gets further
+        # A sweep may have given up its stopped trial, and yet gets further.
+        if self._restarted_without_resume:
             self._allocation.earlier = JobRecord()
             self._allocation.idle_allocations = 0
         if os.path.exists(self._allocation.path):

@@ -112,8 +112,8 @@ class Steps:
                 job.events.line.steps = expected
             if makes_first_step:
                 self.first = job.step
-                if parting := processes.farewell():
-                    parting.stragglers.timer = None  # else `hpcai torch` would repeat the report
+                if own_exit := processes.rank_exit():
+                    own_exit.stragglers.timer = None  # else `hpcai torch` would repeat the report
                 job.leave_branch()
                 self._schedule_checkpoint()
 

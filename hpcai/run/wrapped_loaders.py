@@ -13,7 +13,7 @@ import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from numbers import Integral
-from typing import Any
+from typing import Any, TypedDict
 
 from hpcai.core.log import advisory
 from hpcai.run.loader_parts import EpochPart, GeneratorPart, History, LoaderPart, ObservedMethod
@@ -120,6 +120,14 @@ def _distinct(values: Iterable[Any]) -> dict[int, Any]:
     return {id(value): value for value in values}
 
 
+class PassState(TypedDict):
+    """What a checkpoint holds of a `WrapperPass`. Each part has the fields of its `History`."""
+
+    streams: dict[str, Any]
+    has_workers: list[bool]
+    parts: list[dict[str, Any]]
+
+
 class WrapperPass:
     """One iteration over a wrapper, on this rank.
 
@@ -218,7 +226,7 @@ class WrapperPass:
             active.end()
         self._targets = []
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> PassState:
         """Return what a checkpoint holds."""
         self._note_counters(is_final=False)
         parts = [part.state() for part in self.parts]
@@ -276,9 +284,9 @@ class WrapperHistory:
         self.stored_rule = RULE
         self._warn = warn
         self._passes: dict[str, WrapperPass] = {}
-        self._saved: dict[str, dict[str, Any]] = {}
+        self._saved: dict[str, PassState] = {}
 
-    def resume(self, saved: Mapping[str, dict[str, Any]], has_same_ranks: bool) -> None:
+    def resume(self, saved: Mapping[str, PassState], has_same_ranks: bool) -> None:
         """Take a result of `state`. Another rank's generators would repeat its numbers."""
         self._saved = dict(saved)
         for state in () if has_same_ranks else saved.values():
@@ -288,7 +296,7 @@ class WrapperHistory:
                 for fields in state["parts"]
             ]
 
-    def state(self) -> dict[str, dict[str, Any]]:
+    def state(self) -> dict[str, PassState]:
         """Return what this rank's part of a checkpoint holds."""
         saved = dict([*self._saved.items()][-MAX_FEEDS:])
         return saved | {feed: one.state() for feed, one in self._passes.items()}
@@ -403,7 +411,7 @@ class WrapperHistory:
         return [part for part in self._live_parts().values() if isinstance(part, EpochPart)]
 
     def _parts_of(
-        self, within: list[Any], former: WrapperPass | None, saved: dict[str, Any] | None
+        self, within: list[Any], former: WrapperPass | None, saved: PassState | None
     ) -> list[LoaderPart]:
         """Return a wrapper's parts. A new object takes the history of the one in its place."""
         holders = [holder for one in within for holder in (one, *_samplers(one))]

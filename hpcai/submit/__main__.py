@@ -246,7 +246,7 @@ def _with_cores(job: BatchJob, notes: list[str]) -> tuple[BatchJob, list[str]]:
     """Return the job with the cores that its GPUs need, unless the user has chosen, and notes."""
     gpus_per_rank = min(1, SCHEDULERS[job.scheduler].reservation(job).per_rank)
     if gpus_per_rank and job.cpus_per_rank == 1:
-        return job, [*notes, gpus.ONE_CORE]
+        return job, [*notes, gpus.ONE_CORE_NOTICE]
     cpus = round(gpus.CORES_PER_GPU * gpus_per_rank * job.ranks_per_node)
     options = " ".join([*job.more, job.select])
     has_chosen = re.search(r"(--cpus-per-gpu|--mincpus|\bncpus|\bcpu)[= :]", options)

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from hpcai.comm.launch import host, launcher, topology
+from hpcai.core.batch_job import batch_job
 from hpcai.submit import gpus
 
 WHOLE_NODE = 0.75
@@ -58,7 +59,7 @@ def processors() -> Processors:
 
 def variables_for_new_job() -> dict[str, str]:
     """Return this process's environment without what belongs to the job in which it runs."""
-    job = os.environ.get("SLURM_JOB_ID") or os.environ.get("PBS_JOBID")
+    job = batch_job().id
     variables = launcher.without(OF_OUTER_JOB if job else launcher.RANK_VARIABLES, os.environ)
     if job and job in variables.get("TMPDIR", ""):  # the folder ends with that job
         del variables["TMPDIR"]

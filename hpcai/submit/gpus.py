@@ -19,7 +19,7 @@ MODULES = ("hpcai.train", "hpcai.bench")
 CORES_PER_GPU = 4
 """One core launches kernels, two poll for hpcai and for NCCL, and one loads data."""
 
-ONE_CORE = (
+ONE_CORE_NOTICE = (
     "warning: a rank with a GPU keeps three threads busy, but has one core; submit with "
     f"--cpus-per-rank {CORES_PER_GPU} or more"
 )

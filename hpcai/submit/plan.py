@@ -58,7 +58,7 @@ def statements(
         has_gpus = "cuda" in (given_device, *device_flags) or (has_gpus and given_device == "auto")
 
     if has_gpus and job_allocation.cores_per_rank == 1:
-        notes.append(gpus.ONE_CORE)
+        notes.append(gpus.ONE_CORE_NOTICE)
 
     yield f"launcher={shlex.quote(launcher)}"
     yield f"launch=({shlex.join(planned.command)})"

@@ -26,12 +26,11 @@ availability.py  the error if PyTorch is missing
 from hpcai.torch import availability  # noqa: F401
 
 # isort: split
-from hpcai.torch import allocator, sharded
+from hpcai.torch import allocator, frameworks, sharded
 from hpcai.torch.backend import batch_norm, encryption, shortcut
 from hpcai.torch.backend.backends import install
 from hpcai.torch.backend.start import is_mpi_rank, register
 from hpcai.torch.fit.modules import load, model
-from hpcai.torch.frameworks import preemption
 from hpcai.torch.gradients.hooks import Hook, hook
 from hpcai.torch.gradients.symmetric import symmetric_empty
 
@@ -46,4 +45,4 @@ sharded.install()
 allocator.keep_freed_memory()
 allocator.ask_for_huge_pages()
 if is_mpi_rank():
-    preemption.install()
+    frameworks.install()

@@ -22,10 +22,10 @@ from hpcai.core.text import one_line
 from hpcai.core.torch_options import TorchOptions
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.reduce import has_made_reducer
-from hpcai.torch import sharded
+from hpcai.torch import frameworks, sharded
 from hpcai.torch.backend import backends, encryption, start, versions
 from hpcai.torch.frameworks import preemption
-from hpcai.torch.gradients import by_default, every_model
+from hpcai.torch.gradients import every_model, shared_buckets
 from hpcai.torch.gradients.compressed import by_name
 from hpcai.torch.launcher import compare, cuda_as_cpu, ending, mpi_world, program, spawn, threads
 from hpcai.torch.launcher.program import UserProgram
@@ -137,10 +137,10 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
     if options.compress or options.symmetric:
         every_model.install(options.compress or "none", options.symmetric, say)
     if not options.private_buckets:
-        by_default.install()
+        shared_buckets.install()
     if options.fsdp_prefetch:
         sharded.install_prefetch()
-    preemption.install()
+    frameworks.install()
     preemption.hold_signal(world)
     with ending.supervised(may_go_on=commands.is_called_by_script()):
         mpi_world.arrange(options.mpi_world)

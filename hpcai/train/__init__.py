@@ -12,7 +12,8 @@ start.py, checkpoints/  resume a run or begin afresh; what a checkpoint holds
 training.py, history.py `Training`, `Callback` and `load_batch`; progress and the epochs' results
 step.py, step_sums.py   forward, backward, the mean over ranks, and the update
 epoch.py                between steps: evaluations, checkpoints and signals; then the results
-held_out.py, leaving.py an evaluation; how a signal ends it, or the loading of a batch
+held_out.py             an evaluation
+preemptible_work.py     how a signal ends an evaluation, or the loading of a batch
 state/                  a replica's arrays, saved, restored or moved to other ranks
 reporting/              progress, metrics, summary and plots
 optional/               features that are loaded only if an option asks for them

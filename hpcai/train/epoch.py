@@ -27,7 +27,7 @@ from hpcai.ops.gpu import device
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
-from hpcai.train import leaving
+from hpcai.train import preemptible_work
 from hpcai.train.reporting import field_plot, trace
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import activations, memory_account
@@ -75,7 +75,7 @@ def before_first_step(training: Training) -> None:
     if not starts_from_weights or not training.dataset.context or training.settings.private:
         return
     with training.replica.together(), training.replica.agreed():
-        test = leaving.evaluate(training, training.device_dataset)
+        test = preemptible_work.evaluate(training, training.device_dataset)
     training.reporter.initial(test.loss, test.accuracy)
     for parent in training.progress.parents:
         if parent["relation"] == "weights" and math.isfinite(test.loss):
@@ -122,11 +122,11 @@ def _close_epoch(training: Training, record: dict[str, Any], is_complete: bool) 
 
 def _epoch_record(training: Training) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
-    test = leaving.evaluate(training, training.device_dataset)
+    test = preemptible_work.evaluate(training, training.device_dataset)
     training.last_evaluation = test
     metrics = {"test_loss": test.loss, "test_accuracy": test.accuracy, **test.regression}
     if training.dataset.validates:
-        validation = leaving.evaluate(training, training.device_dataset.validating)
+        validation = preemptible_work.evaluate(training, training.device_dataset.validating)
         metrics |= {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
     metrics["weight_norm"] = weight_norm(get_state(training.replica.state, Sharded))
     return training.progress.record(metrics)
@@ -246,7 +246,7 @@ def _detailed_metrics(training: Training) -> dict[str, Any]:
     """Return the last evaluation's metrics of each class or output, for the summary. Collective."""
     if training.last_evaluation is None and not training.dataset.context:
         # no step was left, or the ranks have changed since
-        training.last_evaluation = leaving.evaluate(training, training.device_dataset)
+        training.last_evaluation = preemptible_work.evaluate(training, training.device_dataset)
     evaluation = training.last_evaluation
     if evaluation is None:
         return {}

@@ -10,7 +10,7 @@ from hpcai.comm import Communicator
 from hpcai.monitor import Sink
 from hpcai.parallel.pipeline import StepDropped
 from hpcai.run import signals
-from hpcai.train import leaving, optional, start
+from hpcai.train import optional, preemptible_work, start
 from hpcai.train.checkpoints import resume
 from hpcai.train.epoch import RunResult, after_step, finish
 from hpcai.train.options.options import Options
@@ -48,10 +48,10 @@ def train(training: Training) -> RunResult:
         after_step(training)  # a resumed run may have work due
         while training.job.step < training.total_steps and not training.job.is_concluded:
             try:
-                with leaving.while_loading(training) if reads_files else nullcontext():
+                with preemptible_work.while_loading(training) if reads_files else nullcontext():
                     _step(training)
             except StepDropped:  # a signal came in a long step
-                leaving.save_last_step(training)
+                preemptible_work.save_last_step(training)
             after_step(training)  # evaluations, checkpoints and signals
     return finish(training)
 

@@ -41,7 +41,7 @@ from hpcai.train import step_sums
 from hpcai.train.buckets import BUCKET_BYTES
 from hpcai.train.builders import decay, device, parts, user_objects
 from hpcai.train.settings import TrainingSettings
-from hpcai.train.state import drawing
+from hpcai.train.state import random_init
 from hpcai.train.state.generators import GlobalGenerators
 from hpcai.train.state.snapshot import Snapshot, Undo
 from hpcai.train.state.untrained import UntrainedState
@@ -265,7 +265,12 @@ def new_replica(
     is_built_in = settings.is_sync and not settings.own_model and not settings.own_optimizer
     is_drawn = not (is_filled_later and is_built_in)
     draw = partial(
-        drawing.fill, model=model, full_model=full_model, mesh=mesh, seed=settings.seed, dtype=dtype
+        random_init.fill,
+        model=model,
+        full_model=full_model,
+        mesh=mesh,
+        seed=settings.seed,
+        dtype=dtype,
     )
     if settings.own_model:
         user_objects.require_same_layout(model, mesh.dp)

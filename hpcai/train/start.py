@@ -19,7 +19,7 @@ from hpcai.ops import blas
 from hpcai.run import signals
 from hpcai.run.job import Job
 from hpcai.run.settings import RunSettings
-from hpcai.train import leaving
+from hpcai.train import preemptible_work
 from hpcai.train.checkpoints import changed_inputs, resume
 from hpcai.train.checkpoints.undo import FolderUndo
 from hpcai.train.epoch import before_first_step
@@ -136,7 +136,7 @@ def stepping(training: Training) -> Iterator[None]:
                 contexts.enter_context(computing.extending_waits(training.comm))
             for callback in training.callbacks:
                 contexts.enter_context(callback.stepping())
-            with leaving.while_loading(training), training.replica.together():
+            with preemptible_work.while_loading(training), training.replica.together():
                 training.dataset.source().bind(training.comm, training.replica.role.asynchronous)
             yield
     except MemoryError as error:

@@ -14,7 +14,7 @@ ROW = patches.Patch(
     when="now",
     reason="a test",
     noticed="doubled results",
-    tested=patches.Tested("library 1", "pip install library==1"),
+    written_for=patches.Versions("library 1", "pip install library==1"),
     without="nothing is doubled",
 )
 

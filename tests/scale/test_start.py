@@ -17,12 +17,12 @@ import hpcai
 from hpcai.checkpoint import assembly, finding, format, image, naming, streams
 from hpcai.checkpoint.assembly import ALONE, Readers
 from hpcai.checkpoint.contents import Manifest
-from hpcai.checkpoint.delivery import Owners
-from hpcai.checkpoint.pretrained import hub, portions, safetensors
+from hpcai.checkpoint.pretrained import hub, parallel_read, safetensors
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
+from hpcai.checkpoint.redistribute import Owners
 from hpcai.comm import Communicator, schedule
 from hpcai.train import replica
-from hpcai.train.state import drawing
+from hpcai.train.state import random_init
 from tests.support.nodes import on_nodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
@@ -50,7 +50,7 @@ class Llama:
         source = PretrainedReader("owner/never-fetched", folder)
         model = source.described.build()
         self.pieces = source.model.pieces
-        self.layout = drawing.flat_layout(model, model)
+        self.layout = random_init.flat_layout(model, model)
         self.units = replica.zero_units(model, np.dtype(np.float32), None)
 
     def shard(self, rank, ranks):
@@ -105,7 +105,7 @@ class Llama:
         stream = ((piece.ours, piece.box) for piece in self.pieces)
         delivered = self.delivered(self.layout, stream, sampled, ranks)
         for rank in sampled:
-            runs = portions.requests(self.pieces, self.layout, Readers(rank, ranks))
+            runs = parallel_read.requests(self.pieces, self.layout, Readers(rank, ranks))
             yield Cost(sum(2 * (run.stop - run.start) for run in runs), len(runs), delivered[rank])
 
 

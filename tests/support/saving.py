@@ -18,12 +18,12 @@ from functools import partial
 import numpy as np
 
 import hpcai
-from hpcai.comm import ended_peers, farewell
+from hpcai.comm import ended_peers, rank_exit
 
 SAVE_S = float(os.environ.get("SAVE_S", 1.5))
 if "SAVE_S" not in os.environ:  # so that the save outlasts them
-    farewell.GRACE_S = farewell.LINGER_S = ended_peers.ASK_AFTER_S = 0.3
-    farewell.POLL_S = ended_peers.POLL_S = 0.1
+    rank_exit.GRACE_S = rank_exit.LINGER_S = ended_peers.ASK_AFTER_S = 0.3
+    rank_exit.POLL_S = ended_peers.POLL_S = 0.1
 
 ENDS = {
     "return": lambda: None,

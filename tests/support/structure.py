@@ -85,16 +85,8 @@ def upward_imports(modules: Modules) -> list[str]:
 
 
 def import_cycle(modules: Modules) -> list[str]:
-    """Return a cycle of imports outside functions, also under TYPE_CHECKING; empty if none."""
-    graph = {}
-    for name, tree in modules.items():
-        guarded = [
-            inner
-            for node in tree.body
-            if isinstance(node, ast.If)
-            for inner in (*node.body, *node.orelse)
-        ]
-        graph[name] = set(imports(modules, [*tree.body, *guarded])) - {name}
+    """Return a cycle of imports, also those in functions and for types; empty if none."""
+    graph = {name: set(imports(modules, nodes(tree))) - {name} for name, tree in modules.items()}
     try:
         graphlib.TopologicalSorter(graph).prepare()
     except graphlib.CycleError as error:

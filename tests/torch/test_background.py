@@ -116,7 +116,7 @@ def test_a_callback_that_races_with_the_program_gets_a_warning(group, comm, monk
     gate.open()
     second.wait()
     third.wait()
-    assert warnings == [background.RACE] * (comm.rank == 0)
+    assert warnings == [background.RACE_WARNING] * (comm.rank == 0)
 
 
 WAITS = {
@@ -217,7 +217,7 @@ def test_a_handle_is_complete_only_after_its_call(group, comm):
 def test_a_node_runs_a_call_at_once_if_the_others_come_to_a_blocking_one(world, comm, monkeypatch):
     if not comm.shares_memory:
         pytest.skip("needs one node")
-    monkeypatch.setattr(background, "LATE_S", LIMIT.total_seconds())
+    monkeypatch.setattr(background, "INLINE_WAIT_S", LIMIT.total_seconds())
     for blocking_rank in (None, 0, 1):
         work = dist.all_reduce(torch.ones(1), async_op=comm.rank != blocking_rank)
         assert not isinstance(work, background.BackgroundWork)
@@ -276,7 +276,7 @@ def test_power_sgd_has_one_order_though_its_callbacks_make_calls(group, comm, mo
         serial.setattr(group.queue, "overlaps", False)
         expected = power_sgd_gradients(group, 0, bucket_mb=0.004)
     assert group.queue.overlaps == overlaps
-    monkeypatch.setattr(background, "LATE_IN_BACKWARD_S", 0)
+    monkeypatch.setattr(background, "INLINE_WAIT_IN_BACKWARD_S", 0)
     gradients = power_sgd_gradients(group, 0.005 * comm.rank, bucket_mb=0.004)
     torch.testing.assert_close(gradients, expected, rtol=0, atol=0)
 

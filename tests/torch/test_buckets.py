@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 import hpcai.torch  # noqa: E402
 from hpcai.comm.transport.shared_memory import mapping  # noqa: E402
 from hpcai.core import patches  # noqa: E402
-from hpcai.torch.gradients import by_default, hooks, symmetric  # noqa: E402
+from hpcai.torch.gradients import hooks, shared_buckets, symmetric  # noqa: E402
 
 pytestmark = [pytest.mark.promise, pytest.mark.mpi]
 
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.promise, pytest.mark.mpi]
 @pytest.fixture
 def new_model(world):
     """Makes a model of 4 MiB as under `hpcai torch`."""
-    by_default.install()
+    shared_buckets.install()
     yield lambda **options: DistributedDataParallel(torch.nn.Linear(1024, 1024), **options)
     patches.undo("symmetric buckets")
 

@@ -43,7 +43,7 @@ def test_faulthandler_keeps_its_signal_outside_a_job(monkeypatch, dumps, job_fil
     finally:
         faulthandler.unregister(signal.SIGUSR1)
         signal.signal(signal.SIGUSR1, before or signal.SIG_DFL)
-    assert training.answers == answers
+    assert training.handles_signals == answers
 
 
 COPIES_THE_DEADLINE = """

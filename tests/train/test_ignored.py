@@ -167,7 +167,7 @@ OTHERS = {
         "keep_best",
         "patience",
     ),
-    *("eval_steps", "eval_samples"),  # tests/train/test_leaving.py
+    *("eval_steps", "eval_samples"),  # tests/train/test_preemptible_work.py
     *("lead", "sample_dim"),  # tests/train/test_fields.py
     *("input_columns", "target_scale"),  # tests/train/test_channels.py
     "fill_values",  # tests/train/test_fill_values.py

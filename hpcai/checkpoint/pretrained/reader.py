@@ -19,7 +19,7 @@ from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
-from hpcai.checkpoint.pretrained import gpt2, hub, llama, portions, safetensors
+from hpcai.checkpoint.pretrained import gpt2, hub, llama, parallel_read, safetensors
 from hpcai.checkpoint.pretrained.config import (
     ModelConfig,
     TensorRows,
@@ -264,7 +264,7 @@ class PretrainedReader(CheckpointReader):
 
     def blocks(self, target: FlatLayout, readers: Readers, dtype: np.dtype) -> Iterator[Block]:
         """Yield this rank's portion of the blocks that `target` needs. Raises: CheckpointError."""
-        for run in portions.requests(self.fetch().model.pieces, target, readers):
+        for run in parallel_read.requests(self.fetch().model.pieces, target, readers):
             stored = self._tensors[run.piece.theirs].read(run.start, run.stop)
             for name, box, values in run.blocks(stored):
                 converted = np.empty(values.shape, dtype)

@@ -228,7 +228,7 @@ def is_fortran(x: Array) -> bool:
     return not x.flags.c_contiguous and x.flags.f_contiguous
 
 
-STRIDED_VECTOR = (
+STRIDED_VECTOR_ERROR = (
     "allreduce works in place: expected a contiguous vector, got one with strides; write "
     "allreduce(x, out=x)"
 )

@@ -49,7 +49,7 @@ MPI4PY_NAMES = {
 }
 """What to write for each method of mpi4py's communicators."""
 
-OWN_ROWS = (
+OWN_ROWS_ADVICE = (
     "allgather(x) works in place on the full array; to gather each rank's own rows, call "
     "allgatherv(rows) or allgather(rows, out=full)"
 )
@@ -84,7 +84,7 @@ def mismatch_advice(calls: Iterable[str]) -> str:
     if any(kind.startswith("left ") for kind in kinds):
         return " If a rank has exited on a signal, send the signal to all ranks."
     if kinds == {"allgather"}:
-        return f" {OWN_ROWS}."
+        return f" {OWN_ROWS_ADVICE}."
     if kinds == {"gather"}:
         return " Parts of different lengths need allgatherv."
     return ""

@@ -122,6 +122,6 @@ def _end(hosted: Communicator | None, code: int, text: str = "", failed: bool = 
         return code
     for number in (signal.SIGUSR1, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # it is too late to react to a signal
-    if (farewell := job.farewell()) is not None and not commands.is_called_by_script():
-        farewell.limit()  # a command's ranks end together, but a script may work on
+    if (rank_exit := job.rank_exit()) is not None and not commands.is_called_by_script():
+        rank_exit.limit()  # a command's ranks end together, but a script may work on
     return job.end(code, failed)

@@ -1,7 +1,7 @@
 """The start and the end of a job under MPI.
 
 `init` starts MPI, refuses ranks that cannot see each other, and installs the hooks that abort all
-ranks when one rank crashes. After any other end a rank waits for the others (farewell.py).
+ranks when one rank crashes. After any other end a rank waits for the others (rank_exit.py).
 rank_failure.py describes how ranks can continue without a failed peer instead. The ranks may be
 those of one program among several (transport/mpi/programs.py), or of a host program's communicator
 (guest.py).
@@ -23,7 +23,7 @@ from hpcai import ops
 from hpcai.comm.algorithms.table import ALGORITHM_NAMES
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import arrival, ase_warning, guest
-from hpcai.comm.jobs.farewell import INTERRUPTED, Farewell, exit_after_finalize, is_early_end
+from hpcai.comm.jobs.rank_exit import INTERRUPTED, RankExit, exit_after_finalize, is_early_end
 from hpcai.comm.launch import (
     host,
     identity,
@@ -79,7 +79,7 @@ class _Job:
     """Whether `world` has replaced MPI's initial communicator, because ranks failed or may fail."""
     released = False
     """Whether this rank joined later, and the original ranks continue without it."""
-    farewell: Farewell | None = None
+    rank_exit: RankExit | None = None
     """The wait for the other ranks at the end; None if there are none, or if they may fail."""
     program = ""
     """The name of this process's program, whose ranks are `world`."""
@@ -364,13 +364,13 @@ def _watch(world: Communicator) -> None:
     """Start the watchdog, and prepare the ranks' common end. Collective."""
     timeouts.start_watchdog(world)
     if world.size > 1 and not ulfm.enabled():
-        _job.farewell = Farewell(world, _abort)
+        _job.rank_exit = RankExit(world, _abort)
         ended_peers.attach(world)
 
 
-def farewell() -> Farewell | None:
+def rank_exit() -> RankExit | None:
     """Return this rank's wait for the others at its end; None if it does not wait that way."""
-    return _job.farewell
+    return _job.rank_exit
 
 
 def _start_guest(mpi_comm: Any) -> Communicator:
@@ -449,7 +449,7 @@ def adopt(world: Communicator) -> None:
     """Make `init` return this communicator of the surviving ranks from now on."""
     _job.world = world
     _job.replaced = True
-    _job.farewell = ended_peers.state.world = None
+    _job.rank_exit = ended_peers.state.world = None
 
 
 def has_all(comm: Any) -> bool:
@@ -553,8 +553,8 @@ def _install_hooks(world: Communicator) -> None:
             _exit_if_preempted(error)  # `leave` then waits for the other ranks
         rank = init().rank
         is_main_thread = threading.current_thread() is threading.main_thread()
-        if _job.farewell is not None and is_main_thread and is_early_end(error):
-            raise SystemExit(fail(_job.farewell, error))  # `leave` waits for the others
+        if _job.rank_exit is not None and is_main_thread and is_early_end(error):
+            raise SystemExit(fail(_job.rank_exit, error))  # `leave` waits for the others
         _report(kind, error, trace, rank, _label(rank))
         if is_main_thread and wraps_preemption(error) and not _job.has_other_programs:
             raise SystemExit(_job.failure_code)  # srun would lose the code of an abort
@@ -563,8 +563,8 @@ def _install_hooks(world: Communicator) -> None:
 
     def abort_on_thread(args: threading.ExceptHookArgs) -> None:
         error = args.exc_value or args.exc_type()
-        if _job.farewell is not None and is_early_end(error):
-            _job.farewell.exit_with(fail(_job.farewell, error))
+        if _job.rank_exit is not None and is_early_end(error):
+            _job.rank_exit.exit_with(fail(_job.rank_exit, error))
         else:
             abort(args.exc_type, error, args.exc_traceback)
 
@@ -595,7 +595,7 @@ def _install_hooks(world: Communicator) -> None:
 
     def forked() -> None:
         """Remove the hooks in a forked child, whose end concerns no other process."""
-        _job.farewell = None
+        _job.rank_exit = None
         sys.excepthook = sys.__excepthook__
         threading.excepthook = threading.__excepthook__
 
@@ -608,12 +608,12 @@ def wait_for_others() -> None:
 
     Raises: HpcaiError if a rank has failed.
     """
-    if _job.farewell is None:
+    if _job.rank_exit is None:
         init().guard.take_over()
         init().leave()
     else:
-        _job.farewell.wait()
-        at_end.functions.append(_job.farewell.exit_as_others)
+        _job.rank_exit.wait()
+        at_end.functions.append(_job.rank_exit.exit_as_others)
     guard.shut_all(ENDED)
     if _job.has_other_programs and ended_peers.state.has_failed:
         _abort(1)  # the other programs may wait for this one
@@ -656,15 +656,15 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
     _job.aborts = True
 
 
-def fail(parting: Farewell, error: BaseException) -> int:
+def fail(own_exit: RankExit, error: BaseException) -> int:
     """Begin this rank's end after an uncaught error that is no crash, and return its exit code.
 
     The lowest of the ranks that end this way prints its error.
     """
     code = INTERRUPTED if isinstance(error, KeyboardInterrupt) else 1
-    parting.fail(code)
+    own_exit.fail(code)
     time.sleep(0.4 * min(init().rank, 1))  # lower ranks may be about to fail
-    if parting.is_lowest("has_failed"):
+    if own_exit.is_lowest("has_failed"):
         _report(type(error), error, error.__traceback__, 0, _label(init().rank))
     return code
 
@@ -712,7 +712,7 @@ def wraps_preemption(error: BaseException) -> bool:
     cause = error.__context__
     while cause is not None and not isinstance(cause, Preempted):
         cause = cause.__context__
-    return cause is not None and _job.farewell is not None and cause.run_size == init().size
+    return cause is not None and _job.rank_exit is not None and cause.run_size == init().size
 
 
 def _abort(code: int) -> None:
@@ -790,8 +790,8 @@ def _end_together(error: HpcaiError) -> None:
         init().leave()
     if init().rank == 0:
         _print_error(error)
-    if _job.farewell is not None:
-        _job.farewell.limit()
+    if _job.rank_exit is not None:
+        _job.rank_exit.limit()
     raise SystemExit(end(exit_code(error)))  # Python honors SystemExit from an excepthook
 
 

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from hpcai.comm.launch.launcher import srun_pmi2
 from hpcai.errors import LaunchError
 
-NO_RANK = (
+NO_RANK_ERROR = (
     "a rank started this process, not mpirun, so it is not a rank. If that was torchrun, put hpcai "
     "torch in its place. Otherwise have the process do without hpcai.init(), as with the program's "
     'calls below if __name__ == "__main__":, or start it without the launcher\'s variables, '
@@ -37,7 +37,7 @@ def require_launcher() -> None:
     try:
         os.fstat(int(fd_text))
     except OSError:
-        raise LaunchError(NO_RANK) from None
+        raise LaunchError(NO_RANK_ERROR) from None
 
 
 def hydra_connection() -> int:

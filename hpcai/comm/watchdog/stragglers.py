@@ -164,7 +164,7 @@ class WaitTimer:
 
 
 class ExitComparison:
-    """Compares the ranks' timers while they wait for each other's end (jobs/farewell.py).
+    """Compares the ranks' timers while they wait for each other's end (jobs/rank_exit.py).
 
     Every rank sends the same few numbers, with or without a timer, however its program has ended.
 

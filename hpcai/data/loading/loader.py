@@ -10,7 +10,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 from hpcai.comm import Communicator, WorkGroup, job, same_values
 from hpcai.comm.launch import without_mpi
@@ -253,6 +253,24 @@ def _parse_bytes(memory: Any) -> int | None:
     )
 
 
+class OrderState(TypedDict):
+    """An order of samples, and how many of them all ranks have consumed in this epoch."""
+
+    format: int
+    seed: int
+    epoch: int
+    position: int
+    window: int
+    samples: int
+
+
+class LoaderState(OrderState):
+    """The result of `Loader.state`. It also identifies the files, and their contents."""
+
+    files: str
+    digest: str
+
+
 class Loader:
     """The result of `loader`. A loop over it continues from its position to the end of that epoch.
 
@@ -449,7 +467,7 @@ class Loader:
         if epoch != self.epoch:
             self._seek(int(epoch), 0)
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> LoaderState:
         """Return the position after the latest batch, as a small JSON value.
 
         It is the same on all ranks. Not collective.

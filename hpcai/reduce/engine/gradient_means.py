@@ -30,7 +30,7 @@ from hpcai.reduce.buckets.compression import BucketCompression, bucket_reducers
 from hpcai.reduce.buckets.residuals import ResidualSpan
 from hpcai.reduce.engine.gradient_arrays import GradientArrays, GradientSpec, assign
 from hpcai.reduce.engine.overlaps import OverlapFinder
-from hpcai.reduce.engine.started import ONE_ORDER, require_same_parameter
+from hpcai.reduce.engine.started import ONE_ORDER_ADVICE, require_same_parameter
 
 F32 = np.dtype(np.float32)
 
@@ -337,7 +337,7 @@ class GradientGroup:
         if self.reducers and are_known and parameter is not self._parameter and not self._comm.rank:
             log.notice_once(
                 "warning: start got the parameters in another order than in the step before, so "
-                f"compression's residuals go to other parameters; {ONE_ORDER}"
+                f"compression's residuals go to other parameters; {ONE_ORDER_ADVICE}"
             )
         self._parameter = parameter
 

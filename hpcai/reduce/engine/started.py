@@ -16,7 +16,7 @@ from hpcai.reduce.engine.overlaps import byte_range, shares_memory
 
 COMPARED_VALUES = 16
 
-ONE_ORDER = (
+ONE_ORDER_ADVICE = (
     "start the parameters in one order on all ranks and in every step, or average after the "
     "backward pass with reducer.mean({name: p.grad, ...}), with zeros for a missing gradient. "
     "That differs from a serial run, whose optimizer skips a parameter without a gradient: with "
@@ -101,5 +101,5 @@ def require_same_parameter(comm: Communicator, name: str, parameter: Any) -> Non
     if votes.any_true(comm, differs):
         raise UsageError(
             f"{name}: start expected the gradient of the same parameter on all ranks, got "
-            f"different ones; {ONE_ORDER}"
+            f"different ones; {ONE_ORDER_ADVICE}"
         )

@@ -29,7 +29,7 @@ KEEP_IN_DICT = "keep it in a dict that you pass to run.track()"
 
 COMPARED_ELEMENTS = 64
 
-_LOST = (
+_LOST_STATE_WARNING = (
     "No checkpoint holds {name}, so a resume resets this variable and may train differently. To "
     "save it, {advice}."
 )
@@ -78,7 +78,7 @@ class ForgottenState:
             if _progress(stream) != before:
                 self._advice[name] = LOOP_OVER_IT if inspect.isgenerator(stream) else TRACK_IT
         return [
-            _LOST.format(name=name, advice=advice.format(name=name))
+            _LOST_STATE_WARNING.format(name=name, advice=advice.format(name=name))
             for name, advice in self._advice.items()
         ]
 
@@ -100,7 +100,7 @@ class ForgottenObjects:
         """Return a line for each that has changed."""
         present = self._present_digests() if self._digests else {}
         return [
-            _LOST.format(name=name, advice=TRACK_IT)
+            _LOST_STATE_WARNING.format(name=name, advice=TRACK_IT)
             for name, digest in self._digests.items()
             if present.get(name, digest) != digest and name not in tracked
         ]
@@ -143,7 +143,7 @@ class CarriedNumbers:
         """Return a line for each that has changed."""
         variables = variables_of(self._caller)
         return [
-            _LOST.format(name=name, advice=KEEP_IN_DICT)
+            _LOST_STATE_WARNING.format(name=name, advice=KEEP_IN_DICT)
             for name, value in self._numbers.items()
             if variables.get(name, value) is not value and name not in tracked
         ]

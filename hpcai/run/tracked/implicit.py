@@ -40,7 +40,7 @@ SEEDING[CUDA] = SEEDING["torch"]
 
 _NOTHING = StateNode("dict")
 
-_FEWER_GPUS = (
+_FEWER_GPUS_WARNING = (
     "The checkpoint has the random generators of more GPUs than this rank sees, so dropout may "
     "draw other numbers than in an uninterrupted run. For a deterministic resume, use as many "
     "GPUs as before."
@@ -210,7 +210,7 @@ class ImplicitState:
         saved_streams = members.pop("generators")
         streams = dict(self._by_number(saved_streams).members)
         if len(streams) < len(saved_streams.members) and ranks.rank == 0:
-            log.warn(_FEWER_GPUS)
+            log.warn(_FEWER_GPUS_WARNING)
         self.streams = self._by_number(reference.tree.members["generators"])
         self._streams_before = self._by_number(members.pop("before"))
         members["seeds"] = self._by_number(members["seeds"])

@@ -52,7 +52,7 @@ _ADVICE_AT_CHECKPOINT = (
     "a scheduler's metric, or, if ranks may differ in it, track hpcai.per_rank({name}, "
     "merge='mean')"
 )
-_CHANGED_TWICE = (
+_CHANGED_TWICE_WARNING = (
     "{} changed between loops or before them. A resume runs that code again and cannot undo it, "
     "so the change is applied twice. Make the change only `if not run.is_catching_up`."
 )
@@ -352,7 +352,7 @@ class TrackedState:
                     self.warn_unless_reset(name, value)
                 self._restore_again(name)
                 if self._digests_of([name])[name] != restored:
-                    self._warn(_CHANGED_TWICE.format(name))
+                    self._warn(_CHANGED_TWICE_WARNING.format(name))
                 elif at_first_loop != restored:
                     self._warn(
                         f"{name} now has the checkpoint's value: the resume has undone the changes "
@@ -384,7 +384,7 @@ class TrackedState:
                 f"`{name} = run.track({name}={name})`."
             )
         elif digest != digest_of_tree(tree):
-            self._warn(_CHANGED_TWICE.format(name))
+            self._warn(_CHANGED_TWICE_WARNING.format(name))
 
     @advisory()
     def warn_unless_reset(self, name: str, value: Any) -> None:

@@ -59,10 +59,10 @@ from hpcai.torch.backend.work import wait_for_requests
 T = TypeVar("T")
 Operands = tuple[list[torch.Tensor], list[torch.Tensor]]
 
-LATE_S = 0.01
+INLINE_WAIT_S = 0.01
 """How long an asynchronous call on one node waits for the other ranks, before it is queued."""
 
-LATE_IN_BACKWARD_S = 1.0
+INLINE_WAIT_IN_BACKWARD_S = 1.0
 """The same in a backward pass, from which the queue's thread would take the core."""
 
 IDLE_S = 10.0
@@ -74,10 +74,10 @@ EARLY_END_S = 2.0
 A callback that may be saving has until the timeout.
 """
 
-PATIENT_ROUNDS = 4
+MAX_INTERRUPT_ROUNDS = 4
 """How often Ctrl-C completes the futures, before it lets the calls of callbacks time out."""
 
-RACE = (
+RACE_WARNING = (
     "two collectives on one process group may run in a different order on each rank, and then sum "
     "the wrong tensors. One is called in a future's callback, the other outside it. Give the "
     "callback its own group, made beforehand with dist.new_group()"
@@ -246,7 +246,7 @@ class CallQueue:
         memory = self._comm.dispatch.memory
         if memory is None or self._comm.guard.closed:
             return False
-        if memory.await_ranks(LATE_IN_BACKWARD_S if is_in_backward() else LATE_S):
+        if memory.await_ranks(INLINE_WAIT_IN_BACKWARD_S if is_in_backward() else INLINE_WAIT_S):
             return False
         transport: Any = self._comm.transport
         return transport.serves_threads(concurrently=True)
@@ -450,7 +450,7 @@ class CallQueue:
         completed = within.completed
         if completed is not None:
             if completed.has_early_callbacks and completed.queue is self:
-                _warn_once(RACE, "hpcai.torch")
+                _warn_once(RACE_WARNING, "hpcai.torch")
             return
         with lock:
             for call in self._with_futures:
@@ -531,7 +531,7 @@ def interrupt(rounds: int) -> None:
     with lock:
         for queue in _queues:
             queue.interrupt(raises)
-            if rounds >= PATIENT_ROUNDS and completions.running:
+            if rounds >= MAX_INTERRUPT_ROUNDS and completions.running:
                 queue.time_out()
 
 

@@ -10,17 +10,17 @@ import torch.distributed as dist
 from hpcai.core import log
 from hpcai.core.log import advisory
 
-FOR_HANGS = (
+HANG_ADVICE = (
     "to find a hang, set HPCAI_TIMEOUT_S=60: hpcai then names the late rank and the line that it "
     "is running"
 )
 
 SWITCHES = {
-    "TORCH_FR_BUFFER_SIZE": FOR_HANGS,
-    "TORCH_FR_DUMP_ON_TIMEOUT": FOR_HANGS,
-    "TORCH_NCCL_TRACE_BUFFER_SIZE": FOR_HANGS,
-    "TORCH_NCCL_DUMP_ON_TIMEOUT": FOR_HANGS,
-    "TORCH_NCCL_DESYNC_DEBUG": FOR_HANGS,
+    "TORCH_FR_BUFFER_SIZE": HANG_ADVICE,
+    "TORCH_FR_DUMP_ON_TIMEOUT": HANG_ADVICE,
+    "TORCH_NCCL_TRACE_BUFFER_SIZE": HANG_ADVICE,
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": HANG_ADVICE,
+    "TORCH_NCCL_DESYNC_DEBUG": HANG_ADVICE,
     "TORCH_DIST_NAN_CHECK": "to use it, run the program with hpcai torch --backend gloo",
 }
 """Each variable that the backend ignores, and what to do instead."""
@@ -36,6 +36,6 @@ def warn_of_ignored_switches() -> None:
     if dist.get_debug_level() == dist.DebugLevel.DETAIL:
         log.warn(
             "TORCH_DISTRIBUTED_DEBUG=DETAIL adds no checks to hpcai's groups, which always compare "
-            f"the ranks' calls; {FOR_HANGS}",
+            f"the ranks' calls; {HANG_ADVICE}",
             "hpcai.torch",
         )

@@ -172,11 +172,11 @@ class _FitCall:
         self.warnings = lightning_warnings.about_resuming(trainer, ckpt_path)
         self.pace = EpochPace()
         self.plain = PlainLoaders(trainer.fit_loop)
-        self.loaded: dict[str, Any] = {}
-        self.to_save: dict[str, Any] = {}
+        self.loaded: lightning_state.FitState | None = None
+        self.to_save: lightning_state.FitState | None = None
 
     def add_state(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
-        if self.to_save.get("step") == trainer.global_step:
+        if self.to_save and self.to_save["step"] == trainer.global_step:
             checkpoint[CHECKPOINT_KEY] = self.to_save
 
     def take_state(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
@@ -209,7 +209,7 @@ class _Fit(WatchedTraining):
         self.answer_signals(replaces_handler=_is_of_lightning(self._handler), number=self._signal)
         fit_loop = trainer.fit_loop
         if call.loaded and call.loaded["step"] != self._step:
-            call.loaded = {}  # a tuning callback has reset the loops
+            call.loaded = None  # a tuning callback has reset the loops
         if call.loaded:
             fit_loop._combined_loader_states_to_load = []  # they are rank 0's
         self._call_after(fit_loop, "on_run_start", self._before_epochs)
@@ -234,11 +234,11 @@ class _Fit(WatchedTraining):
         self._call.pace.lap()
 
     def _restore(self, within_epoch: bool) -> None:
-        if self._call.loaded.get("within_epoch") == within_epoch:
+        if self._call.loaded and self._call.loaded["within_epoch"] == within_epoch:
             lightning_state.restore(self._trainer, self._call.plain, self._call.loaded)
             if self.on_any_rank(self._call.plain.lost_position):
                 self.warn(lightning_warnings.LOST_POSITION_WARNING)
-            self._call.loaded = {}
+            self._call.loaded = None
 
     def _after_batch(self) -> None:
         """Vote, unless the batch has only accumulated gradients, which no checkpoint holds."""
@@ -291,14 +291,13 @@ class _Fit(WatchedTraining):
         call = self._call
         self.wait_for_gpu()
         if lightning_state.is_supported(self._trainer):
-            state = lightning_state.capture(self._trainer, call.plain, within_epoch)
             pace = (call.pace.validation_s, call.pace.epoch_end_s)
-            call.to_save = state | {"step": self._step, "pace": pace}
+            call.to_save = lightning_state.capture(self._trainer, call.plain, within_epoch, pace)
         if self._lightning_requeues():  # it saves, and has Slurm end and requeue the job
             self.is_leaving = False
             signals.forget_recorded()
             self._handler(self._signal, None)
-            call.to_save = {}
+            call.to_save = None
         else:
             self.leave(self._step, lightning_files.save(self._trainer))
 

@@ -153,7 +153,7 @@ class PreemptionCallback(TrainerCallback):
         self._move_last()
         self._folder.end_writing()  # an evaluation may have decided against a checkpoint
         if self._random_states and trainer_warnings.loader_has_drawn(self._random_states):
-            self._training.warn(trainer_warnings.RANDOM_LOADER)
+            self._training.warn(trainer_warnings.RANDOM_LOADER_WARNING)
         self._random_states = None
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -162,7 +162,7 @@ class PreemptionCallback(TrainerCallback):
             for text in trainer_warnings.of_unsaved_tensors(self._trainer):
                 self._training.warn(text)
         if control.should_epoch_stop and not control.should_training_stop and state.epoch % 1:
-            self._training.warn(trainer_warnings.SHORT_EPOCH)
+            self._training.warn(trainer_warnings.SHORT_EPOCH_WARNING)
         self._has_stepped = True
         self._training.vote()
         if state.epoch % 1:

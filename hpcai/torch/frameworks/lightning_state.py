@@ -2,7 +2,7 @@
 
 Lightning saves no random states and no metrics, and only rank 0's loaders. It also cannot know
 where in its loops a checkpoint was written, so after a resume it repeats or omits validations and
-steps of schedulers. Ours lie between two rounds of a loop, where the loops can simply go on.
+steps of schedulers. hpcai saves between two batches or epochs, so Lightning needs no restart logic.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import contextlib
 import inspect
 import sys
 import zlib
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 import torch
@@ -25,10 +25,37 @@ from hpcai.run.tracked import generators
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks.lightning_loaders import (
     PlainLoaders,
+    Position,
     is_stateful,
     loaders_of,
     shuffling_generator,
 )
+
+
+class RankFitState(TypedDict):
+    """One rank's part of a checkpoint. Loaders go by their number; 0.6 saved no plain ones."""
+
+    generators: dict[str, str]
+    loaders: dict[int, Any]
+    plain_loaders: NotRequired[dict[int, Position]]
+    metrics: dict[str, tuple[Any, torch.dtype]]
+
+
+class FitState(TypedDict):
+    """hpcai's part of a Lightning checkpoint, in types that `weights_only` admits.
+
+    Attributes:
+        pace: the seconds of a validation, and of an epoch's end.
+    """
+
+    step: int
+    pace: tuple[float, float]
+    within_epoch: bool
+    world_size: int
+    should_stop: bool
+    reload_epoch: int
+    has_validation_workers: list[bool]
+    ranks: dict[int, RankFitState]
 
 
 def is_supported(trainer: Any) -> bool:
@@ -41,12 +68,14 @@ def is_a(value: Any, *names: str) -> bool:
     return any(cls.__name__ in names for cls in type(value).__mro__)
 
 
-def capture(trainer: Any, plain: PlainLoaders, within_epoch: bool) -> dict[str, Any]:
-    """Return the state for `restore`, in types that `weights_only` admits. Collective."""
+def capture(
+    trainer: Any, plain: PlainLoaders, within_epoch: bool, pace: tuple[float, float]
+) -> FitState:
+    """Return the state for `restore`. Collective."""
     loop = trainer.fit_loop
     loaders = enumerate(loaders_of(loop))
     positions = {index: one.state_dict() for index, one in loaders if is_stateful(one)}
-    own = {
+    own: RankFitState = {
         "generators": {name: _encode(one) for name, one in saved_generators(trainer).items()},
         # Rank 0 would unpickle a tensor onto this rank's GPU.
         "loaders": tree_map_only(torch.Tensor, torch.Tensor.cpu, positions),
@@ -58,6 +87,8 @@ def capture(trainer: Any, plain: PlainLoaders, within_epoch: bool) -> dict[str, 
         },
     }
     return {
+        "step": trainer.global_step,
+        "pace": pace,
         "within_epoch": within_epoch,
         "world_size": trainer.world_size,
         "should_stop": bool(trainer.should_stop),
@@ -70,7 +101,7 @@ def capture(trainer: Any, plain: PlainLoaders, within_epoch: bool) -> dict[str, 
     }
 
 
-def restore(trainer: Any, plain: PlainLoaders, state: dict[str, Any]) -> None:
+def restore(trainer: Any, plain: PlainLoaders, state: FitState) -> None:
     """Continue from a result of `capture`, just before the loop's next round. Collective."""
     loop = trainer.fit_loop
     loop._restarting = False
@@ -101,7 +132,7 @@ def restore(trainer: Any, plain: PlainLoaders, state: dict[str, Any]) -> None:
             _decode_into(generator, own["generators"][name])
 
 
-def _gather(trainer: Any, own: dict[str, Any]) -> dict[int, Any]:
+def _gather(trainer: Any, own: RankFitState) -> dict[int, RankFitState]:
     """Return all ranks' states on rank 0, and elsewhere the rank's own, which ZeRO-3 writes."""
     states = [own] * trainer.world_size if trainer.is_global_zero else None
     if trainer.world_size > 1:

@@ -19,7 +19,7 @@ HOW_TO_RESUME = (
 )
 USE_OUR_LOADER = "Replace the loader's class with hpcai.torch.data.StatefulDataLoader"
 USE_TORCHDATA = "Use torchdata's StatefulDataLoader, with num_workers=0"
-OR_FINISH_EPOCHS = (
+FINISH_EPOCHS_ADVICE = (
     "Alternatively, if an epoch is shorter than 400 s, hpcai can finish it before the checkpoint: "
     "set hpcai submit --signal-seconds to more than three times an epoch's duration"
 )
@@ -88,7 +88,7 @@ def _about_loaders(trainer: Any, plain: PlainLoaders) -> Iterator[str]:
             yield (
                 f"the training's {name} has no state_dict, and hpcai cannot repeat its order, so a "
                 f"resume within an epoch repeats some samples and omits others. {cure}. "
-                f"{OR_FINISH_EPOCHS}"
+                f"{FINISH_EPOCHS_ADVICE}"
             )
         elif (trainer.fit_loop._data_fetcher.length or math.inf) == math.inf:
             yield (
@@ -147,7 +147,7 @@ def _about_hooks(trainer: Any) -> Iterator[str]:
                 f"a resume within an epoch skips {type(owner).__name__}.on_train_epoch_start "
                 "under Lightning 2.5 and later, and repeats it under older versions. If this hook "
                 "only logs, no action is needed. If it sets values, they may be wrong for that "
-                f"epoch: set them in on_train_batch_start instead. {OR_FINISH_EPOCHS}"
+                f"epoch: set them in on_train_batch_start instead. {FINISH_EPOCHS_ADVICE}"
             )
 
 
@@ -166,5 +166,5 @@ def _about_monitors(trainer: Any) -> Iterator[str]:
                     f"{monitors[name]} monitors {name!r}, which is accumulated over the training "
                     "epoch. After a resume it covers only the remaining batches, so "
                     f"{monitors[name]} may act at the wrong time. Monitor a metric of "
-                    f"validation_step. {OR_FINISH_EPOCHS}"
+                    f"validation_step. {FINISH_EPOCHS_ADVICE}"
                 )

@@ -24,55 +24,27 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment, handlers
-from hpcai.core.importing import after_import
 from hpcai.core.log import advisory
 from hpcai.errors import UsageError
 from hpcai.run import signals, site_signals
 from hpcai.run.requeue import RequeueGuard
 from hpcai.torch.backend import backends, signal_handlers, start
 
-TRAINER_MODULES = (
-    "transformers.trainer",
-    "lightning.pytorch.trainer.trainer",
-    "pytorch_lightning.trainer.trainer",
-)
-
-NOBODY_ANSWERS = (
+UNHANDLED_SIGNAL_NOTICE = (
     "the program has no handler for this signal, so it goes on without saving a checkpoint. If a "
     "Trainer or an hpcai.Run is about to start, that will save one, and no action is needed. "
     "Otherwise the job will not be requeued: for future jobs, put the training loop into `with "
     "hpcai.Run(DIRECTORY) as run:`"
 )
-TRAINER_ANSWERS = "the Trainer saves a checkpoint after the step, and the job can be requeued"
+HANDLED_SIGNAL_NOTICE = "the Trainer saves a checkpoint after the step, and the job can be requeued"
 
 ESTIMATE_MARGIN = 1.5
 """Work after a signal must fit even if it takes so much longer than estimated."""
 
 MAX_SPARE_S = 600.0
-"""Who signals a job by hand, hours before its end, does not want to wait for these hours."""
+"""Longest time to keep training after a signal, so that a manual signal takes effect soon."""
 
 _held = contextlib.ExitStack()
-
-
-@functools.cache
-def install() -> None:
-    """Adapt each framework, as soon as the program has imported it."""
-    for name in TRAINER_MODULES:
-        if hasattr(sys.modules.get(name), "Trainer"):
-            _adapt(name)
-        else:
-            after_import(name, functools.partial(_adapt, name))
-
-
-def _adapt(name: str) -> None:
-    if name.startswith("transformers"):
-        from hpcai.torch.frameworks import for_transformers
-
-        for_transformers.install(sys.modules[name])
-    else:
-        from hpcai.torch.frameworks import for_lightning
-
-        for_lightning.install(sys.modules[name])
 
 
 def hold_signal(world: Communicator) -> None:
@@ -81,7 +53,7 @@ def hold_signal(world: Communicator) -> None:
     job_file = environment.value_of("JOB_FILE")
     if not job_file and launch().name == "srun":
         return  # Lightning requeues the job itself, but only if nothing else handles USR1
-    _held.enter_context(signals.recording(["USR1"], NOBODY_ANSWERS))
+    _held.enter_context(signals.recording(["USR1"], UNHANDLED_SIGNAL_NOTICE))
     atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
     atexit.register(_held.close)
     world.barrier()
@@ -129,7 +101,7 @@ class WatchedTraining(contextlib.ExitStack):
     The ranks vote in the framework's own group, whose backend may be NCCL.
 
     Attributes:
-        answers: whether hpcai answers the signals, and not the program.
+        handles_signals: whether hpcai handles the signals, and not the program.
         is_leaving: whether the ranks have agreed to leave.
     """
 
@@ -143,7 +115,7 @@ class WatchedTraining(contextlib.ExitStack):
         self._requeue = RequeueGuard(folder, how_to_resume)
         self._is_root = ranks == 1 or dist.get_rank() == 0
         self._job_file = environment.value_of("JOB_FILE")
-        self.answers = False
+        self.handles_signals = False
         self._warned: set[str] = set()
 
     def answer_signals(self, replaces_handler: bool = False, number: int = signal.SIGUSR1) -> None:
@@ -163,21 +135,23 @@ class WatchedTraining(contextlib.ExitStack):
                     "hpcai.torch before you make TrainingArguments"
                 )
         elif not self.on_any_rank(not is_free):
-            self.answers = True
+            self.handles_signals = True
             names = [signal.Signals(number).name.removeprefix("SIG")]
             if signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, None, signals.record):
                 names.append("USR1")
             names += signals.DEFAULT if self._job_file else ()
-            self.enter_context(signals.recording(site_signals.added_to(names), TRAINER_ANSWERS))
+            self.enter_context(
+                signals.recording(site_signals.added_to(names), HANDLED_SIGNAL_NOTICE)
+            )
             self.callback(self._requeue.finish)
             if not self._requeue.may_start():
                 signals.repeat_last()
 
     def vote(self) -> None:
         """Set `is_leaving`, at the end of a step. Collective."""
-        if self.answers:
+        if self.handles_signals:
             self._requeue.begin(self._first_step)
-        self.is_leaving = self.answers and self.on_any_rank(signals.was_recorded())
+        self.is_leaving = self.handles_signals and self.on_any_rank(signals.was_recorded())
 
     def has_time_for(self, seconds: float) -> bool:
         """Return whether work of so many seconds safely fits before the checkpoint. Collective."""
@@ -224,6 +198,6 @@ class WatchedTraining(contextlib.ExitStack):
 
     def warn(self, text: str) -> None:
         """Warn once of what a resume will change, if hpcai answers the signals. On rank 0."""
-        if self.answers and text not in self._warned:
+        if self.handles_signals and text not in self._warned:
             self._warned.add(text)
             self.say(f"warning: {text}")

@@ -20,16 +20,16 @@ from hpcai.core import patches
 from hpcai.core.log import advisory
 from hpcai.torch.frameworks.trainer_checkpoints import checkpoints_in
 
-SEED_EACH_SAMPLE = (
+SEED_EACH_SAMPLE_ADVICE = (
     "mask or augment beforehand with dataset.map, or give each sample its own generator: "
     "torch.Generator().manual_seed(index)"
 )
-RANDOM_LOADER = (
+RANDOM_LOADER_WARNING = (
     "loading a batch draws random numbers, as in masking or augmentation, and they will differ "
     "after a preemption. Training still works, but a resume is not deterministic. Only if you "
-    f"need identical weights, {SEED_EACH_SAMPLE}"
+    f"need identical weights, {SEED_EACH_SAMPLE_ADVICE}"
 )
-SHORT_EPOCH = (
+SHORT_EPOCH_WARNING = (
     "a callback ends an epoch early. After a preemption Trainer assumes that all epochs were "
     "complete, so it will resume at the wrong samples. Shorten the dataset instead of setting "
     "should_epoch_stop"
@@ -158,14 +158,15 @@ def _of_loader(trainer: Any, loader: Any) -> Iterator[str]:
         )
     collator = trainer.data_collator
     if getattr(collator, "mlm", False):
-        yield RANDOM_LOADER
+        yield RANDOM_LOADER_WARNING
     elif getattr(loader, "num_workers", 0) and not (
         _is_stock(collator) and _is_stored(trainer.train_dataset)
     ):
         yield (
             "a resume may not be deterministic, since no checkpoint holds the random states of "
             "the DataLoader's workers. If your dataset and collator draw no random numbers, no "
-            f"action is needed. If they do and you need identical weights, {SEED_EACH_SAMPLE}"
+            "action is needed. If they do and you need identical weights, "
+            f"{SEED_EACH_SAMPLE_ADVICE}"
         )
 
 

@@ -19,12 +19,12 @@ from hpcai.errors import UsageError
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.gradients.hooks import CODED_DTYPES, hook
 
-NO_MODEL = (
+NO_MODEL_WARNING = (
     "warning: --compress and --symmetric had no effect so far: the program has made no "
     "DistributedDataParallel or FSDP2 model. Wrap the model in DistributedDataParallel, or omit "
     "these options"
 )
-UNSAVED_RESIDUALS = (
+UNSAVED_RESIDUALS_NOTICE = (
     "the program's checkpoints do not hold the residuals of error feedback, so a resumed run may "
     "differ slightly. If you need an exact resume, omit --compress and call hook = "
     'hpcai.torch.hook(model, "{codec}"). Save hook.state_dict() with your checkpoint, and pass it '
@@ -121,7 +121,7 @@ class _Models:
     def warn_without_model(self, *_: Any) -> None:
         """Warn unless the program has made a model."""
         if not self._has_model:
-            self._say(NO_MODEL)
+            self._say(NO_MODEL_WARNING)
 
     def _add_hook(self, model: Any, kind: str, obstacle: str) -> None:
         """Register the hook unless something is in its way, and say which."""
@@ -139,5 +139,9 @@ class _Models:
                 "trains correctly, as it would without the option, so no action is needed"
             )
         elif self._compress != "none":
-            note = f"; {UNSAVED_RESIDUALS.format(codec=self._compress)}" if kind == "DDP" else ""
+            note = (
+                f"; {UNSAVED_RESIDUALS_NOTICE.format(codec=self._compress)}"
+                if kind == "DDP"
+                else ""
+            )
             self._say(f"{kind} models compress gradients with {self._compress}{note}")

@@ -1,7 +1,7 @@
 """Ends a rank's program as torchrun would.
 
 Its threads and exit functions finish. Then a crash ends all ranks; after any other end the rank
-waits for them (comm/jobs/farewell.py).
+waits for them (comm/jobs/rank_exit.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 
 from torch.multiprocessing.spawn import ProcessExitedException
 
-from hpcai.comm import ended_peers, farewell, job, library, signal_log, stacks
+from hpcai.comm import ended_peers, job, library, rank_exit, signal_log, stacks
 from hpcai.core import patches
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError
@@ -98,10 +98,10 @@ def _begin_end(error: BaseException) -> None:
         return
     _note_exit(_requested_code(error))
     code = job._code_of_uncaught(error)
-    if (parting := job.farewell()) is None or not farewell.is_early_end(error):
+    if (own_exit := job.rank_exit()) is None or not rank_exit.is_early_end(error):
         _abort_after_program(code)
     else:
-        parting.fail(code)
+        own_exit.fail(code)
 
 
 def exit_code(stop: SystemExit) -> int:
@@ -144,15 +144,15 @@ def skip_rest_of_program(code: int = 0) -> NoReturn:
         atexit.unregister(function)
     atexit._run_exitfuncs()
     flush()
-    farewell.exit_after_finalize(code)
+    rank_exit.exit_after_finalize(code)
 
 
 def end_after(error: BaseException) -> None:
     """End this rank as `skip_rest_of_program` does, unless the error is a crash."""
     if isinstance(error, SystemExit):
         skip_rest_of_program(exit_code(error))
-    if (parting := job.farewell()) is not None and farewell.is_early_end(error):
-        skip_rest_of_program(job.fail(parting, error))
+    if (own_exit := job.rank_exit()) is not None and rank_exit.is_early_end(error):
+        skip_rest_of_program(job.fail(own_exit, error))
 
 
 def abort(code: int, reason: str) -> NoReturn:
@@ -245,10 +245,10 @@ def _note_exit(code: int) -> None:
     """Limit the time for which the other ranks go on, unless the exit code is 0."""
     if not code or ended_peers.state.has_failed:
         return
-    if (parting := job.farewell()) is None:
+    if (own_exit := job.rank_exit()) is None:
         _abort_after_program(code)
     else:
-        parting.exit_with(code)
+        own_exit.exit_with(code)
 
 
 def _abort_after_program(code: int) -> None:
@@ -272,7 +272,7 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
 
         Errors that are no crash, hpcai's own, and those of a lone rank go to `end_job` at once.
         """
-        is_early_end = job.farewell() is not None and farewell.is_early_end(error)
+        is_early_end = job.rank_exit() is not None and rank_exit.is_early_end(error)
         if is_early_end or job.wraps_preemption(error):
             end_job(kind, error, trace)
             return
@@ -327,14 +327,14 @@ def _exit_with_others(code: int) -> None:
     """
     signal_log.wait_for_lines()
     if code:
-        if (parting := job.farewell()) is None:
+        if (own_exit := job.rank_exit()) is None:
             return
-        parting.exit_with(code)
-        parting.fail(code)
+        own_exit.exit_with(code)
+        own_exit.fail(code)
     _finish()
     try:
         job.wait_for_others()
     except HpcaiError as error:
         abort(1, str(error))
     library.load().Finalize()
-    farewell.exit_after_finalize(code)
+    rank_exit.exit_after_finalize(code)

@@ -270,16 +270,16 @@ def _with_local_rank(option: str, parse: Callable[..., Any]) -> Callable[..., An
 
 def name_straggler_at_exit(world: Communicator) -> None:
     """Time this rank's waits between the steps of optimizers, for a comparison at the job's end."""
-    parting = job.farewell()
-    if parting is None or identity.encrypts():  # the times would travel outside of TLS
+    own_exit = job.rank_exit()
+    if own_exit is None or identity.encrypts():  # the times would travel outside of TLS
         return
-    timer = parting.stragglers.timer = stragglers.WaitTimer(world)
+    timer = own_exit.stragglers.timer = stragglers.WaitTimer(world)
 
     def end_step(*_: Any) -> None:
         if is_compiling():  # a clock would break the graph
             return
         if not timer.steps and torch_groups.longest_timeout_s():
-            parting.stragglers.timer = None  # a rank that waits for NCCL would seem slow
+            own_exit.stragglers.timer = None  # a rank that waits for NCCL would seem slow
         timer.end_step()
 
     exclude_from_tracing(end_step)

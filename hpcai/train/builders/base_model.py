@@ -30,7 +30,7 @@ from hpcai.train.builders import new_tokens
 from hpcai.train.builders.parts import count_parameters
 from hpcai.train.checkpoints import source_model
 from hpcai.train.settings import TrainingSettings
-from hpcai.train.state import drawing
+from hpcai.train.state import random_init
 
 
 class BaseModel(NamedTuple):
@@ -103,7 +103,7 @@ def load(
     identity = world.on_root(
         lambda: _identity(settings, dataset, source, running_identity), READING
     )
-    layout = drawing.flat_layout(model, full_model)
+    layout = random_init.flat_layout(model, full_model)
     if settings.is_elastic:
         flat = np.zeros(0 if previous else layout.size, dtype)
         world.on_all(lambda: None if previous else _read(flat, source, layout, ALONE), READING)

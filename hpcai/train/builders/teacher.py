@@ -9,10 +9,10 @@ import numpy as np
 from hpcai.checkpoint import adapters, boxes, finding, privacy, weights
 from hpcai.checkpoint.assembly import Readers
 from hpcai.checkpoint.contents import FlatLayout
-from hpcai.checkpoint.delivery import Delivery
 from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.config import full_box
+from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.core import arena, log
 from hpcai.core.xp import Array, to_library
@@ -109,8 +109,8 @@ def _read(source: CheckpointReader, model: Model, dtype: np.dtype, comm: Communi
     def read_on_first(ranks: int) -> None:
         readers = Readers(comm.rank, ranks)
         blocks = adapters.merged_blocks(source, layout, readers, source.dtypes["params"])
-        delivery = Delivery(comm, comm, READING)
-        delivery.to_owners(blocks if comm.rank < ranks else (), layout, [(0, flat)])
+        redistribution = Redistribution(comm, comm, READING)
+        redistribution.to_owners(blocks if comm.rank < ranks else (), layout, [(0, flat)])
 
     try:
         read_on_first(comm.size)

@@ -7,7 +7,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import READING, Communicator, WorkGroup
 from hpcai.train.checkpoints import changed_inputs
 from hpcai.train.replica import Replica
-from hpcai.train.state import arrays, drawing
+from hpcai.train.state import arrays, random_init
 
 
 def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
@@ -20,7 +20,7 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
     if not replica.is_drawn and (path is None or replica.base is not None):
         settings = replica.settings
         params = arrays.destinations(one for one in replica.persistent() if one.name == "params")
-        drawing.fill(
+        random_init.fill(
             params,
             replica.model,
             replica.full_model,

@@ -21,7 +21,7 @@ from hpcai.nn.models import Model
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.builders.parts import full_shapes
 from hpcai.train.replica import Replica
-from hpcai.train.state import drawing
+from hpcai.train.state import random_init
 
 SMALLEST_SHARD_BYTES = 1 << 20
 """Each data-parallel rank writes a chunk of the replicated arrays.
@@ -37,7 +37,7 @@ def full_layout(model: Model) -> Layout:
 
 def flat_layout(replica: Replica) -> FlatLayout:
     """Return the layout of this rank's flat arrays."""
-    return drawing.flat_layout(replica.model, replica.full_model)
+    return random_init.flat_layout(replica.model, replica.full_model)
 
 
 def destinations(entries: Iterable[PersistentArray]) -> list[Destination]:

@@ -10,6 +10,7 @@ import math
 import random
 import sys
 from collections.abc import Mapping
+from typing import Any
 
 import numpy as np
 
@@ -19,6 +20,7 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.parallel.mesh import Mesh
+from hpcai.run.tracked import generators
 
 ARRAY = "state.parts"
 """The checkpoint's array: an equally long bundle for each data-parallel rank."""
@@ -68,26 +70,29 @@ class GlobalGenerators:
 
 def states() -> dict[str, Array]:
     """Return the present state of each generator as one array."""
-    _, words, gauss = random.getstate()
+    present = generators.global_states()
+    _, words, gauss = present["random"]
     found = {"random": np.array([*words, math.nan if gauss is None else gauss], np.float64)}
-    of_numpy = np.random.get_state(legacy=False)  # noqa: NPY002
+    of_numpy = present["numpy"]
     if of_numpy["bit_generator"] == "MT19937":
         rest = of_numpy["state"]["pos"], of_numpy["has_gauss"], of_numpy["gauss"]
         found["numpy"] = np.append(of_numpy["state"]["key"].astype(np.float64), rest)
-    if torch := sys.modules.get("torch"):
-        found["torch"] = torch.get_rng_state().numpy()
+    if "torch" in present:
+        found["torch"] = present["torch"].numpy()
     return found
 
 
 def put_back(saved: Mapping[str, Array]) -> None:
     """Continue from some of the `states`."""
+    unpacked: dict[str, Any] = {}
     if "random" in saved:
         *words, gauss = saved["random"].tolist()
         next_gauss = None if math.isnan(gauss) else gauss
-        random.setstate((random.Random.VERSION, tuple(map(int, words)), next_gauss))
+        unpacked["random"] = random.Random.VERSION, tuple(map(int, words)), next_gauss
     if "numpy" in saved:
         *key, position, has_gauss, gauss = saved["numpy"].tolist()
-        state = "MT19937", np.array(key, np.uint32), int(position), int(has_gauss), gauss
-        np.random.set_state(state)  # noqa: NPY002
+        words = np.array(key, np.uint32)
+        unpacked["numpy"] = "MT19937", words, int(position), int(has_gauss), gauss
     if "torch" in saved and (torch := sys.modules.get("torch")):
-        torch.set_rng_state(torch.from_numpy(saved["torch"].copy()))
+        unpacked["torch"] = torch.from_numpy(saved["torch"].copy())
+    generators.set_global_states(unpacked)

@@ -17,9 +17,9 @@ import numpy as np
 
 from hpcai.checkpoint import adapters, assembly, consistency
 from hpcai.checkpoint.assembly import ALONE, Readers
-from hpcai.checkpoint.delivery import Delivery
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
+from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.checkpoint.streams import Destination
 from hpcai.comm import READING, Communicator, WorkGroup, votes
 from hpcai.core.xp import Array, namespace, to_library
@@ -210,14 +210,14 @@ class _StateReader:
 
     def _load(self, name: str, places: Sequence[Destination]) -> None:
         """Fill runs of a stored array, or of converted or LoRA-merged parameters. Collective."""
-        delivery = Delivery(self.dp, self.world, self.activity)
+        redistribution = Redistribution(self.dp, self.world, self.activity)
         if self.merges:
             blocks = adapters.merged_blocks(
                 self.source, self.layout, Readers.of(self.dp), self.dtype
             )
-            delivery.to_owners(blocks, self.layout, places)
+            redistribution.to_owners(blocks, self.layout, places)
         else:
-            assembly.load(delivery, self.source, name, self.layout, places, self.index)
+            assembly.load(redistribution, self.source, name, self.layout, places, self.index)
 
     def _copies(self, name: str) -> int:
         """Return how many ranks or nodes have written an array of their own under this name."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.checkpoint import streams
-from hpcai.checkpoint.delivery import Delivery
+from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.comm import Communicator, votes
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
@@ -170,7 +170,7 @@ def _reshard(
         for block in streams.windows_of(layout.parts, start, array)
     )
     destinations = streams.Destinations(layout, arrays.destinations([entry]))
-    Delivery(comm, comm, "dividing the state anew").to_all(blocks, destinations)
+    Redistribution(comm, comm, "dividing the state anew").to_all(blocks, destinations)
 
 
 def broadcast_state(replica: Replica, root: int = 0) -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import delivery, finding, weights
+from hpcai.checkpoint import finding, redistribute, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.safetensors import StoredTensor
@@ -18,7 +18,7 @@ from hpcai.inference.engine import Engine
 from hpcai.inference.model import restore
 from hpcai.parallel import mesh
 from hpcai.run import folder
-from hpcai.train.state import drawing
+from hpcai.train.state import random_init
 from tests.support.checkpoint.pretrained_folders import folder_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment", "files")]
@@ -78,7 +78,7 @@ def test_slow_work_on_one_rank_outlasts_the_timeout(monkeypatch, phase):
     owner, name, options = {
         "hashing": (StoredTensor, "checksum", {"weights": "model", "zero": 3}),
         "one-stage-reads": (CheckpointReader, "_read_bytes", stages | {"resume": "auto"}),
-        "one-stage-draws": (delivery, "_next_window", stages),
+        "one-stage-draws": (redistribute, "_next_window", stages),
         "moving": (folder, "_set_aside", STUDENT),
     }[phase]
     fit(2, **options)
@@ -88,7 +88,7 @@ def test_slow_work_on_one_rank_outlasts_the_timeout(monkeypatch, phase):
         while this.rank == 0 and pauses:
             time.sleep(pauses.pop())
 
-    monkeypatch.setattr(drawing, "MIN_DIVIDED_ELEMENTS", 0)
+    monkeypatch.setattr(random_init, "MIN_DIVIDED_ELEMENTS", 0)
     before(monkeypatch, owner, name, dawdle)
     fit(2, **options, steps=2, stall_timeout=2)
     assert not pauses

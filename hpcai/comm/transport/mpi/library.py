@@ -147,7 +147,7 @@ def refuse_launcher(MPI: Any, why: str) -> NoReturn:
     why: the present launcher's fault.
     """
     if "TORCHELASTIC_USE_AGENT_STORE" in os.environ:  # also `hpcai torch` sets it
-        raise LaunchError(pmi.NO_RANK)
+        raise LaunchError(pmi.NO_RANK_ERROR)
     _refuse(mismatch.wrong_launcher(launch(), _name(MPI), why))
 
 

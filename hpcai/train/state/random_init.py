@@ -16,7 +16,7 @@ import numpy as np
 from hpcai.checkpoint import boxes, streams
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import FlatLayout
-from hpcai.checkpoint.delivery import Delivery
+from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.checkpoint.streams import WINDOW_ELEMENTS, Block, Destinations
 from hpcai.core.xp import Array
 from hpcai.nn import models
@@ -74,11 +74,11 @@ def fill(
         assert stage is not None
         own = _dealt_to(stage.rank, stage.size, shared)
         blocks = (block for drawn in own for block in _blocks(drawn, seed, dtype))
-        delivery = Delivery(stage, mesh.world, "drawing the initial weights")
+        redistribution = Redistribution(stage, mesh.world, "drawing the initial weights")
         if mesh.tp.size == 1:
-            delivery.to_owners(blocks, layout, arrays)
+            redistribution.to_owners(blocks, layout, arrays)
         else:  # the stage's ranks have different layouts
-            delivery.to_all(blocks, destinations)
+            redistribution.to_all(blocks, destinations)
 
 
 def _full_size(parameter: Parameter) -> int:

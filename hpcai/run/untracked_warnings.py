@@ -1,4 +1,4 @@
-"""`Lookout`: decides when tracked/forgotten.py looks at the program, and prints what it finds."""
+"""Decides when tracked/forgotten.py looks at the program, and prints what it finds."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hpcai.run.job import Job
 from hpcai.run.tracked.forgotten import CarriedNumbers, ForgottenObjects, ForgottenState
 
 
-class Lookout:
+class UntrackedWarnings:
     """Warns of state that no checkpoint holds. It looks only on rank 0 of a run that saves.
 
     Attributes:

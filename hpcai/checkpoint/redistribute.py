@@ -47,7 +47,7 @@ class Owners:
                     yield rank, common
 
 
-class Delivery(NamedTuple):
+class Redistribution(NamedTuple):
     """The ranks of a stream.
 
     Its methods are collective among `world`. They take this rank's blocks, on the host and of one

@@ -20,7 +20,7 @@ from hpcai.errors import Preempted
 from hpcai.parallel.pipeline import Pipeline
 from hpcai.run import signals
 from hpcai.run.saving import Saver
-from hpcai.train import held_out, leaving
+from hpcai.train import held_out, preemptible_work
 from hpcai.train.checkpoints import resume
 from tests.support.command import needs_mpirun, run
 from tests.support.train.loop import final, options, train
@@ -207,7 +207,7 @@ def test_eval_samples_cover_sorted_and_periodic_data():
 
 def test_a_long_evaluation_gets_one_warning_with_a_bound(tmp_path, monkeypatch, capsys):
     clock = iter(range(0, 10**6, 100))  # a batch takes 100 s
-    monkeypatch.setattr(leaving, "perf_counter", lambda: next(clock))
+    monkeypatch.setattr(preemptible_work, "perf_counter", lambda: next(clock))
     monkeypatch.setattr(held_out, "evaluation_batch", lambda dataset: 21)
     flags = ("--hidden", "8", "--epochs", "2")
     train(1, options(tmp_path, *flags))

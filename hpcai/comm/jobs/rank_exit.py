@@ -67,7 +67,7 @@ def exit_after_finalize(code: int) -> NoReturn:  # type: ignore[misc]
     ctypes.PyDLL(None).exit(code)
 
 
-class Farewell:
+class RankExit:
     """This rank's wait for the end of all ranks' programs."""
 
     def __init__(self, world: Communicator, abort: Callable[[int], object]):

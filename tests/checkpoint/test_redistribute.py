@@ -6,7 +6,7 @@ import pytest
 from hpcai.checkpoint import finding, streams
 from hpcai.checkpoint.assembly import Readers
 from hpcai.checkpoint.contents import FlatLayout
-from hpcai.checkpoint.delivery import Delivery
+from hpcai.checkpoint.redistribute import Redistribution
 from tests.support.nodes import on_nodes
 from tests.support.train.new_tokens import write_base
 
@@ -34,7 +34,7 @@ def test_any_runs_of_any_boxes_arrive(tmp_path, monkeypatch, family, seed):
     def load(comm):
         arrays = [(start, np.zeros(stop - start)) for start, stop in runs[comm.rank].tolist()]
         blocks = source.blocks(layout, Readers.of(comm), np.dtype(np.float32))
-        Delivery(comm, comm, "reading").to_owners(blocks, layout, arrays)
+        Redistribution(comm, comm, "reading").to_owners(blocks, layout, arrays)
         return arrays
 
     for arrays in on_nodes("abaa", load):

@@ -10,7 +10,7 @@ from hpcai.checkpoint import streams
 from hpcai.comm import threads
 from hpcai.nn import models
 from hpcai.train.options import parser
-from hpcai.train.state import drawing
+from hpcai.train.state import random_init
 from tests.support.train.planned import load, new_replica
 
 LLAMA = "--model llama --layers 2 --width 16 --heads 2 --context 8 --data text:t.txt"
@@ -29,8 +29,8 @@ LLAMA = "--model llama --layers 2 --width 16 --heads 2 --context 8 --data text:t
 def test_each_value_is_drawn_once_and_is_that_of_the_seed(tmp_path, monkeypatch, flags):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "t.txt").write_text("to be or not to be " * 20)
-    monkeypatch.setattr(drawing, "MIN_DIVIDED_ELEMENTS", 0)
-    for module in (drawing, streams):
+    monkeypatch.setattr(random_init, "MIN_DIVIDED_ELEMENTS", 0)
+    for module in (random_init, streams):
         monkeypatch.setattr(module, "WINDOW_ELEMENTS", 37)
     chosen = parser.parse([*flags.split(), "--seed", "5"])
     drawn = Counter()
