@@ -123,7 +123,7 @@ def _parse_overrides(assignments: Sequence[str]) -> dict[str, str]:
 def _options(
     card: Mapping[str, Any], version: Version, ranks: int, overrides: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Return the options of a run that reaches the version's step with the same learning rates."""
+    """Return the options of a run that reaches the version's step with the same schedules."""
     recorded = card["options"]
     if recorded is None:
         raise UsageError(
@@ -144,7 +144,8 @@ def _options(
     options = {**recorded, **FIXED_OPTIONS, **overrides}
     if "run_dir" in overrides:
         raise UsageError("the folder of the new run is given as --run-dir")
-    if options["lr_schedule"] == "cosine":  # its rates depend on the length of the run
+    depends_on_length = options["lr_schedule"] in ("cosine", "wsd") or options.get("prune")
+    if depends_on_length:
         return options | {"checkpoint_steps": version.step, "keep_checkpoints": KEEP_ALL}
     for name in ("steps", "epochs"):
         if name in overrides:

@@ -78,18 +78,23 @@ def test_a_difference_names_another_version_of_hpcai(registry, monkeypatch, trai
     )
 
 
-def test_a_version_of_the_middle_of_a_run_is_reproduced(registry):
+@pytest.mark.parametrize(
+    "options",
+    [{"lr_schedule": "cosine"}, {"lr_schedule": "wsd"}, {"prune": "0.5"}, {"lr_schedule": "step"}],
+    ids=["cosine", "wsd", "prune", "step"],
+)
+def test_a_version_of_the_middle_of_a_run_is_reproduced(registry, options):
     fit(
         "mlp",
         "digits",
         run_dir="run",
         hidden="8",
-        steps=5,
-        checkpoint_steps=2,
+        steps=20,
+        checkpoint_steps=10,
         keep_checkpoints=9,
-        lr_schedule="cosine",
+        **options,
     )
-    changes.register(registry, "mlp", "run/checkpoints/step-000000002")
+    changes.register(registry, "mlp", "run/checkpoints/step-000000010")
     require_same(reproduce(registry, "mlp", hpcai.init()))
 
 
