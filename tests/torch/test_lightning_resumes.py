@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from tests.support import command, shared_launch
+from tests.support.pages import DOCS
 
 MISSING = [name for name in ("lightning", "torchdata") if importlib.util.find_spec(name) is None]
 pytestmark = [
@@ -28,7 +29,8 @@ injected_stateful moving_best"""
 
 TWO_RANKS = """plateau_by_steps max_steps early_stopping hpcai_loader frequent_validation
 sized_stream asynchronous injected_early injected_subset weighted subclass plain_workers
-plain_persistent mixed_loaders plain_accumulation injected_workers"""
+plain_persistent mixed_loaders plain_accumulation injected_workers listed
+torchdata_fixed_samples"""
 
 ONE_RANK = """accumulation_schedule torchdata_shuffle rare_validation no_validation
 manual_optimization bf16 limited_batches workers persistent_workers two_loaders reloads
@@ -36,9 +38,10 @@ shuffle weights_only linked_last on_exception logger batch_start stream torchdat
 epoch_start swa plateau_of_training rare_reloads no_last versioned_folder own_loader injected
 sequential unbatched own_generator weighted batch_sampler plain_workers plain_persistent
 generator_and_workers plain_reloads own_batches two_shuffled generator_of_data versioned_best
-two_shuffled_of_ours requeue_signal best_of_training"""
+two_shuffled_of_ours requeue_signal best_of_training own_batches_with_time two_shuffled_with_time"""
 
-EQUAL_THOUGH_WARNED = ("with_time", "plain_workers", "plain_persistent", "generator_and_workers")
+EQUAL_THOUGH_WARNED = """with_time own_batches_with_time two_shuffled_with_time plain_workers
+plain_persistent generator_and_workers torchdata_fixed_samples"""
 
 CURES = {
     "plain_workers": "only if loading them draws random numbers",
@@ -48,6 +51,9 @@ CURES = {
     "two_shuffled": "hpcai.torch.data.StatefulDataLoader",
     "generator_of_data": "on_save_checkpoint",
     "with_time": "--signal-seconds",
+    "own_batches_with_time": "--signal-seconds",
+    "two_shuffled_with_time": "--signal-seconds",
+    "torchdata_fixed_samples": "only if loading them draws random numbers",
     "stream": "__len__",
     "torchdata_workers": "hpcai.torch.data.StatefulDataLoader",
     "epoch_start": "on_train_batch_start",
@@ -107,8 +113,18 @@ def test_a_set_up_is_equal_after_a_restart_or_was_warned_of(row, name, ranks):
     else:
         assert not said
         assert "warning" not in "".join(logs)
-    if name in EQUAL_THOUGH_WARNED or name not in CURES:
+    if name in EQUAL_THOUGH_WARNED.split() or name not in CURES:
         assert all(equal), equal
+
+
+def test_the_manual_counts_the_set_ups():
+    on_two = {*PROMISED.split(), *TWO_RANKS.split()}
+    alone = set(ONE_RANK.split()) - on_two
+    page = " ".join((DOCS / "bridges/torch-preemption.md").read_text().split())
+    assert (
+        f"Of Lightning's {len(on_two | alone)}, {len(on_two)} run on two ranks and "
+        f"{len(alone)} on one rank only"
+    ) in page
 
 
 @pytest.mark.timeout(1500)

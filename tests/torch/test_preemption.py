@@ -195,6 +195,16 @@ def test_a_program_that_does_not_resume_is_requeued_only_once(tmp_path, submit, 
     assert "expected the program to resume" in job.log()
 
 
+def test_the_import_alone_saves_and_resumes(tmp_path):
+    (tmp_path / "signal-5").touch()
+    source = f"import runpy, hpcai.torch; runpy.run_path({str(program_of('trainer'))!r})"
+    for expected_code, steps in ((85, ["6"]), (0, [])):
+        code, _, err = command.run(2, tmp_path, "last", program=("-c", source), **VARIABLES)
+        assert (code, steps_left_in(err)) == (expected_code, steps), err
+    assert result_in(tmp_path) == own_result("trainer", tmp_path / "own", [], 4)
+    assert (tmp_path / "validated").read_text().split() == list("0123")
+
+
 def test_under_slurm_lightning_needs_no_line_to_resume(tmp_path, submit):
     (tmp_path / "signal-3").touch()
     job = submit(SlurmJob, program_of("lightning"), tmp_path, "slurm")

@@ -330,6 +330,19 @@ def set_ups(folder):
         "two_shuffled": few(
             loader=lambda _: {key: data.DataLoader(samples, 2, True) for key in "ab"}
         ),
+        "own_batches_with_time": few(
+            loader=plain(samples, batch_sampler=OwnBatches(indices, 2, False)), seconds=math.inf
+        ),
+        "two_shuffled_with_time": few(
+            loader=lambda _: {key: data.DataLoader(samples, 2, True) for key in "ab"},
+            seconds=math.inf,
+        ),
+        "listed": few(loader=plain(samples, 2, sampler=list(reversed(indices)))),
+        "torchdata_fixed_samples": few(
+            loader=lambda _: torchdata.StatefulDataLoader(
+                numbers(), 2, sampler=data.DistributedSampler(indices, RANKS, RANK), num_workers=1
+            )
+        ),
         "two_shuffled_of_ours": few(
             loader=lambda _: {key: StatefulDataLoader(samples, 2, True) for key in "ab"}
         ),
