@@ -56,6 +56,27 @@ def shuffling_generator(loader: Any) -> torch.Generator | None:
     return getattr(sampler, "generator", None) or torch.default_generator
 
 
+def inner_sampler(loader: Any) -> Any:
+    """Return the sampler within a loader's batch sampler and Lightning's wrapper, or None."""
+    return samplers.unwrapped(_outer_sampler(loader))
+
+
+def has_unsaved_order(loader: Any) -> bool:
+    """Return whether the state of a loader such as torchdata's may lack the epoch's order.
+
+    PyTorch's random samplers have no state, and Lightning's wrapper hides that of any sampler.
+    """
+    sampler = inner_sampler(loader)
+    if sampler is _outer_sampler(loader):
+        return _iterates_as(sampler, *RANDOM_SAMPLERS) and not is_stateful(sampler)
+    return not _iterates_as(sampler, *FIXED_SAMPLERS)
+
+
+def _outer_sampler(loader: Any) -> Any:
+    own = getattr(loader, "sampler", None)
+    return getattr(getattr(loader, "batch_sampler", None), "sampler", own)
+
+
 class PlainLoaders:
     """The loaders without a state of one `fit`, by their index among the training's loaders.
 

@@ -26,6 +26,7 @@ from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks.lightning_loaders import (
     PlainLoaders,
     Position,
+    inner_sampler,
     is_stateful,
     loaders_of,
     shuffling_generator,
@@ -185,7 +186,8 @@ def saved_generators(trainer: Any) -> dict[str, Any]:
     for index, loader in enumerate(loaders_of(trainer.fit_loop)):
         found[f"loader {index}"] = getattr(loader, "generator", None)
         found[f"sampler {index}"] = getattr(getattr(loader, "sampler", None), "generator", None)
-        if (inner := shuffling_generator(loader)) not in found.values():
+        inner = shuffling_generator(loader) or getattr(inner_sampler(loader), "generator", None)
+        if not any(inner is known for known in found.values()):
             found[f"inner sampler {index}"] = inner
     return {name: one for name, one in found.items() if generators.type_of(one)}
 

@@ -10,7 +10,12 @@ from typing import Any
 from hpcai.core.log import advisory
 from hpcai.run.tracked import generators
 from hpcai.torch.data import StatefulDataLoader, samplers
-from hpcai.torch.frameworks.lightning_loaders import PlainLoaders, is_stateful, loaders_of
+from hpcai.torch.frameworks.lightning_loaders import (
+    PlainLoaders,
+    has_unsaved_order,
+    is_stateful,
+    loaders_of,
+)
 from hpcai.torch.frameworks.lightning_state import is_a, is_supported, saved_generators
 
 HOW_TO_RESUME = (
@@ -18,7 +23,10 @@ HOW_TO_RESUME = (
     'trainer.fit(..., ckpt_path="last")'
 )
 USE_OUR_LOADER = "Replace the loader's class with hpcai.torch.data.StatefulDataLoader"
-USE_TORCHDATA = "Use torchdata's StatefulDataLoader, with num_workers=0"
+USE_TORCHDATA = (
+    "Use torchdata's StatefulDataLoader, with num_workers=0, and give a random sampler a state_dict"
+)
+USE_DISTRIBUTED_SAMPLER = "Give the loader a DistributedSampler, or a subclass with your order"
 FINISH_EPOCHS_ADVICE = (
     "Alternatively, if an epoch is shorter than 400 s, hpcai can finish it before the checkpoint: "
     "set hpcai submit --signal-seconds to more than three times an epoch's duration"
@@ -83,11 +91,20 @@ def about_training(trainer: Any, plain: PlainLoaders, ckpt_path: Any) -> list[st
 def _about_loaders(trainer: Any, plain: PlainLoaders) -> Iterator[str]:
     for index, loader in enumerate(loaders_of(trainer.fit_loop)):
         name = type(loader).__name__
-        cure = USE_OUR_LOADER if samplers.are_supported(loader) else USE_TORCHDATA
+        fits_ours = samplers.are_supported(loader)
+        cure = USE_OUR_LOADER if fits_ours else USE_TORCHDATA
+        is_foreign = is_stateful(loader) and not isinstance(loader, StatefulDataLoader)
         if not is_stateful(loader) and index not in plain.resumable():
             yield (
                 f"the training's {name} has no state_dict, and hpcai cannot repeat its order, so a "
                 f"resume within an epoch repeats some samples and omits others. {cure}. "
+                f"{FINISH_EPOCHS_ADVICE}"
+            )
+        elif is_foreign and has_unsaved_order(loader):
+            yield (
+                f"the state_dict of the training's {name} lacks the order of its sampler, so a "
+                "resume within an epoch may repeat some samples and omit others. "
+                f"{USE_OUR_LOADER if fits_ours else USE_DISTRIBUTED_SAMPLER}. "
                 f"{FINISH_EPOCHS_ADVICE}"
             )
         elif (trainer.fit_loop._data_fetcher.length or math.inf) == math.inf:

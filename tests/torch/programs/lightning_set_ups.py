@@ -343,6 +343,20 @@ def set_ups(folder):
                 numbers(), 2, sampler=data.DistributedSampler(indices, RANKS, RANK), num_workers=1
             )
         ),
+        "torchdata_wrapped": few(
+            loader=lambda _: torchdata.StatefulDataLoader(samples, batch_size=2, shuffle=True)
+        ),
+        "torchdata_wrapped_with_time": few(
+            loader=lambda _: torchdata.StatefulDataLoader(samples, batch_size=2, shuffle=True),
+            seconds=math.inf,
+        ),
+        "torchdata_weighted": few(
+            loader=lambda _: torchdata.StatefulDataLoader(
+                samples,
+                batch_size=2,
+                sampler=data.WeightedRandomSampler([1] * len(samples), len(samples)),
+            )
+        ),
         "two_shuffled_of_ours": few(
             loader=lambda _: {key: StatefulDataLoader(samples, 2, True) for key in "ab"}
         ),
