@@ -133,6 +133,7 @@ def test_a_small_float_with_a_scale_equals_its_row_of_the_reference(tmp_path, mo
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(2000)
 def test_a_new_wire_format_runs_in_the_rebuilt_kernels(tmp_path):
     follow("Add a wire format", tmp_path)
     for name in ("CMakeLists.txt", "LICENSE", "README.md", "pyproject.toml", "setup.py"):
