@@ -134,6 +134,7 @@ def test_later_jobs_take_the_algorithm_that_tuning_found_for_each_size(xp, monke
             yield nbytes, name, 100 if name == "nccl" else nbytes
 
     def program(comm, n):
+        comm.allreduce(xp.ones(n, np.float32))  # a new communicator of NCCL makes a trial call
         return bytes_of("nccl_allreduce", lambda: comm.allreduce(xp.ones(n, np.float32)))
 
     monkeypatch.setattr(tuning, "measure", made_up)
