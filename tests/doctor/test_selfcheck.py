@@ -1,5 +1,6 @@
 """`hpcai doctor --kernels`: its table holds and reaches every kernel, and it outlives any fault."""
 
+import os
 import re
 import shutil
 from pathlib import Path
@@ -176,6 +177,7 @@ def test_all_ranks_wait_beyond_the_timeout_and_fail_together(found):
 @device.only_standin
 def test_the_command_passes_on_each_transport(found, tmp_path):
     variables = {"STANDIN_FAULTS": "aware", "STANDIN_DEVICES": "2", "HPCAI_CACHE": str(tmp_path)}
+    variables["PYTHONPATH"] = f"{device.STANDIN}/with_cudnn:{os.environ['PYTHONPATH']}"
     code, out, err = command.run(
         2, "--kernels", program=("-m", "hpcai.doctor"), limit=800, HPCAI_TIMEOUT_S="30", **variables
     )

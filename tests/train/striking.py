@@ -100,9 +100,9 @@ if __name__ == "__main__":
     strikes = sys.argv[1:cut]
     load_batch = training.load_batch
 
-    def note(data, replica, at, rows):
+    def note(data, replica, at, *more):
         begun["at"] = at
-        return load_batch(data, replica, at, rows)
+        return load_batch(data, replica, at, *more)
 
     take = Server.take
     follow = ServerMirror._apply_copy

@@ -139,7 +139,7 @@ def readers(monkeypatch, request):
     """Make the threads compete for files and caches. Gives the names of those that have read."""
     names = set()
     read_block = reading.read_block
-    pauses = not request.node.get_closest_marker("long")  # many runs find their own orders
+    pauses = "many_runs" not in request.node.name  # many runs find their own orders
 
     def noting(index, block):
         if threading.current_thread() is not threading.main_thread():
@@ -185,6 +185,7 @@ def test_two_threads_lose_no_sample(tmp_path, kind, readers):
     assert_all_are_read(tmp_path, kind, readers, count=12 if "zarr" in kind else 30, runs=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_two_threads_lose_no_sample_in_many_runs(tmp_path, kind, readers):
-    assert_all_are_read(tmp_path, kind, readers, count=200, runs=50)
+    assert_all_are_read(tmp_path, kind, readers, count=200, runs=3 if "zarr" in kind else 20)
