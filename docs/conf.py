@@ -26,7 +26,7 @@ nitpick_ignore_regex = [
     ("py:.*", r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split)\..*"),
     ("py:.*", r"hpcai\.comm\.(base|transport|executors)\..*"),
     ("py:class", r"hpcai\.comm\.watchdog\.background\.Deferred"),
-    ("py:class", r"hpcai\.data\.(language\.text\.Tokens|source\.SampleSource)"),
+    ("py:class", r"hpcai\.data\.(language\.text\.Tokens|source\.SampleSource|loading\.loader\.LoaderState)"),
     ("py:class", r"hpcai\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
     ("py:class", r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared)"),
     ("py:class", r"hpcai\.reduce\.reducers\.combine\.ErrorFeedbackState"),

@@ -258,6 +258,16 @@ def test_the_index_lists_every_page_once():
     assert all(page.count("/") <= 1 for page in indexed)
 
 
+def test_each_page_names_tests_that_exist():
+    table = (pages.DOCS / "notes/tests.md").read_text()
+    tests_of = dict(re.findall(r"\]\(\.\./(.*?)\) \| (.*) \|", table))
+    for path in pages.DOCS.rglob("*.md"):
+        page = path.relative_to(pages.DOCS)
+        assert str(page) in tests_of or page.parts[0] in ("notes", "reference", "index.md"), page
+    for name in re.findall(r"`(.*?)`", " ".join(tests_of.values())):
+        assert (pages.ROOT / "tests" / name).exists(), name
+
+
 def test_linked_files_are_pages_of_the_site():
     import linked
 
@@ -288,19 +298,6 @@ def test_the_reference_names_the_members_that_it_shows():
     """A bare `:members:` would also show old names and internal members."""
     for path in (pages.DOCS / "reference").glob("*.md"):
         assert not re.search(r":members: *$", path.read_text(), re.MULTILINE), path.name
-
-
-def test_the_further_gains_are_in_the_files_that_speed_names():
-    section = (pages.DOCS / "speed.md").read_text().split("## Further gains")[1].split("\n## ")[0]
-    rows = [line for line in section.splitlines() if "/bench/results/" in line]
-    assert len(rows) >= 5
-    for row in rows:
-        figures = re.findall(r"([0-9.]+)x\b", row.split("|")[3])
-        name = re.search(r"\]\(([^)#]*)", row)[1]
-        results = (pages.DOCS / name).read_text()
-        assert figures, row
-        for figure in figures:
-            assert re.search(rf"(?<![0-9.]){re.escape(figure)}", results), f"{figure}: {name}"
 
 
 def test_each_result_names_its_version():

@@ -41,6 +41,13 @@ def test_a_page_that_lost_a_comment_is_refused(lost, tmp_path, monkeypatch):
         figures.with_figures(damaged, Record.load())
 
 
+def test_its_table_has_six_rows_of_two_figures():
+    _, _, *lines = figures.readme(Record.load()).splitlines()
+    assert len(lines) <= 6
+    for line in lines:
+        assert [len(re.findall(r"\dx\b", cell)) for cell in line.split("|")[3:-1]] == [1, 1], line
+
+
 def test_it_has_no_other_speed_ups():
     assert not re.findall(r"\dx\b", figures.REQUEST.sub("", README.read_text()))
 

@@ -113,11 +113,14 @@ def main(arguments: list[str] | None = None) -> None:
         metavar="RATE",
         help="between two hosts, half of the ranks each, such as 10gbit",
     )
+    parser.add_argument(
+        "--fabric", action="store_true", help="hpcai counts each rank as a node, and only sends"
+    )
     options = parser.parse_args(arguments)
     if options.link and options.collective != "allreduce":
         parser.error("--link is for allreduce")
     options.compared = options.against or (tuple(BETWEEN_HOSTS) if options.link else MPIS)
-    options.kinds = KINDS[:1] if options.link else KINDS
+    options.kinds = KINDS[:1] if options.link or options.fabric else KINDS
     absent = [mpi for mpi in options.compared if not (options.mpis / mpi / "bin/python").exists()]
     if absent:
         parser.error(f"{options.mpis} lacks {', '.join(absent)}; make them by: make bench-mpis")
@@ -242,7 +245,8 @@ def interleaved(
     records = []
     rng = random.Random(0)
     with ExitStack() as stack:
-        ours = stack.enter_context(start(options, Side("hpcai", "", {})))
+        variables = {"HPCAI_RANKS_PER_NODE": "1"} if options.fabric else {}
+        ours = stack.enter_context(start(options, Side("hpcai", "", variables)))
         names = {
             (side.mpi, side.setting): side for chosen in best.values() for side in chosen.values()
         }

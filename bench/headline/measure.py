@@ -10,13 +10,14 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from bench.bridges.whole_steps import TCMALLOC
 from bench.core import fabric, layouts, rivals
+from bench.core.rival_settings import BETWEEN_HOSTS, settings
 from bench.harness.processes import ROOT, launcher_of
 from bench.harness.stats import median_with_interval, paired_ratios
 from bench.headline import steps
@@ -85,14 +86,18 @@ def curve_of(runs: list[fabric.Run]) -> Curve:
 
 
 def tuned(record: Record, is_trial: bool) -> None:
-    """Compare ordinary and symmetric arrays on one node with the fastest setting of any MPI."""
+    """Compare the all-reduce with the fastest setting of any MPI, on one node and the fabric."""
     effort = ["--settings", "default"] if is_trial else ["--rounds=9"]
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "rivals.json")
-        rivals.main(["allreduce", *sweep(is_trial), "--factor=4", f"--json={path}", *effort])
-        rows = json.loads(path.read_text())["records"]
-    for name, kind in zip((TUNED, SYMMETRIC), rivals.KINDS, strict=True):
-        record.tuned[name] = {format_size(row["size"]): row["interval"][kind] for row in rows}
+    names = dict(zip(rivals.KINDS, (TUNED, SYMMETRIC), strict=True))
+    for link, flags in {NODE: effort, FABRIC: [*effort, "--fabric"]}.items():
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder, "rivals.json")
+            rivals.main(["allreduce", *sweep(is_trial), "--factor=4", f"--json={path}", *flags])
+            rows = json.loads(path.read_text())["records"]
+        record.tuned[link] = {
+            names[kind]: {format_size(row["size"]): row["interval"][kind] for row in rows}
+            for kind in rows[0]["interval"]
+        }
 
 
 def gradients(record: Record, is_trial: bool) -> None:
@@ -106,13 +111,24 @@ def gradients(record: Record, is_trial: bool) -> None:
         }
 
 
+def tuned_gradients(record: Record, is_trial: bool) -> None:
+    """Time the reducer on the slow link under each setting, and keep that of the fastest MPI."""
+    sides = [side for mpi in BETWEEN_HOSTS for side in settings(mpi, "allreduce", SLOW_TCP)]
+    found = []
+    for side in sides[:1] if is_trial else sides:
+        prefix = ROOT / "build/mpis" / side.mpi
+        result = on_two_ranks("gradients", prefix, SLOW_TCP, is_trial, side.variables)[BUCKET_MIB]
+        found.append({"mpi": f"{side.mpi}, {side.setting}"} | result)
+    record.tuned_gradients = max(found, key=lambda result: result["mpi_gbit"])
+
+
 def layout(record: Record, is_trial: bool) -> None:
     """Compare collectives on hosts of several ranks with each setting of each MPI."""
     calls = defaultdict[str, dict](dict)
     for mpi in MPIS:
         found = layouts.compare(prefix_of(mpi), **LAYOUT, rounds=1 if is_trial else 5)
-        for call, settings in found.items():
-            calls[call][mpi] = [setting._asdict() for setting in settings]
+        for call, comparisons in found.items():
+            calls[call][mpi] = [comparison._asdict() for comparison in comparisons]
     record.layout = LAYOUT | {"nbytes": layouts.NBYTES, "calls": dict(calls)}
 
 
@@ -137,7 +153,8 @@ def own_step(record: Record, is_trial: bool) -> None:
 
 PARTS: dict[str, Callable[[Record, bool], None]] = {
     **{name: partial(torch_step, name) for name in steps.COMPARED},
-    **{part.__name__: part for part in (layout, allreduce, tuned, gradients, deepspeed, own_step)},
+    **{part.__name__: part for part in (layout, allreduce, tuned, gradients, tuned_gradients)},
+    **{part.__name__: part for part in (deepspeed, own_step)},
 }
 
 
@@ -145,10 +162,13 @@ def on_ranks(part: str, is_trial: bool) -> list[str]:
     return ["-m", "bench.headline.on_ranks", *(["--trial"] if is_trial else []), part]
 
 
-def on_two_ranks(part: str, prefix: Path, link: str, is_trial: bool) -> Any:
+def on_two_ranks(
+    part: str, prefix: Path, link: str, is_trial: bool, setting: Mapping[str, str] = {}
+) -> Any:
     """Return the result of a part of on_ranks.py under the MPI of an environment."""
     rate = "" if link in fabric.ON_ONE_HOST else link
-    launcher, environment = launcher_of(prefix, 2, rate, fabric.ON_ONE_HOST.get(link, {}))
+    variables = {**fabric.ON_ONE_HOST.get(link, {}), **setting}
+    launcher, environment = launcher_of(prefix, 2, rate, variables)
     if prefix == Path(sys.prefix):  # rivals may be installed outside this environment
         for name in {"PATH", "PYTHONPATH"} & os.environ.keys():
             environment[name] += os.pathsep + os.environ[name]

@@ -76,13 +76,11 @@ def with_spread(speedup: Interval) -> str:
 def readme(record: Record) -> str:
     lines = [
         *(rows.torch_step(record.steps[name]) for name in ("gpt2", "fsdp-2x2", "ddp-bf16-4x1")),
-        rows.own_step(record),
-        rows.allreduce(record, NODE),
-        rows.allreduce(record, FABRIC),
-        rows.collective(record, "allreduce"),
-        *(rows.fp8(record, link) for link in (SLOW_TCP, FABRIC)),
+        *(rows.allreduce(record, link, rows.mean) for link in (NODE, FABRIC)),
+        rows.fp8(record, SLOW_TCP),
     ]
-    return table((record.origin(), *COLUMNS), lines)
+    cells = [(row.work.replace("†", ""), row.rival, row.default, row.best) for row in lines]
+    return table((record.origin(), *COLUMNS[:3]), cells)
 
 
 def overview(record: Record) -> str:
@@ -145,15 +143,19 @@ def by_size(title: str, curves: Mapping[str, Curve]) -> str:
 
 
 def allreduce(record: Record) -> str:
-    by_link = dict(record.allreduce)
-    by_link[NODE] = by_link[NODE] | record.tuned
+    by_link = {
+        link: curves | record.tuned.get(link, {}) for link, curves in record.allreduce.items()
+    }
     tables = [by_size(record.link_name(link), curves) for link, curves in by_link.items()]
     return "\n\n".join(tables)
 
 
 def gradients(record: Record) -> str:
     lines = []
-    for link, by_mib in record.gradients.items():
+    for link, by_mib in (
+        *record.gradients.items(),
+        (SLOW_TCP, {BUCKET_MIB: record.tuned_gradients}),
+    ):
         for mib, result in by_mib.items():
             speedups = [rows.times(speedup) for speedup in result["speedup"].values()]
             rival = f"{result['mpi']}, {gbit(result['mpi_gbit'])}"

@@ -9,7 +9,7 @@ import numpy as np
 
 from bench.harness.output import headless_pyplot
 from bench.harness.processes import ROOT
-from bench.headline.record import BUCKET_MIB, NODE, Record
+from bench.headline.record import BUCKET_MIB, Record
 
 PATH = ROOT / "docs/speed.png"
 COLORS = ("#2a6fb0", "#e0902f", "gray")
@@ -20,13 +20,13 @@ BAR_WIDTH = 0.29
 def draw_allreduce(axes: Any, record: Record) -> None:
     """Draw the speed-up at each size, against the fastest MPI at that size."""
     for link, color in zip(record.allreduce, COLORS, strict=True):
-        curve = record.against_fastest(link, tuned=link == NODE)
+        curve = record.against_fastest(link, tuned=True)
         medians, lows, highs = zip(*curve.values(), strict=True)
         axes.plot(list(curve), medians, "o-", color=color, label=record.link_name(link))
         axes.fill_between(list(curve), lows, highs, color=color, alpha=0.15, linewidth=0)
     axes.set_xticks(axes.get_xticks()[::2])
     axes.set_ylabel("speed-up over the fastest of three MPIs")
-    axes.set_title("All-reduce; on one node the MPIs are tuned")
+    axes.set_title("All-reduce; only over TCP the MPIs are not tuned")
 
 
 def draw_gradients(axes: Any, record: Record) -> None:

@@ -38,8 +38,10 @@ class Record:
         versions: of hpcai, for each finished part of the run.
         seconds: how long each finished part of the run took.
         allreduce: by link, the curve against each MPI at its defaults.
-        tuned: on one node, the curves TUNED and SYMMETRIC against the best setting of any MPI.
+        tuned: for NODE and FABRIC, the curve TUNED against the best setting of any MPI. NODE also
+            has SYMMETRIC.
         gradients: by link and MiB, MPI's rate, and each codec's rate and speed-up; see `on_ranks`.
+        tuned_gradients: the same for SLOW_TCP and BUCKET_MIB, under the fastest setting of any MPI.
         layout: hosts of several ranks, and by call and MPI a `layouts.Comparison` for each setting.
         deepspeed: the curve of each of hpcai's calls and dtypes.
         steps: by name, a PyTorch program's workload and each side's figures; see `steps`.
@@ -51,8 +53,9 @@ class Record:
     versions: dict[str, str] = field(default_factory=dict)
     seconds: dict[str, int] = field(default_factory=dict)
     allreduce: dict[str, dict[str, Curve]] = field(default_factory=dict)
-    tuned: dict[str, Curve] = field(default_factory=dict)
+    tuned: dict[str, dict[str, Curve]] = field(default_factory=dict)
     gradients: dict[str, dict[str, dict]] = field(default_factory=dict)
+    tuned_gradients: dict = field(default_factory=dict)
     layout: dict = field(default_factory=dict)
     deepspeed: dict[str, Curve] = field(default_factory=dict)
     steps: dict[str, dict] = field(default_factory=dict)
@@ -83,10 +86,10 @@ class Record:
         return f"{medium} at {gbit(self.gradients[link][BUCKET_MIB]['mpi_gbit'])}"
 
     def against_fastest(self, link: str, tuned: bool = False) -> Curve:
-        """Return the all-reduce's lowest speed-up at each size. Only NODE has tuned MPIs."""
+        """Return the all-reduce's lowest speed-up at each size."""
         curves = list(self.allreduce[link].values())
-        if tuned:
-            curves.append(self.tuned[TUNED])
+        if tuned and link in self.tuned:
+            curves.append(self.tuned[link][TUNED])
         return {size: min(curve[size] for curve in curves) for size in curves[0]}
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import statistics
+from collections.abc import Callable
 from typing import NamedTuple
 
 from bench.bridges.whole_steps import Workload
 from bench.core.layouts import LAPS
 from bench.harness.link import bytes_per_s, ring_seconds
 from bench.harness.stats import Interval
-from bench.headline.record import BUCKET_MIB, FABRIC, NODE, Curve, Record, gbit
+from bench.headline.record import BUCKET_MIB, FABRIC, SLOW_TCP, Curve, Record, gbit
 
 NOT_MEASURED = "-"
 MODEL_LAPS = {"DDP": 2, "FSDP2": 3}
@@ -43,11 +44,16 @@ def times(speedup: Interval) -> str:
     return f"tie ({median:.2f}x)" if 0.9 <= round(median, 2) <= 1.1 else f"{text} (noisy)"
 
 
+def mean(curve: Curve) -> str:
+    """Describe the mean over sizes."""
+    middle, low, high = map(statistics.geometric_mean, zip(*curve.values(), strict=True))
+    return times((middle, low, high))
+
+
 def mean_and_worst(curve: Curve) -> str:
     """Describe the mean over sizes, and the worst size. A loss is worse than any tie."""
-    mean, low, high = map(statistics.geometric_mean, zip(*curve.values(), strict=True))
     losses = [speedup for speedup in curve.values() if round(speedup[2], 2) < 1]
-    return f"{times((mean, low, high))}; worst size {times(min(losses or curve.values()))}"
+    return f"{mean(curve)}; worst size {times(min(losses or curve.values()))}"
 
 
 def place(layout: dict) -> str:
@@ -60,12 +66,14 @@ def place(layout: dict) -> str:
     return f"{hosts} hosts of {ranks}{dagger} at {gbit(8e-9 * bytes_per_s(layout['rate']))}"
 
 
-def allreduce(record: Record, link: str) -> SummaryRow:
-    default = mean_and_worst(record.against_fastest(link))
+def allreduce(
+    record: Record, link: str, describe: Callable[[Curve], str] = mean_and_worst
+) -> SummaryRow:
+    default = describe(record.against_fastest(link))
     row = SummaryRow(f"all-reduce on {record.link_name(link)}", "fastest MPI", default)
-    if link != NODE:
+    if link not in record.tuned:
         return row
-    return row._replace(best=mean_and_worst(record.against_fastest(link, tuned=True)))
+    return row._replace(best=describe(record.against_fastest(link, tuned=True)))
 
 
 def fastest(settings: list[dict]) -> dict:
@@ -96,6 +104,9 @@ def fp8(record: Record, link: str) -> SummaryRow:
     row = SummaryRow(work, "fastest MPI, in f32", times(result["speedup"]["fp8"]))
     if link == FABRIC:
         return row
+    if link == SLOW_TCP:
+        best = min(result["speedup"]["fp8"], record.tuned_gradients["speedup"]["fp8"])
+        row = row._replace(best=times(best))
     elements_per_s = 1e9 * result["gbit"]["fp8"] / 32
     return row._replace(of_limit=f"{elements_per_s / bytes_per_s(link):.0%}")
 

@@ -29,7 +29,6 @@ OTHERS = {
     "guard.py",
     "inherited.py",
     "decoding.py",
-    "equal_loss.py",
     "decoding_rivals.py",
     "fine_tuning.py",
 }

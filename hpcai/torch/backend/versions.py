@@ -1,4 +1,4 @@
-"""The versions of PyTorch that the backend is tested with.
+"""The versions of PyTorch that the backend is written for.
 
 The backend uses private names of PyTorch, which may change.
 """
@@ -22,7 +22,7 @@ from hpcai.errors import LaunchError
 
 OLDEST = (2, 6)
 NEWEST = (2, 15)
-"""The oldest and the newest version that are tested."""
+"""The oldest and the newest version. `make torch-versions` tests both."""
 
 CALLED_BY_TORCH_2_6 = (
     "allreduce",
@@ -69,7 +69,8 @@ def untested(version: str) -> str:
         return ""
     oldest, newest = (f"{major}.{minor}" for major, minor in (OLDEST, NEWEST))
     return (
-        f"PyTorch {version} is not tested with this hpcai, only {oldest} to {newest}. "
+        f"PyTorch {version} is not tested with this hpcai, which is written for {oldest} to "
+        f"{newest}. "
         f"If the program fails, run pip install 'torch=={newest}.*' {patches.ONE_CUDA}"
     )
 
