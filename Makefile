@@ -158,7 +158,7 @@ slurm-scripts: $(VENV)/run-$(MPI)  ## write slurm/* again from hpcai/submit/scri
 
 cupy-wheel: $(CUPY)  ## only install cupy for the simulated GPU, into build/cupy
 
-figures: $(VENV)/frameworks bench-mpis  ## measure README's figures, and write its tables; 30 minutes, as root, with tcmalloc
+figures: $(VENV)/frameworks bench-mpis  ## measure README's figures, and write its tables; 35 minutes, as root, with tcmalloc
 	$(INSTALL) deepspeed ninja
 	DS_ACCELERATOR=cpu python -c 'from deepspeed.comm.torch import build_shm_op; build_shm_op()'
 	python -m bench.headline
