@@ -116,14 +116,17 @@ def setPointerMode(handle: int, mode: int) -> None:
 
 
 class _Matrices(NamedTuple):
-    """A batch of matrices, each of rows x columns after its operation. lead, stride: in elements."""
+    """A batch of matrices, each of rows x columns after its operation. lead, stride: in elements.
+
+    Without a stride, the address is that of an array with the address of each matrix.
+    """
 
     address: int
     type: int
     rows: int
     columns: int
     lead: int
-    stride: int
+    stride: int | None
     operation: int = CUBLAS_OP_N
 
     def check(self) -> None:
@@ -133,6 +136,12 @@ class _Matrices(NamedTuple):
         is_known = self.operation in (CUBLAS_OP_N, CUBLAS_OP_T, CUBLAS_OP_C)
         if not is_known or min(self.rows, self.columns) < 0 or self.lead < max(1, stored_rows):
             raise CUBLASError(INVALID_VALUE)
+
+    def strided_parts(self, count: int) -> list[_Matrices]:
+        if self.stride is not None:
+            return [self]
+        addresses = memory.array_at(self.address, np.uint64, (count,))
+        return [self._replace(address=int(address), stride=0) for address in addresses]
 
     def view(self, count: int) -> np.ndarray:
         steps = (
@@ -190,6 +199,12 @@ def gemmStridedBatchedEx(
     )
 
 
+def dgemmBatched(handle, transa, transb, m, n, k, alpha, A, lda, B, ldb, beta, C, ldc, batchCount):
+    a = _Matrices(A, F64, m, k, lda, None, transa)
+    b = _Matrices(B, F64, k, n, ldb, None, transb)
+    _multiply(handle, alpha, a, b, beta, _Matrices(C, F64, m, n, ldc, None), batchCount, F64)
+
+
 def _multiply(
     handle: int,
     alpha_at: int,
@@ -226,7 +241,7 @@ def _multiply(
         memory.host_bytes(at, np.dtype(dtype).itemsize).view(dtype)[0] for at in (alpha_at, beta_at)
     )
 
-    def work() -> None:
+    def multiply(a: _Matrices, b: _Matrices, c: _Matrices, count: int) -> None:
         with np.errstate(all="ignore"):
             left = a.values(count, dtype, compute)
             right = b.values(count, dtype, compute)
@@ -241,6 +256,10 @@ def _multiply(
             if beta != 0:
                 result += beta * c.view(count).astype(dtype)
             c.view(count)[...] = result
+
+    def work() -> None:
+        for parts in zip(*(matrices.strided_parts(count) for matrices in (a, b, c)), strict=True):
+            multiply(*parts, 1 if c.stride is None else count)
 
     if not calls.dry:
         machine.launch_queue().give(work)
