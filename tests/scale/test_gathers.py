@@ -20,6 +20,7 @@ ALLOWED = {
     ("train/optional/elastic/recover.py", "_rebuild"): "--elastic has a limit of ranks",
     ("train/builders/device.py", "gpu_after_failure"): "among the ranks of a node",
     ("train/rehearsal/dry_run.py", "_account_if_memory_suffices"): "among the ranks of a node",
+    ("parallel/pipeline.py", "_settle_messages"): "among the stages of one pipeline, at a stop",
     ("strategies/parameter_server/asynchronous.py", "_hand_over"): "--elastic has a limit of ranks",
 }
 
