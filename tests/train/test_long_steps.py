@@ -138,9 +138,12 @@ def signal_each_micro_batch(comm, job, signaled_rank, seed=lambda: None):
 
 
 def assert_soon(saved_steps, job):
-    """No further micro-batch is begun; in a pipeline only as many as are on their way."""
-    stages = int(job.get("mesh", "pp=1").partition("pp=")[2]) * job.get("pipeline_chunks", 1)
-    allowed = stages + 1 if stages > 1 else "guard" in job
+    """No further micro-batch is begun; in a pipeline only as many as are on their way.
+
+    A micro-batch passes forward through each of a rank's chunks.
+    """
+    stages = int(job.get("mesh", "pp=1").partition("pp=")[2])
+    allowed = (stages + 1) * job.get("pipeline_chunks", 1) if stages > 1 else "guard" in job
     assert max(later_passes for _, later_passes in saved_steps) <= allowed, saved_steps
     assert saved_steps[0][0] == SIGNALED, saved_steps
     assert stages > 1 or saved_steps[-1][0] == SIGNALED + 1, saved_steps
