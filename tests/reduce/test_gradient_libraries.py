@@ -47,6 +47,56 @@ def test_pytorch(dtype, tolerance):
             torch.testing.assert_close(got.grad, expected.grad, atol=tolerance, rtol=tolerance)
 
 
+@pytest.mark.parametrize("compress", [None, "fp8"])
+def test_under_a_grad_scaler_all_ranks_skip_the_step_that_overflows_on_one(compress):
+    torch = pytest.importorskip("torch")
+
+    def program(comm):
+        weight = torch.nn.Parameter(torch.zeros(8192))
+        optimizer = torch.optim.SGD([weight], lr=1)
+        scaler = torch.amp.GradScaler("cpu", init_scale=1024)
+        reducer = GradientReducer(comm, compress=compress)
+        weights = []
+        for step in range(3):
+            optimizer.zero_grad()
+            slope = np.inf if (step, comm.rank) == (1, 2) else comm.rank
+            scaler.scale((weight * slope).sum()).backward()
+            reducer.mean([weight.grad])
+            scaler.step(optimizer)
+            scaler.update()
+            weights.append(weight.mean().item())
+        return weights, scaler.get_scale()
+
+    for weights, scale in threads.run(3, program):
+        assert weights == pytest.approx([-1, -1, -2], rel=1e-3)
+        assert scale == 512
+
+
+def test_hooks_start_a_shared_layer_once_under_checkpointing_that_is_not_reentrant():
+    torch = pytest.importorskip("torch")
+    from torch.utils.checkpoint import checkpoint
+
+    whole = torch.nn.Linear(4, 4)
+    layers = [copy.deepcopy(whole) for _ in range(2)]
+    x = torch.from_numpy(X[:6])
+    whole(whole(x)).square().mean().backward()
+
+    def program(comm):
+        layer = layers[comm.rank]
+        reducer = GradientReducer(comm)
+        for parameter in layer.parameters():
+            parameter.register_post_accumulate_grad_hook(lambda p: reducer.start(p.grad))
+        y = x[comm.rank :: 2]
+        for _ in range(2):
+            y = checkpoint(layer, y, use_reentrant=False)
+        y.square().mean().backward()
+        reducer.wait()
+
+    threads.run(2, program)
+    for layer in layers:
+        torch.testing.assert_close(layer.weight.grad, whole.weight.grad)
+
+
 def test_tensors_that_cannot_take_a_mean():
     torch = pytest.importorskip("torch")
 
