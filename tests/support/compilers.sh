@@ -47,7 +47,8 @@ for compiler in "$@"; do
             mpirun -n 4 "$python" -m pytest -q -rf --tb=short --timeout 900 tests/comm/calls/test_same_bytes.py
     else
         python=python
-        CXX=$compiler pip wheel -q --no-deps -w wheel .
+        # Debian's Python has a header there, and conda-forge's compilers do not look for it.
+        CXX=$compiler CXXFLAGS="-idirafter /usr/include" pip wheel -q --no-deps -w wheel .
         python -m zipfile -e wheel/*.whl .
     fi
     "$python" -c 'import os, numpy, hpcai._native as kernels; assert kernels.__file__.startswith(os.getcwd()); print(kernels.lanes())'

@@ -104,6 +104,7 @@ newest-test:
 
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
 compilers: $(VENV)/dev-$(MPI) $(filter $(GCC_9),$(COMPILERS))
+	$(if $(filter clang++,$(COMPILERS)),command -v clang++ || apt-get install -y -q --no-install-recommends clang)
 	tests/support/compilers.sh $(COMPILERS)
 
 $(GCC_9):
