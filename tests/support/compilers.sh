@@ -6,6 +6,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 export HPCAI_KERNELS=required
 unset PYTHONPATH
+unset HPCAI_CUPY  # the copy has no simulated GPU, whose kernels these compilers would not build anyway
 TESTS=(tests/ops/test_{native,wire,threads,blocks,integers,products,sequence,levels,int4,pruned,images,tables}.py tests/comm/transport/shared_memory/test_node{,_failures}.py)
 
 # Debian's Python for ARM with the tests' packages, as ./python-aarch64.

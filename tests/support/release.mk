@@ -22,7 +22,7 @@ PARTS := last-release-programs last-release-family last-release-pages mpi-layout
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
     tests/comm/transport/shared_memory/test_node.py tests/comm/calls/test_collectives.py
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
-    ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
+    ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required HPCAI_CUPY=
 
 .PHONY: release-check last-release $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts torture serve-torture \
     zoo-install coverage mutants mutants-kernels mutants-cuda
