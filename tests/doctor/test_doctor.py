@@ -43,6 +43,16 @@ def test_it_reports_how_ranks_share_memory_or_why_they_cannot(monkeypatch):
     assert not fine
 
 
+@needs_mpirun
+@pytest.mark.slow
+def test_a_failed_check_says_look_here_and_the_exit_code_is_1():
+    code, out, _ = doctors(2, HPCAI_NODE="0")
+    (line,) = (line for line in out.splitlines() if line.startswith("shared memory"))
+    assert "HPCAI_NODE=0" in line
+    assert line.endswith("<- look here")
+    assert code == 1
+
+
 def test_it_warns_of_an_environment_that_pins_another_blas_kernel(monkeypatch):
     monkeypatch.delenv(blas.CORETYPE, raising=False)
     text, fine = findings_for(1)["BLAS"]

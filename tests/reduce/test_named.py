@@ -1,5 +1,7 @@
+import numpy as np
 import pytest
 
+from hpcai.comm import Communicator, threads
 from hpcai.compress import dynamiq, random_k, top_k
 from hpcai.errors import UsageError
 from hpcai.reduce.reducers.codec_table import by_name, codec_by_name, is_builtin
@@ -29,6 +31,25 @@ def test_a_name_is_the_reducer_that_is_cheapest_for_so_many_ranks(name, ranks, l
     assert reducer.reduce.__qualname__ == like.reduce.__qualname__
     if name not in ("none", "reproducible"):
         assert by_name(name, ranks).name == error_feedback(like).name
+
+
+@pytest.mark.parametrize("name, calls", [("fp8", 2), ("int8", 2), ("topk:0.1", 0)])
+def test_only_a_wire_format_is_one_call_of_the_kernels(monkeypatch, name, calls):
+    made = []
+    mean = Communicator.compressed_mean
+
+    def counting(comm, *arguments):
+        made.append(comm.rank)
+        return mean(comm, *arguments)
+
+    def program(comm):
+        reducer = by_name(name, comm.size)
+        x = np.full(4096, comm.rank, np.float32)
+        reducer.reduce(x, comm, reducer.init(x))
+
+    monkeypatch.setattr(Communicator, "compressed_mean", counting)
+    threads.run(2, program)
+    assert len(made) == calls
 
 
 @pytest.mark.parametrize("base", ["topk", "randomk", "powersgd", "dynamiq", "int8", "int9"])

@@ -286,6 +286,32 @@ def test_incompatible_options_are_refused_in_one_line(flags, words):
     assert_refused(flags, words)
 
 
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--compress int8",
+        "--compress int8 --compress-layers w=none",
+        "--mesh tp=2",
+        "--mesh pp=2",
+        "--optimizer lamb",
+        "--redundancy 1",
+        "--elastic shrink",
+        "--find-lr",
+        "--dtype f16",
+    ],
+)
+def test_the_options_of_other_strategies_are_refused(tmp_path, clicks, flags):
+    with pytest.raises(UsageError, match="--strategy hogwild"):
+        train(2, options(tmp_path, *clicks, "--strategy", "hogwild", *flags.split()))
+
+
+def test_overlap_changes_nothing(tmp_path, clicks):
+    for overlap in ("always", "never"):
+        flags = ["--strategy", "hogwild", "--overlap", overlap]
+        train(1, options(tmp_path / overlap, *clicks, *flags))
+    np.testing.assert_equal(final(tmp_path / "always"), final(tmp_path / "never"))
+
+
 def test_more_than_two_classes_are_refused(tmp_path):
     (tmp_path / "a.svm").write_text("".join(f"{i % 3} {i}:1\n" for i in range(60)))
     with pytest.raises(UsageError, match="tells two classes apart, but the data have 3 classes"):

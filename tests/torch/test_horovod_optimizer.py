@@ -214,6 +214,18 @@ def test_complex_gradients_are_compressed(compression):
     assert hvd.size() == 1 or weights[0].imag != -0.1234
 
 
+@pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
+def test_under_a_codec_a_step_with_an_infinity_is_not_compressed():
+    weights = torch.zeros(8192, requires_grad=True)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weights], 1), compression="fp8")
+    gradient = torch.linspace(1, 2, len(weights))
+    weights.grad = gradient.clone()
+    weights.grad[0] = torch.inf
+    optimizer.step()
+    assert weights[0] == -torch.inf
+    torch.testing.assert_close(weights[1:], -gradient[1:])
+
+
 def test_ranks_join_under_a_codec():
     weights, step = stepping("fp8")
     for _ in range(1 + hvd.rank()):

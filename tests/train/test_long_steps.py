@@ -264,6 +264,27 @@ def test_short_steps_do_not_look_for_signals(monkeypatch):
     assert set(steps) == {0, 1, 2}  # until the ranks know how long they take
 
 
+def test_when_steps_grow_long_the_third_looks_for_signals(monkeypatch):
+    steps = []
+    look, make_step = LongSteps._vote, LongSteps.make_step
+    clock = [0.0]
+
+    def counting_look(callback, fraction_done):
+        steps.append(callback.training.progress.step)
+        return look(callback, fraction_done)
+
+    def slow_from_step_5(callback):
+        made = make_step(callback)
+        clock[0] += 2 if callback.training.progress.step >= 5 else 0.01
+        return made
+
+    monkeypatch.setattr(LongSteps, "_vote", counting_look)
+    monkeypatch.setattr(LongSteps, "make_step", slow_from_step_5)
+    monkeypatch.setattr(long_steps, "perf_counter", lambda: clock[0])
+    hpcai.run_threads(1, lambda comm: hpcai.fit(comm=comm, run_dir="run", **LLAMA | {"steps": 9}))
+    assert set(steps) == {0, 1, 2, 7, 8}
+
+
 @pytest.mark.parametrize("ranks, micros", [(1, 5), (2, 2), (4, 4), (4, 12), (8, 32)])
 @pytest.mark.parametrize("name", schedules.NAMES)
 def test_no_action_before_a_pause_needs_a_later_one(name, ranks, micros):

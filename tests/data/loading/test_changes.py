@@ -1,7 +1,9 @@
 """A removed, doubled, cut or rewritten file is noticed in each format."""
 
 import os
+import statistics
 import struct
+from collections import Counter
 
 import numpy as np
 import pyarrow as pa
@@ -77,6 +79,22 @@ def test_the_digest_is_fixed_on_any_ranks_and_reads_a_bounded_part(tmp_path, mon
         )
         == [stored] * 2
     )
+
+
+@pytest.mark.parametrize("shards, each", [(2, 4 << 20), (600, 16 << 10)])
+def test_the_digest_reads_8_mb_in_all_or_16_kb_of_each_shard(tmp_path, monkeypatch, shards, each):
+    for number in range(shards):
+        np.full(each // 2, number, "<u4").tofile(tmp_path / f"{number}.bin")
+    lengths = Counter()
+    read = Storage.read
+
+    def counting(self, file, start, stop):
+        lengths[file.path] += stop - start
+        return read(self, file, start, stop)
+
+    monkeypatch.setattr(Storage, "read", counting)
+    files.alone(tmp_path, context=8, token_dtype="uint32")
+    assert statistics.median_low(lengths.values()) == pytest.approx(each, rel=0.01)
 
 
 def test_a_change_that_the_checksum_misses_is_named_while_streaming(tmp_path, monkeypatch):
