@@ -94,7 +94,8 @@ def test_the_digest_reads_8_mb_in_all_or_16_kb_of_each_shard(tmp_path, monkeypat
 
     monkeypatch.setattr(Storage, "read", counting)
     files.alone(tmp_path, context=8, token_dtype="uint32")
-    assert statistics.median_low(lengths.values()) == pytest.approx(each, rel=0.01)
+    beyond = statistics.median_low(lengths.values()) - each
+    assert 0 <= beyond < 5000  # the reader also looks at each file's first tokens
 
 
 def test_a_change_that_the_checksum_misses_is_named_while_streaming(tmp_path, monkeypatch):
