@@ -18,7 +18,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from hpcai.comm.launch.launcher import srun_pmi2
+from hpcai.comm.launch.launcher import HYDRA, srun_pmi2
 from hpcai.errors import LaunchError
 
 NO_RANK_ERROR = (
@@ -30,14 +30,20 @@ NO_RANK_ERROR = (
 
 
 def require_launcher() -> None:
-    """Raise LaunchError in a rank's child, which has its environment but no PMI connection."""
+    """Raise LaunchError in a rank's child, which has its environment but no PMI connection.
+
+    A rank of a launcher with PMIx needs none. It forgets the variables of the step around it.
+    """
     fd_text = os.environ.get("PMI_FD", "")
     if not fd_text.isdigit():
         return
     try:
         os.fstat(int(fd_text))
     except OSError:
-        raise LaunchError(NO_RANK_ERROR) from None
+        if "PMIX_NAMESPACE" not in os.environ or HYDRA.is_current(os.environ):
+            raise LaunchError(NO_RANK_ERROR) from None
+        for name in ("PMI_FD", "PMI_RANK", "PMI_SIZE"):
+            os.environ.pop(name, None)
 
 
 def hydra_connection() -> int:

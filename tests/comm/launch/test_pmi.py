@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm.launch import pmi
+from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import library
 from hpcai.errors import LaunchError
 
@@ -103,9 +104,24 @@ def test_a_ranks_child_process_is_refused_as_a_rank(monkeypatch, slurm):
     pmi.require_launcher()
     monkeypatch.delenv("PMI_FD")
     pmi.require_launcher()
+    monkeypatch.delenv("PMIX_NAMESPACE", raising=False)
     monkeypatch.setenv("PMI_FD", "987654")  # which is not open here
     with pytest.raises(LaunchError, match="a rank started this process, not mpirun"):
         pmi.require_launcher()
+
+
+def test_a_rank_of_pmix_forgets_the_variables_of_an_outer_step(monkeypatch, slurm):
+    """As after `srun --mpi=pmix` in the shell of `srun --mpi=pmi2 --pty`."""
+    monkeypatch.setenv("PMI_FD", "987654")
+    monkeypatch.setenv("PMIX_NAMESPACE", "slurm.pmix.1.1")
+    monkeypatch.setenv("SLURM_PROCID", "1")
+    with monkeypatch.context() as in_hydra:
+        in_hydra.setenv("MPI_LOCALNRANKS", "2")
+        with pytest.raises(LaunchError, match="a rank started this process"):
+            pmi.require_launcher()
+    pmi.require_launcher()
+    assert "PMI_FD" not in os.environ
+    assert launch()[:3] == ("srun", 1, 2)
 
 
 def test_only_a_connection_that_is_not_slurms_leads_to_hydra(slurm, monkeypatch):
