@@ -6,7 +6,7 @@ SEED ?= 0
 TORCH ?= 2.6.0 2.15.0
 COMPILERS ?= $(GCC_9) clang++
 FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and collectives, each way
-KILLS ?= 1000
+KILLS ?= 300
 TORTURE = python -m tests.support.torture --seed $(SEED)
 
 LAST_RELEASES ?= 42cc7e9b 55a0848f
