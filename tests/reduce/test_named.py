@@ -33,8 +33,8 @@ def test_a_name_is_the_reducer_that_is_cheapest_for_so_many_ranks(name, ranks, l
         assert by_name(name, ranks).name == error_feedback(like).name
 
 
-@pytest.mark.parametrize("name, calls", [("fp8", 2), ("int8", 2), ("topk:0.1", 0)])
-def test_only_a_wire_format_is_one_call_of_the_kernels(monkeypatch, name, calls):
+@pytest.mark.parametrize("name", ["bf16", "fp16", "fp8", "int8", "int4", "sign", "topk:0.1"])
+def test_only_a_wire_format_is_one_call_of_the_kernels(monkeypatch, name):
     made = []
     mean = Communicator.compressed_mean
 
@@ -49,7 +49,7 @@ def test_only_a_wire_format_is_one_call_of_the_kernels(monkeypatch, name, calls)
 
     monkeypatch.setattr(Communicator, "compressed_mean", counting)
     threads.run(2, program)
-    assert len(made) == calls
+    assert sorted(made) == ([] if name.startswith("topk") else [0, 1])
 
 
 @pytest.mark.parametrize("base", ["topk", "randomk", "powersgd", "dynamiq", "int8", "int9"])

@@ -3,6 +3,8 @@ refusals.
 """
 
 import json
+import subprocess
+import sys
 
 import gymnasium
 import numpy as np
@@ -226,6 +228,16 @@ def test_ppo_resumes_with_all_its_state(tmp_path, monkeypatch):
 
     monkeypatch.setattr(policy_gradient, "_iterations", restarting)
     assert same(train("ppo", iterations=4), resumed)
+
+
+@pytest.mark.slow
+def test_a_policy_acts_without_mpi(tmp_path):
+    train("ppo", policy=(7, 5), run_dir=tmp_path)
+    program = (
+        "import gymnasium, sys; from hpcai import rl; env = gymnasium.make('Pendulum-v1'); "
+        "rl.load(sys.argv[1], env).act(env.reset()[0]); assert 'mpi4py' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program, tmp_path], check=True)
 
 
 @pytest.mark.smoke

@@ -172,6 +172,19 @@ def test_a_wrong_key_a_full_server_and_a_huge_chat_have_codes(server, mailbox, m
 
 
 # the client's, about its own field
+def test_a_schema_is_not_in_the_prompt_and_a_cut_answer_is_incomplete(client):
+    pytest.importorskip("llguidance")
+    schema = {"type": "object", "properties": {"ok": {"type": "boolean"}}, "required": ["ok"]}
+    form = {"type": "json_schema", "json_schema": {"name": "verdict", "schema": schema}}
+    fields = {"model": NAME, "messages": HI, "temperature": 0, "max_tokens": 1}
+    plain = client.chat.completions.create(**fields)
+    formed = client.chat.completions.create(**fields, response_format=form)
+    assert formed.usage.prompt_tokens == plain.usage.prompt_tokens
+    assert formed.choices[0].finish_reason == "length"
+    with pytest.raises(json.JSONDecodeError):
+        json.loads(formed.choices[0].message.content)
+
+
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_every_form_of_an_answer_can_be_sent_back(client):
     pytest.importorskip("llguidance")

@@ -115,6 +115,21 @@ def test_a_rank_that_needs_one_result_before_it_asks_for_the_next():
         assert [hvd.synchronize(handle)[0].item() for handle in in_flight] == [hvd.size()] * 2
 
 
+@pytest.mark.parametrize("name", ["allreduce", "allreduce_", "allgather", "reducescatter"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_grouped_call_gives_the_results_of_single_calls(name, is_async):
+    tensors = [torch.arange(length * hvd.size()) + float(hvd.rank()) for length in (3, 5000)]
+    expected = [getattr(hvd, name)(tensor.clone()) for tensor in tensors]
+    if is_async:
+        grouped = f"grouped_{name.rstrip('_')}_async" + "_" * name.endswith("_")
+        results = hvd.synchronize(getattr(hvd, grouped)(tensors))
+    else:
+        results = getattr(hvd, f"grouped_{name}")(tensors)
+    torch.testing.assert_close(results, expected)
+    if name.endswith("_"):
+        torch.testing.assert_close(tensors, expected)
+
+
 def test_objects_and_parts():
     size = hvd.size()
     rank = hvd.rank()

@@ -236,6 +236,18 @@ def test_ranks_join_under_a_codec():
     assert weights[0].item() == pytest.approx(-expected, rel=0.05)
 
 
+@pytest.mark.mpi(min_size=2)
+def test_while_a_rank_has_joined_gradients_are_not_compressed():
+    weights = torch.zeros(8192, requires_grad=True)
+    optimizer = hvd.DistributedOptimizer(torch.optim.SGD([weights], 1), compression="fp8")
+    gradient = torch.linspace(1, 2, len(weights))
+    if hvd.rank() == 0:
+        weights.grad = hvd.size() * gradient
+        optimizer.step()
+    hvd.join()
+    torch.testing.assert_close(weights.detach(), -gradient * (hvd.rank() == 0))
+
+
 @pytest.mark.mpi(min_size=3)
 def test_a_codec_goes_on_with_fewer_ranks(comm):
     weights, step = stepping("fp8")

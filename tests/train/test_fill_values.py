@@ -87,6 +87,22 @@ def gaps_in(batches):
     return np.isnan(next(iter(batches))["y"])
 
 
+def test_the_warning_comes_also_if_no_cell_has_the_fill_value():
+    path = hdf5(0.5)
+    with h5py.File(path, "r+") as file:
+        file["y"][:] = 1
+    with pytest.warns(UserWarning, match="fill_values="):
+        loader(path)
+
+
+def test_by_xarrays_rule_the_default_of_netcdf_in_floats_stays_missing():
+    with netcdf.Dataset("a.nc", "w") as file:
+        for dim, length in zip(DIMS, X.shape, strict=True):
+            file.createDimension(dim, length)
+        file.createVariable("y", "f4", DIMS)[:] = np.ma.masked_array(X, GAPS)
+    np.testing.assert_array_equal(gaps_in(loader("a.nc", fill_values="xarray")), GAPS)
+
+
 @pytest.mark.filterwarnings("ignore:.*fill value")
 @pytest.mark.parametrize("name", FILES)
 def test_a_loader_masks_by_todays_rule_or_by_that_of_a_release(name):

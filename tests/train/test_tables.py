@@ -362,6 +362,14 @@ def test_arrays_far_from_1_are_standardized_in_training_and_in_predictions():
     assert tuned.data.encoding["scales"] == trained.data.encoding["scales"]
 
 
+@pytest.mark.parametrize("rows, hidden", [(10_000, [128]), (10_001, [512, 256])])
+def test_a_table_is_small_up_to_10000_rows(rows, hidden):
+    values = np.random.default_rng(0).normal(size=(rows, 2))
+    pd.DataFrame(values, columns=["area", "price"]).to_csv("t.csv", index=False)
+    command = "--data t.csv --label-column price --run-dir run --steps 1"
+    assert train(1, parser.parse(command.split()))["options"]["hidden"] == hidden
+
+
 def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
     homes["price"] = np.random.default_rng(1).normal(size=ROWS)
     homes.to_csv("t.csv", index=False)

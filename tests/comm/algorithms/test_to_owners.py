@@ -59,6 +59,22 @@ def test_a_node_sends_the_bytes_of_a_16_bit_ring(kind, laps, nodes, per_node, ma
     assert sent == pytest.approx(laps * (nodes - 1) / nodes * BUCKET_BYTES, rel=0.001)
 
 
+@pytest.mark.parametrize("divisor, laps", [(1, 2), (7, 3)])
+def test_beside_a_node_of_one_rank_the_first_lap_of_a_mean_has_f32(divisor, laps):
+    call = Call("allreduce", BUCKET_BYTES // 2, 2, widens=True, divisor=divisor, may_round=True)
+    sent = most_bytes_leaving(NodeLayout.of_sizes([2, 1, 2, 2]), call)
+    assert sent == pytest.approx(laps * 3 / 4 * BUCKET_BYTES, rel=0.001)
+
+
+@pytest.mark.parametrize(
+    "hosts, dtype, may_round",
+    [("aabb", np.float16, True), ("aaabb", np.float16, False), ("aaabb", bfloat16, True)],
+)
+def test_a_mean_of_f16_is_rounded_on_the_way_only_on_equal_nodes(hosts, dtype, may_round):
+    rounding = on_nodes(hosts, lambda comm: comm._rounding(np.zeros(8, dtype), "mean"))
+    assert set(map(bool, rounding)) == {may_round}
+
+
 @pytest.mark.parametrize("hosts", ["abcd", "abcde", "aabb"])
 def test_a_communicator_rounds_once(monkeypatch, hosts):
     monkeypatch.setattr(to_owners, "RADIX", 4)

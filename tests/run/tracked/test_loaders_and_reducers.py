@@ -146,6 +146,20 @@ def test_a_reducer_on_the_same_ranks_continues_bit_for_bit(tmp_path, compress):
     )
 
 
+@pytest.mark.parametrize("rank_with_errors, is_owed", [(0, True), (1, False)])
+def test_only_the_residuals_of_a_failed_rank_are_lost(rank_with_errors, is_owed):
+    def make(comm):
+        reducer = hpcai.GradientReducer(comm, compress="topk:0.1", min_elements=0)
+        reducer.mean(np.linspace(1, 2, 1000, dtype=np.float32) * (comm.rank == rank_with_errors))
+        return {"reducer": reducer}
+
+    def then(values, comm):
+        return values["reducer"].owed(np.zeros(1000, np.float32))
+
+    for owed in after_failure(3, [1], make, lambda values, comm: None, then):
+        assert np.count_nonzero(owed) == pytest.approx(900 * is_owed, rel=0.01)
+
+
 def test_a_reducer_goes_on_among_the_survivors():
     def then(values, comm):
         return values["reducer"].mean(

@@ -31,6 +31,18 @@ def test_a_model_trains_or_the_page_excepts_it(tmp_path, model):
     assert all(np.isfinite(array).all() for array in run.parameters.values())
 
 
+@pytest.mark.parametrize(
+    "option",
+    [{"optimizer": name} for name in ("sgd", "momentum", "nesterov", "adamw", "lamb", "muon")]
+    + [{"lr_schedule": name} for name in ("cosine", "step", "wsd")],
+    ids=str,
+)
+def test_every_optimizer_and_schedule_trains(tmp_path, option):
+    run = fit(tmp_path / "run", private=NOISE, **tiny("gpt", tmp_path), **option)
+    assert run.summary["privacy"]["steps"] == 2
+    assert all(np.isfinite(array).all() for array in run.parameters.values())
+
+
 @pytest.mark.parametrize("source, context", [("base", 4), ("folder", None), ("folder", 4)])
 @pytest.mark.parametrize("model", LANGUAGE)
 def test_a_pretrained_model_trains_also_with_a_shorter_context(tmp_path, model, source, context):
