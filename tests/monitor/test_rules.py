@@ -12,12 +12,14 @@ import subprocess
 
 import pytest
 
-from hpcai.monitor import metrics
+from hpcai.monitor import metrics, prometheus
 from hpcai.monitor.__main__ import OPS
 
 RULES = OPS / "alerts.yml"
 MINUTES, AT = 130, 100
 """How long the metrics go, and the minute of the fault."""
+SCRAPE_S = 15
+"""How often the example for Prometheus reads the metrics."""
 
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="there is no promtool (Debian: prometheus)"
@@ -174,8 +176,11 @@ def test_a_fault_fires_its_own_alert_by_the_second_evaluation(tmp_path, fault):
 
 
 @needs_promtool
-def test_quiet_hours_fire_nothing(tmp_path):
-    done = judged(tmp_path, ({}, {minute: [] for minute in range(MINUTES)}))
+@pytest.mark.parametrize("skew", [0, -60, 60])
+def test_quiet_hours_fire_nothing_though_clocks_differ_by_a_minute(tmp_path, skew):
+    age = prometheus.WRITE_S + SCRAPE_S
+    updated = {"hpcai_train_updated_timestamp_seconds": [now + skew - age for now in clock()]}
+    done = judged(tmp_path, (updated, {minute: [] for minute in range(MINUTES)}))
     assert done.returncode == 0, done.stdout + done.stderr
 
 

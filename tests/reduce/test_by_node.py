@@ -357,6 +357,12 @@ def test_a_rail_takes_8192_elements_for_each_node(n, stops):
     assert [chunk.stop for chunk in by_node.rail_chunks(NodeLayout("aaabbb"), n).values()] == stops
 
 
+@pytest.mark.parametrize("nodes, rails", [(16, 50), (1000, 1)])
+def test_many_nodes_leave_few_rails_to_a_bucket_of_25_mib(nodes, rails):
+    layout = NodeLayout.of_sizes([128] * nodes)
+    assert len(by_node.rail_chunks(layout, (25 << 20) // 4)) == rails
+
+
 @pytest.mark.parametrize("hosts, kinds", [("aabb", ["reduce_scatter", "allgather"]), ("abb", [])])
 def test_a_node_makes_no_empty_calls(hosts, kinds):
     counting = Counting(SilentRank(0, len(hosts), NodeLayout(hosts)))

@@ -20,7 +20,7 @@ def test_a_sharded_model_resumes_bit_for_bit_and_under_other_wrappers(tmp_path, 
 
     monkeypatch.chdir(tmp_path)
     train(2, "fsdp:whole: fsdp:same:2 fsdp:same:5 fsdp:same: fsdp:three:4 fsdp:tp:1 ddp:ddp:2")
-    train(1, "bare:ddp:4 bare:tp:2")
+    train(1, "bare:ddp:4 compiled:ddp:5 bare:ddp:6 bare:tp:2")
     train(3, "hsdp:three:7 hsdp:three:8 fsdp:three: tp:tp:6 fsdp:tp: fsdp:ddp:7 ddp:ddp:")
     expected = torch.load("whole.pt")
     for name, limit in {"same": 0, "three": 1e-5, "tp": 1e-5, "ddp": 1e-5}.items():

@@ -23,6 +23,7 @@ STYLES = {"0": parallel.ColwiseParallel(), "2": parallel.RowwiseParallel()}
 WRAPPERS = {
     "bare": lambda model: model,
     "ddp": nn.parallel.DistributedDataParallel,
+    "compiled": lambda model: torch.compile(WRAPPERS["ddp"](model), backend="eager"),
     "fsdp": lambda model: fully_shard(model, mesh=mesh),
     "hsdp": lambda model: fully_shard(model, mesh=replicas),
     "tp": lambda model: parallel.parallelize_module(model, mesh, STYLES),

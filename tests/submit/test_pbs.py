@@ -191,6 +191,8 @@ def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
     flags = [
         "--sweep=rounds=0,1",
         "--qsub=-W depend=afterok:99",
+        "--qsub=-h",
+        "--qsub=-a 0800",
         "--queue=routing",
         "--account=mine",
         "--select=system=polaris",
@@ -222,7 +224,9 @@ def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
     assert "(restarts: 1)" in out
     assert [exit_status(pbs, job) for job in ("1[0]", "1[1]", "2")] == [7, 85, 7]
     first, second = (pbs.attributes(job)["options"] for job in ("1[1]", "2"))
-    assert second == {name: value for name, value in first.items() if name not in ("-J", "depend")}
+    only_at_first = {"-J", "depend", "-h", "-a"}
+    assert only_at_first <= first.keys()
+    assert second == {name: value for name, value in first.items() if name not in only_at_first}
 
 
 def test_the_template_warns_itself_and_keeps_the_options_of_qsub_until_the_limit_of_restarts(

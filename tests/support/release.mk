@@ -171,6 +171,7 @@ torch-versions: $(VENV)/dev-$(MPI)
 	        micromamba create -qy --no-pyc -p $$folder -c conda-forge "pytorch=$$version=cpu_generic*" python=$${packages##*python} 2>/dev/null || \
 	        pip install -q --no-compile --target $$packages/site-packages torch==$$version || exit 1; \
 	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q $(patsubst %,tests/torch/test_%.py,group training hooks like_gloo collectives batch_norm) || exit 1; \
+	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q tests/torch/test_background.py -k power_sgd || exit 1; \
 	    test $$version = 2.6.0 || PYTHONPATH=$$packages/site-packages pytest -q -m promise tests/torch/test_sharded.py || exit 1; \
 	done
 

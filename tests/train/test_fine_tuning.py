@@ -318,6 +318,12 @@ def test_a_run_keeps_the_template_of_its_tokenizer_and_of_weights_in_its_own_fol
     assert stored | {"added_tokens": []} == json.loads(bytes_tokenizer())
     assert second.summary["initial_test_loss"] == pytest.approx(first.summary["test_loss"])
 
+    other = {"chat_template": TEMPLATE.replace(":", "="), "eos_token": "$"}
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps(other))
+    both = {"weights": str(tmp_path / "a" / "run"), "tokenizer": str(tmp_path)}
+    third = fit(tmp_path / "b", base | SHORT | both)
+    assert chat.find(third.checkpoint).render([{"role": "user", "content": "q"}], True) == "u=q$a="
+
 
 def test_a_run_leaves_the_folder_of_a_pretrained_model_alone(tmp_path, base):
     assert export([base["weights"], "--to", "hf", "--output", str(tmp_path / "model")]) == 0

@@ -155,6 +155,17 @@ def test_the_counter_counts_what_the_kernels_do(tracer):
         check_against_trace(tracer, node, sizes)
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("g++"), reason="g++ is not installed")
+@pytest.mark.parametrize("ranks", [3, 16, 128])
+def test_a_symmetric_allreduce_in_one_domain_takes_two_barriers_and_one_pass(tracer, ranks):
+    nbytes = 1 << 20
+    call = (step_of("allreduce", nbytes, range(ranks)), DTYPES["f32"], True)
+    (trace,) = traced(tracer, domains.in_blocks(ranks), [call])
+    assert trace.barriers == 2
+    assert trace.memory_bytes == 2 * ranks * nbytes
+
+
 def check_against_trace(tracer, node, sizes):
     ranks = sum(map(len, node))
     everyone = range(ranks)

@@ -173,7 +173,14 @@ REFUSED = [
     ("local:4 --compress reproducible", "does not work with --compress reproducible"),
     ("local:4 --compress auto", "does not work with --compress auto"),
     ("local:4 --dtype f16", "needs --dtype f32, f64 or bf16, got --dtype f16"),
-    ("local:4 --overlap always", "does not work with --overlap always"),
+    *(
+        (f"{strategy} {option}", words)
+        for strategy in ("local:4", "diloco:4", "gossip:ring")
+        for option, words in [
+            ("--overlap always", "does not work with --overlap always"),
+            ("--redundancy 1", "--redundancy 1 with --zero 0 needs --strategy ps"),
+        ]
+    ),
     ("gossip:ring --find-lr", "does not work with --find-lr"),
     ("gossip:exp --compress int8", "with --compress int8 needs --strategy gossip:ring"),
     (

@@ -43,6 +43,10 @@ def test_a_passage_changes_only_the_windows_that_it_touches(tmp_path, passage, l
     assert set(differing) <= set(touched)
 
 
+def test_the_length_of_a_passage_shows_in_the_number_of_samples(tmp_path):
+    assert load(tmp_path, LINE * 110).train_samples > load(tmp_path, LINE * 100).train_samples
+
+
 def test_a_window_has_whole_words_and_the_next_tokens_as_targets(tmp_path):
     dataset = load(tmp_path, "ill a b c d a b " + LINE * 98)
     x, target = take(dataset, np.array([0, 5]), np.empty(0))
