@@ -87,7 +87,7 @@ def reproduce(
         others: options that override the card's, as NAME=VALUE.
     Raises: UsageError if the card lacks the options, or needs another number of ranks; and any
         error of training.
-    Cost: the training, up to the version's step.
+    Cost: the training, up to the version's step; with cosine, wsd or pruning the whole run.
     """
     version, source = verified(registry, wanted, comm=comm)
     card = comm.on_root(lambda: registry.card(version))
@@ -144,14 +144,15 @@ def _options(
     options = {**recorded, **FIXED_OPTIONS, **overrides}
     if "run_dir" in overrides:
         raise UsageError("the folder of the new run is given as --run-dir")
+    for name in ("steps", "epochs"):
+        if name in overrides and options["lr_schedule"] != "cosine":
+            raise UsageError(
+                f"{name} cannot differ: the new run is compared with {version} at step "
+                f"{version.step:,}; leave {name} out"
+            )
     depends_on_length = options["lr_schedule"] in ("cosine", "wsd") or options.get("prune")
     if depends_on_length:
         return options | {"checkpoint_steps": version.step, "keep_checkpoints": KEEP_ALL}
-    for name in ("steps", "epochs"):
-        if name in overrides:
-            raise UsageError(
-                f"{name} cannot differ: the new run ends at step {version.step:,}, as {version} did"
-            )
     return options | {"steps": version.step, "epochs": None}
 
 

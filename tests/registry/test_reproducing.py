@@ -96,6 +96,9 @@ def test_a_version_of_the_middle_of_a_run_is_reproduced(registry, options):
     )
     changes.register(registry, "mlp", "run/checkpoints/step-000000010")
     require_same(reproduce(registry, "mlp", hpcai.init()))
+    if options.get("lr_schedule") != "cosine":  # with which released versions accept it
+        with pytest.raises(UsageError, match="steps cannot differ"):
+            reproduce(registry, "mlp", hpcai.init(), others=["steps=5"])
 
 
 def test_an_irreproducible_version_is_refused(registry):
