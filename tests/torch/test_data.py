@@ -265,6 +265,6 @@ def test_data_sets_options_and_states_without_a_position_are_refused():
     loader = data.StatefulDataLoader(Pairs(5))
     for state in (None, {"_num_yielded": 3}, loader.state_dict() | {"other": 1}):
         with pytest.raises(
-            UsageError, match=r"expected the state_dict\(\) of hpcai's StatefulDataLoader"
+            UsageError, match=r"state_dict\(\) of hpcai's StatefulDataLoader.* with that loader"
         ):
             loader.load_state_dict(state)

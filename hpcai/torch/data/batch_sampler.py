@@ -151,7 +151,8 @@ class ResumableBatches:
         if not has_format or state.keys() != self.state().keys():
             raise UsageError(
                 "expected the state_dict() of hpcai's StatefulDataLoader for such a data set, got "
-                f"{short_repr(state)}"
+                f"{short_repr(state)}. If another loader wrote it, such as torchdata's, continue "
+                "with that loader, or start a new run"
             )
         require(samples=(state["samples"], integer(min=0)))
         if state["samples"] != self.samples:
