@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.data.encoding import preprocessing
-from hpcai.data.encoding.preprocessing import MAX_CLASSES, decode_labels, encoded, make_targets
+from hpcai.data.encoding.preprocessing import decode_labels, encoded, make_targets
 from hpcai.errors import DataError
 
 BIG = 2**53
@@ -15,7 +15,7 @@ CLASSES = {
     "booleans": (np.array([True, False, True]), np.array([False]), [0, 1]),
     "twenty": (np.arange(20) * 3 - 7, [2], (np.arange(20) * 3 - 7).tolist()),
     "from 0 without a gap": (np.arange(100), [7], list(range(100))),
-    "the most": (np.arange(MAX_CLASSES), [7], list(range(MAX_CLASSES))),
+    "the most": (np.arange(1000), [7], list(range(1000))),
     "beyond 2^53": ([BIG, BIG + 1, BIG], [BIG + 1], [BIG, BIG + 1]),
     "beyond 2^53 below 0": ([-BIG - 1, -BIG, -BIG], [-BIG], [-BIG - 1, -BIG]),
     "u64 beside i64": (
@@ -56,7 +56,8 @@ REGRESSION_TARGETS = {
     "each once": np.arange(10),
     "not from 0": np.tile(np.r_[-5, 1:25], 9),
     "a gap": np.tile(np.delete(np.arange(50), 30), 9),
-    "too many": np.tile(np.arange(MAX_CLASSES + 1), 3),
+    "21 with gaps": np.tile(np.arange(21) * 3 - 7, 9),
+    "too many": np.tile(np.arange(1001), 3),
     "fractions": np.array([0.5, 1, 1.5]),
     "f16": np.array([60000, 65504, 0.5], np.float16),
     "huge": np.array([1e300, -1e300, 0.5]),

@@ -15,6 +15,7 @@ from hpcai.comm.algorithms.schedule import (
     Fold,
     OnNode,
     Pacing,
+    Send,
     Span,
 )
 from hpcai.comm.base.layout import NodeLayout
@@ -139,6 +140,18 @@ def test_only_short_offers_pass_through_segments(parts, limit):
 @pytest.mark.parametrize("kind, nbytes", [("alltoall", 60), ("allgather", 24), ("broadcast", 20)])
 def test_the_payload_of_an_opening(kind, nbytes):
     assert opening.payload_bytes(Call(kind, 10, 2), ranks=3) == nbytes
+
+
+def test_short_sends_16_bit_floats_as_f32():
+    steps = table.build(NodeLayout("ab"), 0, Call("allreduce", 100, 2, widens=True), "short").steps
+    empty = table.build(NodeLayout("ab"), 0, Call("allreduce", 0, 2, widens=True), "short").steps
+    assert sum(lengths_of(steps)) - sum(lengths_of(empty)) == 400
+
+
+@pytest.mark.parametrize("rank", range(12))
+def test_a_ring_joins_the_ranks_of_the_same_local_rank(rank):
+    steps = steps_of("aaaabbbbcccc", rank, Call("allreduce", 8 * MIB))
+    assert {step.peer for step in steps if isinstance(step, Send)} == {(rank + 4) % 12}
 
 
 @pytest.mark.parametrize("nbytes, order", [(1 << 10, "RS"), (8 << 20, "SR")])

@@ -176,6 +176,7 @@ class Model(lightning.LightningModule):
         self.set_up, self.note, self.signal_step = set_up, note, signal_step
 
     def on_fit_start(self):
+        self.callbacks_in_fit = len(self.trainer.callbacks)
         torch.manual_seed(RANK)
 
     def training_step(self, batch):
@@ -530,7 +531,9 @@ def fit(folder, signal_step=0):
         elif set_up.model is GetsUsr2:
             fit_until_requeue(trainer, model)
         else:
+            given = len(trainer.callbacks)
             trainer.fit(model, ckpt_path="last")
+            assert model.callbacks_in_fit == given + 1  # hpcai's
         note("weights", [parameter.tolist() for parameter in model.parameters()])
     signals.forget_recorded()
     return trainer.global_step

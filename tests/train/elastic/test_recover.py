@@ -285,9 +285,10 @@ def test_a_parameter_server_that_dies_costs_nothing(
     tmp_path, undisturbed, strikes, servers, elastic
 ):
     ranks = 2 if strikes.startswith("1") else 4
-    code, err = struck(
-        tmp_path, strikes, "--strategy", "ps", "--servers", servers, ranks=ranks, elastic=elastic
-    )
+    flags = ["--strategy", "ps", "--servers", servers]
+    if servers == 2:  # the others get it from --elastic
+        flags += ["--redundancy", 1]
+    code, err = struck(tmp_path, strikes, *flags, ranks=ranks, elastic=elastic)
     assert code == 0, err
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
     assert "Traceback" not in err

@@ -55,6 +55,13 @@ def points(rows, seed=0, scale=1.0):
     return scale * x, np.where(x[:, 0] > 0, "yes", "no")
 
 
+def test_a_private_run_plots_its_curves(tmp_path):
+    pytest.importorskip("matplotlib")
+    fit(tmp_path, 2, private={"epsilon": 3, "delta": 1e-5}, steps=8, plot=True)
+    (picture,) = tmp_path.rglob("*.png")
+    assert picture.read_bytes().startswith(b"\x89PNG")
+
+
 def test_a_private_run_learns_within_its_budget(tmp_path, seeded, capsys):
     run = fit(
         tmp_path, 2, private={"epsilon": 3, "delta": 1e-5}, steps=40, lr=0.05, mesh="dp=2", zero=1
