@@ -35,3 +35,11 @@ def test_a_spare_rank_that_is_lost_before_it_trains_is_counted_too(ranks, fine):
     )
     summary = {"ranks": ranks, "recoveries": [{"lost": [0, 1]}, {"lost": [0]}]}
     assert (verdicts.wrong_size(drawn, [Strike(0.0, 4, 1)], summary, stderr) == "") == fine
+
+
+def test_a_run_may_be_aborted_before_its_first_epoch_but_not_after_it(tmp_path):
+    drawn = verdicts.Drawn((), "spares", False, False, False, [])
+    abort = "[rank 1] RankFailed: another rank failed\nMPI_ABORT was invoked on rank 1\n"
+    epoch = "epoch   1/200   loss 1.0\n"
+    assert verdicts.judged(drawn, 1, [], tmp_path, abort + epoch, None).how in verdicts.FINE
+    assert verdicts.judged(drawn, 1, [], tmp_path, epoch + abort, None).how not in verdicts.FINE

@@ -140,9 +140,11 @@ def judged(drawn, code, struck, run, stderr, spread):
 def ended_otherwise(drawn, code, hit, stderr, last):
     """Classify an unfinished run that no other rule covers.
 
-    Only a failure at its start or its end is acceptable.
+    Only a failure at its start or its end is acceptable. Epochs after an abort do not count: other
+    ranks may take it for one more failure, and train until the launcher ends them.
     """
-    epochs = re.findall(r"epoch +(\d+)/(\d+) ", stderr)
+    before_abort = stderr.partition("MPI_ABORT was invoked")[0]
+    epochs = re.findall(r"epoch +(\d+)/(\d+) ", before_abort)
     at_edge = not epochs or epochs[-1][0] == epochs[-1][1]
     if drawn.thaws is not None:
         fine = code == 85 and at_edge and START.search(stderr)
