@@ -147,7 +147,8 @@ def ended_otherwise(drawn, code, hit, stderr, last):
     epochs = re.findall(r"epoch +(\d+)/(\d+) ", before_abort)
     at_edge = not epochs or epochs[-1][0] == epochs[-1][1]
     if drawn.thaws is not None:
-        fine = code == 85 and at_edge and START.search(stderr)
+        # An abort ends only its own rank, so the launcher may have to be killed.
+        fine = code in (85, -signal.SIGKILL) and at_edge and START.search(stderr)
     else:
         fine = at_edge and any(
             words in stderr for words in ("RankFailed", "ended while", "failed while")

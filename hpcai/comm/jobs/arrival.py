@@ -18,7 +18,7 @@ from hpcai.comm.transport.mpi import deadlines, ulfm
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.text import counted
-from hpcai.errors import RanksLost, UsageError
+from hpcai.errors import RankFailed, RanksLost, UsageError
 
 if TYPE_CHECKING:
     from hpcai.comm.launch.programs import Program
@@ -154,5 +154,12 @@ def _deadline(
     try:
         with deadlines.deadline(limit_s + delay_s(print_order), exit_code, error):
             yield
+    except (MPI.Exception, RankFailed) as failure:
+        is_failure = isinstance(failure, RankFailed) or ulfm.is_failure(MPI, failure)
+        if not (is_failure and ulfm.enabled()):
+            raise
+        raise RanksLost(
+            f"another rank failed while rank {rank} waited in {call}; start the job again"
+        ) from None
     finally:
         timer.cancel()

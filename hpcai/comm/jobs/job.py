@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from hpcai import ops
@@ -155,7 +155,7 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
     if program is not None and not (isinstance(program, str) and program):
         raise UsageError(f'program is {program!r}; expected a name, such as "learner"')
     if _job.world is None:
-        with _starting:
+        with _starting, _reporting_failed_start(RanksLost):
             _job.world = _job.world or _start(program or os.environ.get("HPCAI_PROGRAM", ""))
     if program is not None and program != _job.program:
         if _job.program:
@@ -258,17 +258,24 @@ def _start_mpi() -> Any:
     """Start MPI unless it runs, and return mpi4py's module."""
     if _job.loading_s is None:
         _job.loading_s = host.age_s()
-    try:
+    with _reporting_failed_start(HpcaiError):
         _check_environment()
         visible_gpus.warn_of_earlier_changes()
         with _start_deadline(), arrival.of_mpi():
             MPI = library.load()
         _adopt_world(MPI)
-    except HpcaiError:
+    return MPI
+
+
+@contextlib.contextmanager
+def _reporting_failed_start(kind: type[HpcaiError]) -> Iterator[None]:
+    """Let an uncaught error of this kind end the process with one line and its own exit code."""
+    try:
+        yield
+    except kind:
         if sys.excepthook is sys.__excepthook__:
             sys.excepthook = _failed_start_excepthook
         raise
-    return MPI
 
 
 def _adopt_world(MPI: Any) -> None:

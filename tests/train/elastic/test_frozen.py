@@ -100,6 +100,28 @@ def test_a_rank_that_is_frozen_while_a_run_starts_ends_it_with_85(rank, when):
     assert "StallError" in err
 
 
+DYING = """
+import os, signal, sys
+import hpcai
+from hpcai.comm.jobs import arrival
+from hpcai.train.__main__ import main
+if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
+    arrival.of_job = lambda MPI: os.kill(os.getpid(), signal.SIGKILL)
+sys.exit(main(["--elastic", "shrink"]) if sys.argv[1] == "command" else hpcai.init())
+"""
+
+
+@pytest.mark.slow
+@ulfm
+@pytest.mark.parametrize("kind", ["command", "script"])
+def test_a_rank_that_fails_just_after_the_start_of_mpi_ends_the_job_with_85(kind):
+    program = ("-c", DYING)
+    process = start(5, kind, program=program, launcher=["--with-ft", "ulfm"], HPCAI_TIMEOUT_S="8")
+    _, err = process.communicate(timeout=150)
+    assert process.returncode == 85, err
+    assert "Traceback" not in err
+
+
 @pytest.mark.slow
 @ulfm
 def test_ranks_end_with_their_launcher_frozen_ones_too(tmp_path):
