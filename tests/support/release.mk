@@ -16,7 +16,8 @@ RELEASES ?= 6dc55cda $(LAST_RELEASES)
 PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test \
     compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
     older-frameworks stock-programs fsdp-packages zoo torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
-    with-openmpi-launches with-openmpi-many-hosts with-openmpi-torture with-openmpi-serve-torture
+    with-openmpi-launches with-openmpi-many-hosts with-openmpi-serve-torture \
+    with-openmpi-torture-kills with-openmpi-torture-freezes with-openmpi-torture-strategies with-openmpi-torture-histories
 
 # Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
@@ -24,7 +25,8 @@ CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tes
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required HPCAI_CUPY=
 
-.PHONY: release-check last-release $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts torture serve-torture \
+.PHONY: release-check last-release $(filter-out with-openmpi-%,$(PARTS)) launches many-hosts serve-torture \
+    torture torture-kills torture-freezes torture-strategies torture-histories \
     zoo-install coverage mutants mutants-kernels mutants-cuda
 
 release-check:  ## what has not passed since the last release, by tests/record.tsv
@@ -237,15 +239,21 @@ fuzz-inputs: $(VENV)/dev-$(MPI)
 	python -m tests.support.fuzz_inputs --minutes $(FUZZ_MINUTES) --seed $(SEED)
 
 # Ranks killed and frozen in runs and collectives (MPI=openmpi), and while checkpoints are written.
-torture: $(VENV)/dev-$(MPI)
-ifeq ($(MPI),openmpi)
+torture: $(if $(filter openmpi,$(MPI)),torture-kills torture-freezes torture-strategies) torture-histories
+
+torture-kills: $(VENV)/dev-$(MPI)
 	$(TORTURE) --kills $(KILLS)
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --nodes --int8
+
+torture-freezes: $(VENV)/dev-$(MPI)
 	$(TORTURE) --freeze $$(($(KILLS) / 5))
+
+torture-strategies: $(VENV)/dev-$(MPI)
 	$(TORTURE) --kills $$(($(KILLS) / 10)) --replicas
 	$(TORTURE) --kills $$(($(KILLS) / 3)) --servers async --upon 0.3
+
+torture-histories: $(VENV)/dev-$(MPI)
 	HPCAI_TORTURE=$(KILLS) pytest tests/comm/jobs/test_killed.py --timeout 7200
-endif
 	HPCAI_TORTURE=$(KILLS) pytest tests/comm/transport/shared_memory/test_node_failures.py -k histories
 	HPCAI_TORTURE=$(KILLS) pytest tests/checkpoint/test_format.py -k kill --timeout 1800
 	HPCAI_TORTURE=$$(($(KILLS) / 5)) $(PYTEST) tests/run/test_histories.py --timeout 7200
