@@ -249,7 +249,7 @@ def programs() -> list[Program]:
 
     if _job.programs is None:
         MPI = _start_mpi()
-        with arrival.of_programs(MPI):
+        with _reporting_failed_start(RanksLost), arrival.of_programs(MPI):
             _job.programs = mpi_programs.find(MPI)
     return list(_job.programs)
 
@@ -386,7 +386,7 @@ def _start_guest(mpi_comm: Any) -> Communicator:
     visible_gpus.warn_of_earlier_changes()
     MPI = library.load()
     _adopt_world(MPI)
-    with arrival.of_communicator(MPI, mpi_comm):
+    with _reporting_failed_start(RanksLost), arrival.of_communicator(MPI, mpi_comm):
         _place(MPI, mpi_comm)
         comm = guest.make(mpi_comm)
     if not _job.aborts and max(comm.size, MPI.COMM_WORLD.size) > 1:

@@ -106,14 +106,22 @@ import hpcai
 from hpcai.comm.jobs import arrival
 from hpcai.train.__main__ import main
 if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
-    arrival.of_job = lambda MPI: os.kill(os.getpid(), signal.SIGKILL)
-sys.exit(main(["--elastic", "shrink"]) if sys.argv[1] == "command" else hpcai.init())
+    arrival._deadline = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)
+if sys.argv[1] == "command":
+    sys.exit(main(["--elastic", "shrink"]))
+elif sys.argv[1] == "script":
+    hpcai.init()
+elif sys.argv[1] == "program":
+    hpcai.init(program="learner")
+else:
+    from mpi4py import MPI
+    hpcai.init(MPI.COMM_WORLD)
 """
 
 
 @pytest.mark.slow
 @ulfm
-@pytest.mark.parametrize("kind", ["command", "script"])
+@pytest.mark.parametrize("kind", ["command", "script", "program", "communicator"])
 def test_a_rank_that_fails_just_after_the_start_of_mpi_ends_the_job_with_85(kind):
     program = ("-c", DYING)
     process = start(5, kind, program=program, launcher=["--with-ft", "ulfm"], HPCAI_TIMEOUT_S="8")
