@@ -96,6 +96,15 @@ def test_it_shows_the_way_of_long_arrays(monkeypatch):
     )
 
 
+@pytest.mark.skipif(not ops.is_native(), reason="only the kernels use connections")
+@pytest.mark.mpi(min_size=2)
+def test_it_shows_that_own_connections_won_the_trial(comm, monkeypatch):
+    made_up_trials(monkeypatch, gbit=10, connections=0.5)
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
+    findings = {name: text for name, text, _ in doctor.long_arrays(comm.split(0))}
+    assert findings["long arrays"].startswith("over connections beside MPI on ")
+
+
 def test_a_wrong_sum_is_found(monkeypatch):
     plain = python.fold
     monkeypatch.setattr(

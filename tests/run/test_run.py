@@ -52,6 +52,15 @@ def test_a_run_continues_on_other_ranks(tmp_path, capsys):
     )
 
 
+def test_each_event_has_its_kind_its_unix_time_and_its_step(tmp_path):
+    began = time.time()
+    count(tmp_path, 3, 11, checkpoint_steps=4)
+    events = lines(tmp_path / "events.jsonl")
+    assert {"begin", "checkpoint"} <= {event["kind"] for event in events}
+    assert all(began <= event["at"] <= time.time() for event in events)
+    assert all(0 <= event["step"] <= 11 for event in events)
+
+
 def test_checkpoints_come_by_steps_and_at_the_end(tmp_path):
     count(tmp_path, 3, 11, checkpoint_steps=4, keep_checkpoints=9)
     assert saved(tmp_path) == [4, 8, 11]

@@ -57,6 +57,7 @@ import horovod
 import horovod.torch as hvd
 from horovod.common.exceptions import HorovodInternalError, HostsUpdatedInterrupt
 from horovod.common.util import nccl_built
+from horovod.runner import run
 from horovod.torch.compression import Compression
 from horovod.torch.elastic.state import TorchState
 from horovod.torch.mpi_ops import Sum, allreduce
@@ -65,6 +66,7 @@ import beside
 
 hvd.init()
 assert not nccl_built() and TorchState is hvd.elastic.TorchState
+assert run is horovod.run
 total = allreduce(torch.ones(1), op=Sum, compression=Compression.fp16)
 print(*sys.argv[1:], __name__, beside.word, int(total))
 

@@ -60,6 +60,22 @@ def test_a_part_of_a_name_says_nothing(name):
 
 
 @pytest.mark.parametrize(
+    "names, kind",
+    [
+        ("time t valid_time time_counter", "time"),
+        ("member number ens realization", "member"),
+        ("run case trajectory simulation", "run"),
+        ("level plev depth height", "level"),
+        ("channel band component feature", "channel"),
+        ("lat lon south_north xi_rho", "map"),
+        ("x y j", "space"),
+    ],
+)
+def test_the_names_in_the_manual_say_what_a_dim_is(names, kind):
+    assert {kind_of(name, {}) for name in names.split()} == {kind}
+
+
+@pytest.mark.parametrize(
     "attributes, kind",
     [
         ({"units": "days since 2000-01-01"}, "time"),

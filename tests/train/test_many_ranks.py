@@ -69,6 +69,7 @@ def test_rank_statistics_leave_out_the_server_and_count_a_machine_once(
     listed, monkeypatch, tmp_path
 ):
     waited = [3.0, 1.0, 3.5, 0.0]
+    assert rank_stats.MAX_LISTED_RANKS == 64, "as the reference of the metrics says"
     monkeypatch.setattr(rank_stats, "MAX_LISTED_RANKS", 3 if listed else 2)
     monkeypatch.setattr(rank_stats, "residual_norm", lambda replica: replica.residual)
 

@@ -108,6 +108,22 @@ def test_a_dry_run_tells_the_peak(tmp_path, monkeypatch, flags):
     assert float(promised.replace(",", "")) * 2**20 == pytest.approx(peak, rel=0.2)
 
 
+@command.needs_mpirun
+def test_micro_batches_hold_only_their_own_activations(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("t.txt").write_text("to be or not to be, that is the question\n" * 2000)
+    flags = "--model gpt --layers 4 --width 64 --context 128 --steps 1"
+
+    def peak(batch, parts):
+        split = f"--batch {batch} --micro-batches {parts} --run-dir {batch}-{parts}"
+        return trained(f"{flags} {split}")["peak_memory"]
+
+    whole = peak(256, 1)
+    saved_by_a_smaller_batch = whole - peak(64, 1)
+    assert saved_by_a_smaller_batch > 100 << 20
+    assert whole - peak(256, 4) == pytest.approx(saved_by_a_smaller_batch, rel=0.2)
+
+
 def test_a_recovery_holds_the_old_and_the_new_share():
     chosen = parser.parse(f"{MLP} --zero 2".split())
 

@@ -68,6 +68,18 @@ def test_the_other_collectives_send_no_more_from_full_nodes(
     assert sent <= limit * BUCKET_BYTES
 
 
+@pytest.mark.parametrize(("nodes", "per_node"), [(12, 8), (40, 4)])
+def test_a_broadcast_takes_a_tree_then_a_scatter_then_a_chain(nodes, per_node):
+    layout = layout_of(nodes, per_node, "blocks")
+
+    def copies_sent(nbytes):
+        return most_bytes_leaving(layout, Call("broadcast", nbytes // 4, 4)) / nbytes
+
+    assert copies_sent(16 << 10) == pytest.approx(math.ceil(math.log2(nodes)), abs=0.01)
+    assert copies_sent(1 << 20) == pytest.approx(2 * (nodes - 1) / nodes, abs=0.01)
+    assert copies_sent(64 << 20) == pytest.approx(1, abs=0.01)
+
+
 @pytest.mark.parametrize("kind", ["reduce_scatter", "allgather"])
 def test_a_short_last_block_is_sent_without_padding(kind):
     nbytes = 33 << 20

@@ -18,7 +18,7 @@ from hpcai.shrink.smaller import smaller
 from tests.support.serve.trained import GPT, points, text, trained
 
 onnx = pytest.importorskip("onnx")
-from hpcai.export.onnx import file, gpt, parity, samples  # noqa: E402
+from hpcai.export.onnx import file, gpt, graph, parity, samples  # noqa: E402
 from tests.support.export.file import close, exported, runners  # noqa: E402
 
 RUNTIMES = ("onnx", "onnxruntime")
@@ -193,6 +193,16 @@ def test_samples_of_numbers_and_names_of_classes(tmp_path):
     assert all(
         close(run({"input": x})["logits"], scores(restore(path), x)) for run in runners(content)
     )
+
+
+def test_a_model_of_more_than_2_gib_is_refused(tmp_path, monkeypatch, capsys):
+    assert graph.MAX_FILE_BYTES == onnx.checker.MAXIMUM_PROTOBUF
+    monkeypatch.setattr(graph, "MAX_FILE_BYTES", 1000)
+    path, _ = trained(tmp_path, "mlp", "digits", hidden=(8,))
+    before = sorted(tmp_path.iterdir())
+    assert main([path, "--to", "onnx", "--output", str(tmp_path / "o")]) == 2
+    assert "a file of ONNX holds 2; take --to safetensors" in capsys.readouterr().err
+    assert sorted(tmp_path.iterdir()) == before
 
 
 def test_nothing_is_written_that_answers_otherwise(tmp_path, monkeypatch, capsys):
