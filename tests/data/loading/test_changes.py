@@ -84,9 +84,9 @@ def test_the_digest_is_fixed_on_any_ranks_and_reads_a_bounded_part(tmp_path, mon
 def test_a_state_is_refused_if_only_the_size_of_a_file_differs(tmp_path, monkeypatch):
     monkeypatch.setattr(changes, "SOURCE_BYTES", 0)  # so equally many bytes of both are read
     options = {"context": 8, "token_dtype": "uint32"}
-    np.zeros(1 << 20, "<u4").tofile(tmp_path / "a.bin")
+    np.zeros(100_004, "<u4").tofile(tmp_path / "a.bin")
     state = files.alone(tmp_path, **options).state()
-    np.zeros((1 << 20) + 1, "<u4").tofile(tmp_path / "a.bin")
+    np.zeros(100_005, "<u4").tofile(tmp_path / "a.bin")  # as many windows as before
     with pytest.raises(DataError, match="the files changed after"):
         files.alone(tmp_path, **options).from_state(state)
 
