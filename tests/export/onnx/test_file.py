@@ -196,7 +196,7 @@ def test_samples_of_numbers_and_names_of_classes(tmp_path):
 
 
 def test_a_model_of_more_than_2_gib_is_refused(tmp_path, monkeypatch, capsys):
-    assert graph.MAX_FILE_BYTES == onnx.checker.MAXIMUM_PROTOBUF
+    assert graph.MAX_FILE_BYTES == (2 << 30) - 1
     monkeypatch.setattr(graph, "MAX_FILE_BYTES", 1000)
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(8,))
     before = sorted(tmp_path.iterdir())
