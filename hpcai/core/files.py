@@ -38,3 +38,21 @@ def atomic_write(path: Path) -> Iterator[Path]:
         with contextlib.suppress(OSError):
             temporary.unlink()
         raise
+
+
+def publish(finished: Path, path: Path) -> None:
+    """Rename the finished result of long work to `path`.
+
+    Call it outside of any code that cleans up after errors: `path` may have been taken while the
+    work went on, which is no reason to lose the result.
+
+    Raises: OSError, which says where the result is.
+    """
+    try:
+        finished.replace(path)
+    except OSError as error:
+        raise OSError(
+            error.errno,
+            f"{path} cannot be written: {error.strerror}. The finished result is in {finished}; "
+            "rename that folder",
+        ) from None

@@ -13,7 +13,6 @@ hpcai export --from hf gpt-folder --output runs/gpt          # a run's folder, f
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -35,7 +34,7 @@ from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.language import text
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, peft, pretrained, tensors
-from hpcai.export.temporary import temporary
+from hpcai.export.temporary import temporary, temporary_path_for
 from hpcai.nn import quantized, untrained
 
 FORMATS = (
@@ -122,7 +121,7 @@ def _export(arguments: Sequence[str] | None) -> str:
             raise UsageError(f"{flag(name)}: expected --to hf, got {given}; leave out {flag(name)}")
     if output.exists():
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
-    temporary_path = output.with_name(f".{output.name}-{os.getpid()}")
+    temporary_path = temporary_path_for(output)
     with temporary(temporary_path):
         if args.origin:
             _import(args.source, temporary_path)

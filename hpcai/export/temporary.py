@@ -12,9 +12,17 @@ from pathlib import Path
 from hpcai.core.handlers import handling
 
 
+def temporary_path_for(output: Path) -> Path:
+    """Return a hidden path beside the output.
+
+    The name is random, since a job in another container may have the same process id.
+    """
+    return output.with_name(f".{output.name}-{os.urandom(4).hex()}")
+
+
 @contextlib.contextmanager
 def temporary(path: Path) -> Iterator[None]:
-    """Remove a file or folder after this context, and also if SIGTERM ends the process in it."""
+    """Remove a file or folder if an error ends this context, or SIGTERM ends the process in it."""
 
     def remove() -> None:
         shutil.rmtree(path, ignore_errors=True)
@@ -31,5 +39,6 @@ def temporary(path: Path) -> Iterator[None]:
     try:
         with handling({signal.SIGTERM: remove_and_exit} if has_default_handler else {}):
             yield
-    finally:
+    except BaseException:
         remove()
+        raise

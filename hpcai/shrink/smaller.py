@@ -14,12 +14,13 @@ import numpy as np
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import READING, Communicator, WorkGroup, job
+from hpcai.core import files
 from hpcai.core.options import flag
 from hpcai.core.text import did_you_mean
 from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import UsageError
 from hpcai.export import pretrained
-from hpcai.export.temporary import temporary
+from hpcai.export.temporary import temporary, temporary_path_for
 from hpcai.predict.predictions import predictions
 from hpcai.shrink.methods import METHODS, OPTIONS, read
 from hpcai.shrink.shrunken import ShrinkContext, require_finite
@@ -90,9 +91,7 @@ def smaller(
     output = os.path.expanduser(output)
     output_path = Path(output)
     method_values, option_values = comm.on_root(lambda: _validate(methods, options, output_path))
-    temporary_folder = comm.on_root(
-        lambda: output_path.with_name(f".{output_path.name}-{os.getpid()}")
-    )
+    temporary_folder = comm.on_root(lambda: temporary_path_for(output_path))
     ctx = ShrinkContext(comm, data, data_dir, option_values, temporary_folder / "work")
     model, source = _load(checkpoint, comm)
     stages = [_evaluate("", model, (), ctx, on_stage)]
@@ -108,7 +107,7 @@ def smaller(
             model = model._replace(path=path)
             title = f"{name.replace('_', '-')} {value}"
             stages.append(_evaluate(title, model, notes, ctx, on_stage))
-        comm.on_root(lambda: temporary_folder.rename(output))
+    comm.on_root(lambda: files.publish(temporary_folder, output_path))
     return Smaller(str(output), stages)
 
 

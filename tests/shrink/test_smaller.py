@@ -122,3 +122,22 @@ def test_buffers_and_frozen_parameters_stay(tmp_path, ready):
     source = weights.write(weights.read(path)._replace(untrained=untrained), tmp_path / "source")
     done = smaller(source, tmp_path / "small", {"prune": 0.5})
     np.testing.assert_equal(dict(weights.read(done.path).untrained), untrained)
+
+
+def test_a_finished_model_stays_if_its_output_is_taken_meanwhile(tmp_path, ready):
+    output = tmp_path / "small"
+
+    def second_job(stage):
+        """It has the same process id, as the jobs in two containers have."""
+        if stage.name:
+            smaller(ready[0], output, {"prune": 0.25})
+
+    with pytest.raises(OSError, match="The finished result is in") as caught:
+        smaller(ready[0], output, {"prune": 0.75}, on_stage=second_job)
+    (kept,) = tmp_path.glob(".small-*")
+    assert str(kept) in str(caught.value)
+    kept.rename(tmp_path / "other")
+    for name, zeros in (("small", 0.25), ("other", 0.75)):
+        arrays = hpcai.load(str(tmp_path / name)).parameters
+        matrices = np.concatenate([x.ravel() for key, x in arrays.items() if "weight" in key])
+        assert (matrices == 0).mean() == pytest.approx(zeros, abs=0.02)

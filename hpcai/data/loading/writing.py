@@ -19,6 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from hpcai.core import progress
+from hpcai.core.files import publish
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array
 from hpcai.data import transforms
@@ -109,16 +110,18 @@ def write(
                 f"--test {test:g}: expected samples for training and for testing, got only "
                 f"{name_list([*counts])}"
             )
-        ranks.on_root(lambda: _finish(partial, folder, tokenizing))
+        if tokenizing is not None:
+            ranks.on_root(lambda: shutil.copyfile(tokenizing.file, partial / text.FILE))
     except BaseException:
         if ranks.rank == 0:
             shutil.rmtree(partial, ignore_errors=True)
         raise
+    ranks.on_root(lambda: publish(partial, folder.resolve()))
     return counts
 
 
 def _begin(folder: Path) -> Path:
-    """Create and return a hidden folder, which `_finish` renames to `folder`."""
+    """Create and return a hidden folder, which `write` renames to `folder`."""
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UsageError(
             f"expected a new or empty folder, but {folder} exists; remove it, or name another"
@@ -126,12 +129,6 @@ def _begin(folder: Path) -> Path:
     partial = folder.resolve().with_name(f".{folder.resolve().name}.{os.getpid()}.partial")
     partial.mkdir(parents=True)
     return partial
-
-
-def _finish(partial: Path, folder: Path, tokenizing: Tokenizing | None) -> None:
-    if tokenizing is not None:
-        shutil.copyfile(tokenizing.file, partial / text.FILE)
-    partial.replace(folder.resolve())
 
 
 def _shards(
