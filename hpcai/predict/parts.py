@@ -232,7 +232,8 @@ class FolderStore:
             stream_from_files([part.pieces[i] for part in parts]) for i in range(num_streams)
         ]
 
-        joined = self.folder / "whole"
+        # In this run's own folder, since a second command may be joining the same parts.
+        joined = self.claims / "whole"
         with _open_synced(joined) as file:
             self.format.join(file, columns, sum(part.rows for part in parts), streams)
         os.replace(joined, self.output)
