@@ -101,6 +101,8 @@ def parse(arguments: Sequence[str]) -> ForecastRequest:
         raise UsageError(f"expected at most {MAX_RANKS:,} ranks, got {ranks:,}; give fewer --nodes")
     if options.json is not None:
         require_file(options.json)
+        if options.link_file and options.link_file.resolve() == options.json.resolve():
+            raise UsageError(f"--json {options.json} is the file of --link-file; give another name")
     jobs = {
         shape: _training_options(training_arguments, shape.ranks, options.batch_per_rank)
         for shape in shapes

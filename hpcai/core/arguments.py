@@ -318,7 +318,7 @@ def require_file(path: Path) -> None:
         is_new = not path.exists()
         path.open("ab").close()  # appending tests the permission without changing the content
         if is_new:
-            path.unlink()
+            path.resolve().unlink()  # through a link, `open` has created the link's target
         with contextlib.suppress(OSError):  # another run may have written into them
             for folder in new_folders:
                 folder.rmdir()

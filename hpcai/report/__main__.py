@@ -20,7 +20,7 @@ from hpcai.core.options import option, positional
 from hpcai.core.text import one_line
 from hpcai.errors import DataError, HpcaiError, UsageError
 from hpcai.report import reading
-from hpcai.report.page import page
+from hpcai.report.page import PAGE_START, page
 from hpcai.report.reading import RunRecord
 from hpcai.report.terminal import text
 
@@ -49,6 +49,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 0
         default_folder = args.run[0] if len(args.run) == 1 else Path()
         output = args.output or default_folder / "report.html"
+        if not args.output and output.is_file():
+            _require_own_page(output)
         _write(output, _render(page, runs))
         _print(f"written: {output}")
     except (HpcaiError, OSError, MemoryError) as error:
@@ -66,6 +68,16 @@ def _render(render: Callable[[Sequence[RunRecord]], str], runs: Sequence[RunReco
         raise DataError(
             f"the records of {names} are damaged: fields are missing, or of another kind"
         ) from None
+
+
+def _require_own_page(path: Path) -> None:
+    """Raise UsageError if the file is neither a page of hpcai nor empty."""
+    with path.open(encoding="utf-8", errors="replace") as file:
+        if not PAGE_START.startswith(file.read(len(PAGE_START))):
+            raise UsageError(
+                f"{path} exists, and is no report of hpcai; give another name as --output, or "
+                f"--output {path} to replace it"
+            )
 
 
 def _write(path: Path, content: str) -> None:

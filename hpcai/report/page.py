@@ -25,19 +25,20 @@ HEADLINE = (
 )
 """The figures at the top of the page."""
 
+PAGE_START = (
+    '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
+    '<meta name="viewport" content="width=device-width, initial-scale=1"><title>'
+)
+"""The pages of all releases begin so, which tells them from another program's report.html."""
+
 
 def page(runs: Sequence[RunRecord]) -> str:
     """Return the report of a run, or the comparison of several."""
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
     body = _single_run(runs[0]) if len(runs) == 1 else _comparison(runs)
     style = resources.files("hpcai.report").joinpath("page.css").read_text(encoding="utf-8")
-    head = (
-        '<meta charset="utf-8">'
-        '<meta name="viewport" content="width=device-width, initial-scale=1">'
-        f"<title>{escape(title)}</title><style>{style}</style>"
-    )
     return (
-        f'<!doctype html>\n<html lang="en"><head>{head}</head>'
+        f"{PAGE_START}{escape(title)}</title><style>{style}</style></head>"
         f"<body><h1>{escape(title)}</h1>{body}</body></html>\n"
     )
 

@@ -6,6 +6,7 @@ import contextlib
 import io
 import json
 import os
+import re
 import tarfile
 import time
 from pathlib import Path
@@ -20,6 +21,12 @@ SIZES = "sizes.json"
 
 KEEP_S = 24 * 3600
 """Packing an archive removes those that no job has used for this long."""
+
+ARCHIVE_NAME = re.compile(r"([0-9a-f]{20}|\.unfinished-[0-9a-f]{32})\.tar")
+"""Matches our archives, also those that a killed job left unfinished.
+
+With HPCAI_CACHE=$SCRATCH, the folder `environments` may also hold archives of the user.
+"""
 
 PACK_WAIT_S = 1800.0
 
@@ -50,9 +57,9 @@ def find_or_pack(installation: Installation, listed: list[StagedFile]) -> Path:
 
 
 def _remove_old(folder: Path) -> None:
-    for path in folder.glob("*.tar"):  # also those that a killed job left unfinished
+    for path in folder.iterdir():
         with contextlib.suppress(FileNotFoundError):
-            if time.time() - path.stat().st_mtime > KEEP_S:
+            if ARCHIVE_NAME.fullmatch(path.name) and time.time() - path.stat().st_mtime > KEEP_S:
                 path.unlink()
 
 

@@ -344,3 +344,11 @@ def test_under_a_launcher_the_link_and_the_node_are_measured(tmp_path):
     )
     assert sum("measured with 2 ranks a node" in line for line in result["assumptions"]) == 1
     assert result["rows"][0]["step_s"] > result["rows"][0]["computing_s"] > 0
+
+
+def test_a_forecast_does_not_replace_the_measurement_that_it_reads(capsys, tmp_path):
+    path = tmp_path / "measured.json"
+    path.write_text("{}")
+    arguments = ["--forecast", "--nodes", "4", "--link-file", str(path), "--json", str(path)]
+    assert forecast.main(arguments) == 2
+    assert "is the file of --link-file" in capsys.readouterr().err

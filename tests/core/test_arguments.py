@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 
-from hpcai.core.arguments import Parser, integer, require
+from hpcai.core.arguments import Parser, integer, require, require_file
 from hpcai.core.options import REQUIRED, option, positional
 from hpcai.errors import UsageError
 
@@ -44,3 +44,11 @@ def test_an_old_flag_works_but_is_neither_shown_nor_suggested():
     assert "--most" not in parser.suggest_option("--mots")
     with pytest.raises(UsageError, match="--most: expected an integer from 1, got '0'"):
         parser.parse(["--output=o", "--most", "0"])
+
+
+def test_checking_an_output_keeps_a_link_to_a_file_that_is_yet_to_be_written(tmp_path):
+    link = tmp_path / "latest.json"
+    link.symlink_to("results.json")
+    require_file(link)
+    assert link.is_symlink()
+    assert list(tmp_path.iterdir()) == [link]

@@ -217,3 +217,17 @@ def test_a_long_run_keeps_its_peaks_on_a_small_page(runs, tmp_path):
     )
     assert len(x) == len(mean) <= 400
     assert (high.max(), low.min()) == (50.0, pytest.approx(1 - 1 / 9, abs=1e-3))
+
+
+def test_another_program_s_page_is_replaced_only_if_output_names_it(
+    runs, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    folders = [str(runs / "lr=0.1"), str(runs / "lr=0.001")]
+    own = '<!DOCTYPE html>\n<html>\n<head>\n<meta name="generator" content="pandoc" />'
+    (tmp_path / "report.html").write_text(own)
+    assert main(folders) == 2
+    assert "--output" in capsys.readouterr().err
+    assert (tmp_path / "report.html").read_text() == own
+    assert main([*folders, "--output", "report.html"]) == 0
+    assert main(folders) == 0

@@ -255,3 +255,14 @@ def test_a_running_python_keeps_its_copy(tmp_path):
         rank.communicate("\n", timeout=60)
     node.serve(node.NodeRequest(str(disk), "another", 0))
     assert copies(disk) == set()
+
+
+def test_packing_removes_old_archives_of_hpcai_and_none_of_the_user(tiny, tmp_path):
+    folder = tmp_path / "cache/environments"  # as with HPCAI_CACHE=$SCRATCH
+    folder.mkdir(parents=True)
+    own = folder / "conda-pack.tar"
+    for path in (own, folder / f"{'a' * 20}.tar", folder / f".unfinished-{'b' * 32}.tar"):
+        path.touch()
+        make_old(path)
+    packed = archive.find_or_pack(tiny, contents.entries(tiny))
+    assert set(folder.glob("*.tar")) == {own, packed}
