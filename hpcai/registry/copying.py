@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import hashlib
 import json
 import os
@@ -156,8 +157,10 @@ def _copy_file(
         # Link outside the model's folder, then rename, so that a failure leaves the copy intact.
         link = target.parent.with_name(target.name)
         with contextlib.suppress(OSError):  # it was removed meanwhile, or has too many links
-            os.link(duplicate, link)
-            link.replace(target)
+            # The digest is the history's; the file may have been damaged since.
+            if filecmp.cmp(duplicate, target, shallow=False):
+                os.link(duplicate, link)
+                link.replace(target)
     return CopiedFile(size, file_hash.hexdigest(), digests)
 
 

@@ -321,3 +321,17 @@ def test_a_card_shows_options_that_are_0(registry):
     page = cards.markdown(version, card)
     assert "| momentum | 0 |" in page
     assert "plot" not in page
+
+
+@pytest.mark.parametrize("pattern", ["tokenizer.json", "*.safetensors"])
+def test_a_good_copy_is_not_replaced_by_a_link_to_a_damaged_one(tmp_path, pattern):
+    registry = Registry(tmp_path / "models")
+    run = checkpoint(tmp_path / "run")
+    Path(run, "tokenizer.json").write_text("{}")
+    changes.register(registry, "ash", run)
+    (damaged,) = (tmp_path / "models").rglob(pattern)
+    good = damaged.read_bytes()
+    damaged.write_bytes(bytes(len(good)))
+    version = changes.register(registry, "ash", run)
+    model = tmp_path / "models" / folder.VERSIONS / version.folder / copying.MODEL
+    assert (model / damaged.name).read_bytes() == good

@@ -39,8 +39,12 @@ def read(name: str, parse: Callable[[Mapping[str, Any]], T]) -> dict[str, T]:
 
     Other entries may come from a newer version and have more fields.
     """
+    try:
+        entries = _entries(name)
+    except OSError:  # a job runs without measurements too
+        return {}
     parsed = {}
-    for key, entry in _entries(name).items():
+    for key, entry in entries.items():
         with contextlib.suppress(ValueError, TypeError, AttributeError, KeyError):
             parsed[key] = parse(entry)
     return parsed
@@ -56,10 +60,13 @@ def write(name: str, entries: Mapping[str, Mapping[str, Any]]) -> Path:
 
 
 def _entries(name: str) -> dict[str, Any]:
-    """Return a file's entries as they are; none if the file is absent or damaged."""
+    """Return a file's entries as they are; none if the file is absent or damaged.
+
+    Raises: OSError if it cannot be read now, so that `write` drops no other machine's entries.
+    """
     try:
         content = json.loads(cache_file(name).read_text())
-    except (OSError, ValueError, RecursionError):
+    except (FileNotFoundError, ValueError, RecursionError):
         return {}
     if not isinstance(content, dict):
         return {}
