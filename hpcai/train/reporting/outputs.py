@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.arguments import require_file
+from hpcai.data import sources
 from hpcai.data.language.text import FILE
 from hpcai.errors import UsageError
 from hpcai.train.settings import TrainingSettings
@@ -61,6 +62,10 @@ def require_writable(settings: TrainingSettings) -> None:
                 f"{name} {folder} is the folder of --weights, whose files the run would replace; "
                 "give another one"
             )
+    named_files = {"--metrics-file": settings.metrics_file, "--trace-file": settings.trace_file}
+    for name, file in named_files.items():
+        if file and _is_data_file(file, settings):
+            raise UsageError(f"{name} {file} is the file of --data; give another name")
     paths = [Path(os.path.realpath(path)) for path in files(settings)]
     for i, path in enumerate(paths):
         if path in paths[:i]:
@@ -69,6 +74,13 @@ def require_writable(settings: TrainingSettings) -> None:
                 "different files"
             )
         require_file(path)
+
+
+def _is_data_file(file: str, settings: TrainingSettings) -> bool:
+    if not sources.find(settings.data):  # arrays from Python
+        return False
+    place = sources.place_of(settings.data, settings.data_dir)
+    return os.path.isfile(place) and os.path.isfile(file) and os.path.samefile(place, file)
 
 
 def tokenizer_files(path: Path | None, template: ChatTemplate | None = None) -> dict[str, bytes]:
@@ -83,6 +95,21 @@ def tokenizer_files(path: Path | None, template: ChatTemplate | None = None) -> 
     else:
         contents = {FILE: path.read_bytes()}
     return contents if template is None else template.stored_in(contents)
+
+
+def foreign_files(contents: Mapping[str, bytes], folders: Sequence[Path]) -> list[str]:
+    """Return the names under which a folder has a file that is not among these `tokenizer_files`.
+
+    Readers of checkpoints would take such a file for the run's, or `write_tokenizer` replace it.
+    """
+    return [
+        name
+        for name in hub.COMPANION_FILES
+        if any(
+            (folder / name).is_file() and (folder / name).read_bytes() != contents.get(name)
+            for folder in folders
+        )
+    ]
 
 
 def write_tokenizer(contents: Mapping[str, bytes], folders: Sequence[Path]) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import HpcaiError, UsageError
+from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.train import loop
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
@@ -147,3 +148,32 @@ def test_a_folder_that_is_read_only_is_refused(tmp_path, monkeypatch):
     (tmp_path / "run").chmod(0o500)
     with pytest.raises(UsageError, match="Permission"):
         require_writable(parser.parse(["--run-dir", str(tmp_path / "run")]))
+
+
+@pytest.mark.parametrize("flag", ["--metrics-file", "--trace-file"])
+def test_an_output_that_is_the_file_of_the_data_is_refused(tmp_path, monkeypatch, flag):
+    monkeypatch.chdir(tmp_path)
+    rows = "".join(f'{{"x": {i}, "label": {i % 2}}}\n' for i in range(100))
+    (tmp_path / "rows.jsonl").write_text(rows)
+    flags = f"--data rows.jsonl --label-column label --batch 8 --steps 2 --run-dir run {flag}"
+    options = parser.parse([*flags.split(), str(tmp_path / "rows.jsonl")])
+    with pytest.raises(UsageError, match=f"{flag} .* is the file of --data"):
+        threads.run(1, lambda comm: fit(options, comm))
+    assert (tmp_path / "rows.jsonl").read_text() == rows
+
+
+@pytest.mark.slow
+def test_another_tokenizer_in_the_checkpoint_folder_is_moved_aside(tmp_path, monkeypatch):
+    pytest.importorskip("tokenizers")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "text.txt").write_text("the quick brown fox " * 200)
+    (tmp_path / "given.json").write_bytes(bytes_tokenizer())
+    (tmp_path / "models").mkdir()
+    (tmp_path / "models/tokenizer.json").write_text("of the user")
+    flags = (
+        "--model gpt --layers 1 --width 8 --heads 2 --context 8 --batch 2 --steps 1 "
+        "--data text:text.txt --tokenizer given.json --run-dir run --checkpoint-dir models"
+    )
+    threads.run(1, lambda comm: fit(parser.parse(flags.split()), comm))
+    assert (tmp_path / "models/previous-1/tokenizer.json").read_text() == "of the user"
+    assert (tmp_path / "models/tokenizer.json").read_bytes() == bytes_tokenizer()
