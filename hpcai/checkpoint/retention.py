@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import functools
 import os
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint import manifest as manifests
@@ -23,6 +24,26 @@ T = TypeVar("T")
 
 LOGGER = "hpcai.checkpoint"
 
+TIMED = "timed"
+"""The key in a manifest's `meta` that marks a checkpoint which only the default clock asked for.
+
+The user did not ask for it, so it must not displace the checkpoints that the user keeps. Releases
+that do not know the key read such a checkpoint as any other.
+"""
+
+
+class _Marks(NamedTuple):
+    """What a complete checkpoint's manifest says about which checkpoints stay."""
+
+    is_timed: bool
+    has_nan: bool
+    best_step: int | None
+
+    @classmethod
+    def of(cls, meta: dict[str, Any]) -> _Marks:
+        has_nan = bool(meta.get("state", {}).get("has_nan"))
+        return cls(bool(meta.get(TIMED)), has_nan, meta.get("best_kept"))
+
 
 class Retention:
     """Completes and removes checkpoints on rank 0, mostly in a thread.
@@ -30,7 +51,7 @@ class Retention:
     It has no communicator, so it outlives lost ranks.
 
     Attributes:
-        keep: how many checkpoints stay, besides the best; None: all.
+        keep: how many checkpoints stay, besides the best and a timed one; None: all.
         warns: whether a checkpoint that fails is also logged as a warning, for a run that goes on.
         last: a message that names the last good checkpoint.
         origin: the path or URL that `resume` names, which is not removed to make room.
@@ -43,7 +64,7 @@ class Retention:
         self.last = "no checkpoint was written yet"
         self.origin = ""
         self._has_spare_files = False
-        self._complete: set[str] = set()
+        self._complete: dict[str, _Marks] = {}
         self._best = ""
         self._began_at = time.monotonic()
 
@@ -76,19 +97,23 @@ class Retention:
         try:
             _require_no_failure(failed)
             require_visible(self.store, name, manifest.shards)
-            best = try_or_warn(lambda: self._best_after(name, meta)) or ""
+            plan = try_or_warn(lambda: self._plan(manifest.step, meta))
+            best, superseded = plan or (self._best, [])
             if best not in ("", name) and "privacy" in meta:
                 self._update_guarantee(best, meta)
             if meta.get("keeps_best"):
                 best_step = naming.step_of(best) if best else None
                 manifest = manifest._replace(meta=meta | {"best_kept": best_step})
             raw = manifests.encode(manifest)
-            superseded = try_or_warn(lambda: self._superseded({name, best}, meta)) or []
             # A crash may keep these removals and lose the commit. So they must leave the previous
-            # best and at least one other checkpoint.
+            # best and the newest checkpoint, which may be a timed one.
             remove_with_commit = []
             if self.keep != 1:
-                remove_with_commit = [old for old in superseded if old != self._best]
+                remove_with_commit = [
+                    old
+                    for old in superseded
+                    if old != self._best and not self._complete[old].is_timed
+                ]
             removed = self.store.commit(name, raw, remove_with_commit)
         except BaseException as error:
             try_or_warn(lambda: self.store.discard(name))
@@ -101,6 +126,7 @@ class Retention:
             if self.warns:
                 log.warn(f"{message}; the run goes on; {self.last}")
             raise CheckpointError(message) from None
+        self._complete[name] = _Marks.of(manifest.meta)
         self._mark_good(name)
         _log(
             "committed checkpoint %s: %s in %s, %.2f s after it began",
@@ -110,8 +136,8 @@ class Retention:
             time.monotonic() - self._began_at,
         )
         self._best = best
-        self._complete.difference_update(superseded)
         for old in superseded:
+            del self._complete[old]
             try_or_warn(functools.partial(self._prune, old, is_removed=old in removed))
         self._has_spare_files = bool(superseded)
         return True
@@ -121,22 +147,23 @@ class Retention:
         # This object must not remember checkpoints that the run is about to set aside.
         trial = Retention(self.store, self.keep)
         trial.origin = self.origin
-        names = trial._removable(step, {trial._best_named_in(naming.name_of(step))})
+        best = trial._best_named_in(naming.name_of(step))
+        names = trial._removable(step, trial._superseded(step, {best}, {}))
         return sum(sum(self.store.files(name).values()) for name in names)
 
     def _make_room(self, pending: Manifest) -> bool:
-        """Delete the spare files, or else the oldest checkpoint that may go; False if none may."""
+        """Delete the spare files, or else one checkpoint that may go; False if none may."""
         if self._has_spare_files:
             self._has_spare_files = False
             self.store.discard()
             return True
         name = naming.name_of(pending.step)
-        spared = {name, self._best, self._best_after(name, pending.meta)}
-        removable = self._removable(pending.step, spared)
+        _, superseded = self._plan(pending.step, pending.meta)
+        removable = self._removable(pending.step, superseded)
         if not removable:
             return False
         oldest = removable[0]
-        self._complete.discard(oldest)
+        del self._complete[oldest]
         self.store.remove(oldest)
         self.store.discard()  # `remove` keeps the files for reuse
         self.scan()
@@ -146,21 +173,30 @@ class Retention:
         )
         return True
 
-    def _removable(self, step: int, spared: set[str]) -> list[str]:
-        """List the checkpoints up to a step that may go to make room, oldest first.
+    def _removable(self, step: int, superseded: Sequence[str]) -> list[str]:
+        """List those of the `superseded` checkpoints that may go before the new one is complete.
 
-        The newest intact one stays, and so does the newest intact one without a NaN.
+        No other checkpoint goes to make room. Other jobs may have filled a shared quota, and then
+        no removal helps. After one in vain, the next checkpoint finds a free place in the series
+        and supersedes nothing, so repeated failures cost no more.
+
+        The newest intact one up to `step` stays, and so does the newest intact one without a NaN.
         """
-        names = [old for old in self.store.names() if naming.step_of(old) <= step and self.has(old)]
-        if self.keep is None or len(names) < 2:
+        if not superseded:
             return []
-        newest = next(filter(self._is_intact, reversed(names)), None)
+        names = self._complete_until(step)[::-1]
+        newest = next(filter(self._is_intact, names), None)
         if newest is None:
             return []
-        without_nan = filter(self._is_without_nan, reversed(names))
+        without_nan = (old for old in names if not self._complete[old].has_nan)
         usable = next((old for old in without_nan if old == newest or self._is_intact(old)), newest)
-        spared = spared | {newest, usable}
-        return [old for old in names if old not in spared and not self._is_origin(old)]
+        spared = {newest, usable, self._best}
+        # Those that failed their checksums go in place of the intact one that has to stay.
+        candidates = dict.fromkeys([*names[: names.index(newest)], *superseded])
+        return [old for old in candidates if old not in spared and not self._is_origin(old)]
+
+    def _complete_until(self, step: int) -> list[str]:
+        return [old for old in self.store.names() if naming.step_of(old) <= step and self.has(old)]
 
     def _is_origin(self, name: str) -> bool:
         return os.path.realpath(self.store.path(name)) == os.path.realpath(self.origin)
@@ -180,32 +216,40 @@ class Retention:
 
     def has(self, name: str) -> bool:
         """Return whether that checkpoint has a readable manifest and shards of the right length."""
-        if name not in self._complete and format.is_complete(self.store, name):
-            self._complete.add(name)
+        if name not in self._complete:
+            with contextlib.suppress(BrokenCheckpoint):
+                self._complete[name] = _Marks.of(format.open_checkpoint(self.store, name).meta)
         return name in self._complete
 
     def _mark_good(self, name: str) -> None:
         self.last = f"the last good checkpoint is {self.store.path(name)}"
-        self._complete.add(name)
 
-    def _best_after(self, pending: str, meta: dict[str, Any]) -> str:
-        """Return the name of the best checkpoint once `pending` is complete; "" if none is kept.
+    def _plan(self, step: int, meta: dict[str, Any]) -> tuple[str, list[str]]:
+        """Return the best checkpoint and the superseded ones, once that of `step` is complete.
 
-        `pending` is the checkpoint being committed, and `meta` that of its manifest.
-        If the best epoch's checkpoint could not be written, the one that was kept before stays.
+        `meta` is that of its manifest. The best is "" if none is kept. If the best epoch's
+        checkpoint could not be written, the one that was kept before stays.
         """
-        best = meta["progress"].get("best") if meta.get("keeps_best") else None
-        if best is None:
-            return ""
-        name = naming.name_of(best["step"])
-        return name if name == pending or self.has(name) else self._best
+        pending = naming.name_of(step)
+        record = meta["progress"].get("best") if meta.get("keeps_best") else None
+        best = named = "" if record is None else naming.name_of(record["step"])
+        if named not in ("", pending) and not self.has(named):
+            self.scan()  # the first scan may have met an I/O error
+            best = self._best
+        return best, self._superseded(step, {pending, best, named}, meta)
 
-    def amend(self, name: str, change: Callable[[dict[str, Any]], None]) -> None:
+    def amend(self, name: str, change: Callable[[dict[str, Any]], object]) -> None:
         """Let `change` edit the `meta` of a complete checkpoint, which is replaced atomically."""
         fields = manifests.read(self.store.read(name, naming.MANIFEST, 0, manifests.MAX_BYTES + 1))
         fields.pop("checksum", None)
         change(fields["meta"])
         self.store.replace_manifest(name, manifests.write(fields))
+
+    def unmark_timed(self, name: str) -> None:
+        """Let a timed checkpoint count as a kept one, if it is in the store."""
+        if self.has(name) and self._complete[name].is_timed:
+            self._complete[name] = self._complete[name]._replace(is_timed=False)
+            self.amend(name, lambda meta: meta.pop(TIMED, None))
 
     def _update_guarantee(self, best: str, latest: dict[str, Any]) -> None:
         """Give the best checkpoint of a private run the ledger and the guarantee of the latest one.
@@ -228,43 +272,34 @@ class Retention:
 
     def _best_named_in(self, name: str) -> str:
         """Return the best checkpoint's name according to this one's manifest; "" if it is gone."""
-        try:
-            step = format.open_checkpoint(self.store, name).meta.get("best_kept")
-        except BrokenCheckpoint:
-            return ""
+        step = self._complete[name].best_step if self.has(name) else None
         if step is None:
             return ""
         best = naming.name_of(step)
         return best if self.has(best) else ""
 
-    def _superseded(self, spared: set[str], meta: dict[str, Any]) -> list[str]:
-        """List the checkpoints beyond `keep` once the next one, which has this `meta`, is complete.
+    def _superseded(self, step: int, spared: set[str], meta: dict[str, Any]) -> list[str]:
+        """List the checkpoints up to `step` that go once a new one with this `meta` is complete.
 
-        Broken and `spared` checkpoints are not counted, and stay. If the next one has a NaN, the
+        Any checkpoint supersedes the timed ones, and a timed one supersedes no others.
+        Broken and `spared` checkpoints are not counted, and stay. If the new one has a NaN, the
         newest without one stays too, lest a run that diverges remove all its usable checkpoints.
         """
         if self.keep is None:
             return []
-        others = [name for name in self.store.names() if name not in spared and self.has(name)]
-        if _has_nan(meta) and (usable := list(filter(self._is_without_nan, others))):
+        new = _Marks.of(meta)
+        others = [old for old in self._complete_until(step) if old not in spared]
+        if new.has_nan and (usable := [old for old in others if not self._complete[old].has_nan]):
             others.remove(usable[-1])
-        return others[: max(0, len(others) - (self.keep - 1))]
-
-    def _is_without_nan(self, name: str) -> bool:
-        try:
-            return not _has_nan(format.open_checkpoint(self.store, name).meta)
-        except CheckpointError:
-            return False
+        counted_ones = [old for old in others if not self._complete[old].is_timed]
+        excess = 0 if new.is_timed else max(0, len(counted_ones) - (self.keep - 1))
+        timed = [old for old in others if self._complete[old].is_timed and not self._is_origin(old)]
+        return naming.in_order([*counted_ones[:excess], *timed])
 
 
 def _log(message: str, *arguments: object) -> None:
     # Only a run's rank 0 comes here, which need not be the job's.
     log.info(message, *arguments, program=LOGGER, speaks=True)
-
-
-def _has_nan(meta: dict[str, Any]) -> bool:
-    """Return whether a checkpoint has tracked state with a NaN."""
-    return bool(meta.get("state", {}).get("has_nan"))
 
 
 def lacks_room(failure: object) -> bool:

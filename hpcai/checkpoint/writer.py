@@ -35,9 +35,9 @@ TRIAL = naming.name_of(10**15)
 """The name of a checkpoint that is never completed. Nodes write into it to test the store."""
 
 FULL_DISK_WARNING = (
-    "When a checkpoint finds no room, the run removes its oldest one. The last intact one and the "
-    "best one stay, and if no other is left, new steps are not saved. Free some space, or choose "
-    "another checkpoint directory."
+    "When a checkpoint finds no room, the run first removes the one that it would replace, unless "
+    "that is the last intact one or the best one. If that does not help, new steps are not saved. "
+    "Free some space, keep fewer checkpoints, or choose another checkpoint directory."
 )
 
 

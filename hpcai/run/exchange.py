@@ -27,9 +27,10 @@ RESERVED = ("step", "step_ms", "not_finite")
 
 CHECKPOINT = signals.CHECKPOINT
 
-STOP, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 3)
+STOP, TIMED, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 4)
 """Positions in the summed array, after the votes.
 
+TIMED: this rank's clock asks for a checkpoint, whereas CHECKPOINT is the program's request.
 From VALUES on, each name has the sum and the count of its values.
 """
 

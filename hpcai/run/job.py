@@ -81,6 +81,7 @@ class Job:
         self.options: dict[str, Any] = {}
         self.has_resumed = False
         self.is_concluded = False
+        self._saved_as_timed = False
         self._location = "" if self.folder is None else str(self.folder.location)
         self._requeue = RequeueGuard(self._location, HOW_TO_RESUME, comm.rank)
 
@@ -202,11 +203,12 @@ class Job:
             self.saver.process_votes(self.summed_votes)
         self.report_checkpoint()
 
-    def conclude_step(self, checkpoint: bool, last: bool) -> None:
+    def conclude_step(self, checkpoint: bool, last: bool, timed: bool = False) -> None:
         """Begin a checkpoint if one is due, and complete it after the last step or a signal.
 
-        `checkpoint` says whether one is due, and `last` whether this step was the last. A second
-        call does nothing. Collective.
+        `checkpoint` says whether one is due, and `last` whether this step was the last. `timed`
+        says whether the clock asks for one; if only it does, see retention.TIMED. A second call
+        does nothing. Collective.
 
         Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be
             written.
@@ -216,10 +218,16 @@ class Job:
         if self.saver is None:
             return
         self._requeue.begin(0)  # unless it has resumed
-        if (checkpoint or last or preempted) and self.saved_step < self.step:
+        is_kept = checkpoint or last or preempted is not None
+        if (is_kept or timed) and self.saved_step < self.step:
             self.events.flush()
-            self.saver.save(self.state, self.step)
+            self.saver.save(self.state, self.step, is_timed=not is_kept)
             self.saved_step = self.step
+            self._saved_as_timed = not is_kept
+        elif is_kept and self._saved_as_timed:
+            # Only after the clock had saved this step did it turn out to end an epoch or the run.
+            self.saver.unmark_timed(self.step)
+            self._saved_as_timed = False
         if last:
             self.saver.close()
             self.report_checkpoint()
@@ -257,6 +265,7 @@ class Job:
         self.comm = comm
         self.step = step
         self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
+        self._saved_as_timed = False
         self.is_concluded = False
         if self.saver is not None:
             self.saver = self.saver.for_new_group(comm)

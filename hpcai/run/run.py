@@ -20,7 +20,7 @@ from hpcai.run.epochs import Epochs
 from hpcai.run.job import Job
 from hpcai.run.loops import LoopRecord
 from hpcai.run.program import LoopProgram
-from hpcai.run.settings import RunSettings
+from hpcai.run.settings import DEFAULT_MINUTES, RunSettings
 from hpcai.run.sinks import Monitoring
 from hpcai.run.steps import StepFunction
 
@@ -42,7 +42,9 @@ class Run:
         checkpoint_steps, checkpoint_minutes: the longest distance between checkpoints; None: no
             limit. The end of the steps and a signal write one too.
         checkpoint_dir: a folder or URL for the checkpoints, in place of run_dir/checkpoints.
-        keep_checkpoints: how many of the newest checkpoints stay.
+        keep_checkpoints: how many of the newest checkpoints stay. With checkpoint_steps or within
+            `epochs`, those of the default checkpoint_minutes do not count, and the next checkpoint
+            replaces them.
         signals: those on which the run writes a checkpoint and ends with exit code 85. Ctrl-C does
             so with code 130.
         metrics_file, metrics_textfile, metrics_port, tensorboard, sinks: as for `hpcai.fit`.
@@ -69,7 +71,7 @@ class Run:
         *,
         resume: str | Path = "auto",
         checkpoint_steps: int | None = None,
-        checkpoint_minutes: float | None = 10.0,
+        checkpoint_minutes: float | None = DEFAULT_MINUTES,
         checkpoint_dir: str | Path | None = None,
         keep_checkpoints: int = 2,
         signals: Sequence[str] = ("USR1", "TERM"),

@@ -19,6 +19,13 @@ from hpcai.run.sinks import Monitoring, address
 UNCATCHABLE = ("KILL", "STOP")
 
 
+class DefaultMinutes(float):
+    """An interval between checkpoints that the user has not chosen, as an explicit 10 would be."""
+
+
+DEFAULT_MINUTES = DefaultMinutes(10)
+
+
 class RunSettings(NamedTuple):
     """The arguments of `Run`, which documents them."""
 
@@ -66,7 +73,7 @@ def validate(settings: RunSettings) -> RunSettings:
     """Return the settings with the signals by name. Raises: UsageError."""
     if settings.checkpoint_steps is not None:
         require(checkpoint_steps=(settings.checkpoint_steps, integer(min=1)))
-    if settings.checkpoint_minutes is not None:
+    if not isinstance(settings.checkpoint_minutes, DefaultMinutes | None):
         require(checkpoint_minutes=(settings.checkpoint_minutes, number(above=0)))
     require(keep_checkpoints=(settings.keep_checkpoints, integer(min=1)))
     _check_monitoring(settings.monitoring)

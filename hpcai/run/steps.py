@@ -15,10 +15,11 @@ from hpcai.comm import job as processes
 from hpcai.core import torch_groups
 from hpcai.errors import UsageError
 from hpcai.run import recovery, signals, step_log
-from hpcai.run.exchange import CHECKPOINT, STOP, StepExchange, StepOutcome
+from hpcai.run.exchange import CHECKPOINT, STOP, TIMED, StepExchange, StepOutcome
 from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.recovery import StepRecovery
+from hpcai.run.settings import DefaultMinutes
 from hpcai.run.state import RecoverableState
 from hpcai.run.step_log import StepLog
 
@@ -204,7 +205,7 @@ class Steps:
                 self.is_in_step = True
                 yield job.step
                 if monotonic() >= self._checkpoint_due_time:
-                    self.exchange.request(CHECKPOINT)
+                    self.exchange.request(TIMED)
                 self._count_step(self.exchange.sum(job.comm))
                 if job.step >= due_step or any(job.summed_votes):
                     due_step = self._conclude_step()
@@ -272,18 +273,29 @@ class Steps:
         made = job.step - self._first_of_loop
         interval = job.settings.checkpoint_steps or math.inf
         is_last = self._is_last()
+        is_timed = bool(job.summed_votes[TIMED])
         is_due = bool(job.summed_votes[CHECKPOINT]) or job.step % interval == 0
+        is_due |= is_timed and not self._marks_timed()
         self._after_step(made, is_last)
         self._process_votes()
         if is_last and self.is_in_epoch:
             job.is_concluded = True
             self._owes_checkpoint = is_due
             return 0
-        job.conclude_step(is_due, is_last)
-        if is_due or is_last:
+        job.conclude_step(is_due, is_last, is_timed)
+        if is_due or is_last or is_timed:
             self._schedule_checkpoint()
         self._start_clocks()
         return 0 if made == 1 else min(self._total, (job.step // interval + 1) * interval)
+
+    def _marks_timed(self) -> bool:
+        """Return whether the clock's checkpoints are extras, which displace no kept one.
+
+        They count if the user chose the minutes, or if no steps or epochs make a series to keep.
+        """
+        settings = self.job.settings
+        has_series = bool(settings.checkpoint_steps) or self.is_in_epoch
+        return has_series and isinstance(settings.checkpoint_minutes, DefaultMinutes)
 
     def _schedule_checkpoint(self) -> None:
         minutes = self.job.settings.checkpoint_minutes or math.inf
@@ -343,6 +355,8 @@ class Steps:
             job.report_checkpoint()
             if job.step > job.saved_step or self.is_in_step:
                 self._warn_of_unsaved_steps()
+        elif job.saver is not None and self.first < 0:
+            job.saver.unmark_timed(job.step)  # the resumed checkpoint has become the final one
         waiting = self._name_straggler()
         comm.on_root(partial(self._write_summary, waiting))
 

@@ -108,7 +108,8 @@ def _evaluate_and_checkpoint(training: Training) -> None:
         # If a signal interrupted this evaluation, the step's checkpoint lacks its results. Only a
         # local folder can replace a checkpoint atomically.
         training.job.saved_step = -1
-    training.job.conclude_step(checkpoint=saves, last=run_ends)
+    is_timed = bool(training.summed_votes[signals.CHECKPOINT])
+    training.job.conclude_step(checkpoint=saves, last=run_ends, timed=is_timed)
     if partial_record is not None:
         _close_epoch(training, partial_record, is_complete=False)
 

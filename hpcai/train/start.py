@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
-from hpcai.checkpoint.pretrained.hub import COMPANION_FILES
 from hpcai.comm import Communicator, WorkGroup, computing, timeouts
 from hpcai.core.batch_job import batch_job
 from hpcai.core.output import ignoring_write_errors
@@ -18,7 +17,7 @@ from hpcai.monitor import Sink
 from hpcai.ops import blas
 from hpcai.run import signals
 from hpcai.run.job import Job
-from hpcai.run.settings import RunSettings
+from hpcai.run.settings import DEFAULT_MINUTES, RunSettings
 from hpcai.train import preemptible_work
 from hpcai.train.checkpoints import changed_inputs, resume
 from hpcai.train.checkpoints.undo import FolderUndo
@@ -26,7 +25,7 @@ from hpcai.train.epoch import before_first_step
 from hpcai.train.history import Progress
 from hpcai.train.optional import callbacks
 from hpcai.train.options import rank_limits
-from hpcai.train.options.options import BATCH_CHECKPOINT_MINUTES, Options
+from hpcai.train.options.options import Options
 from hpcai.train.planning import files
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import outputs
@@ -45,7 +44,7 @@ def checked_settings(options: Options, comm: Communicator) -> Iterator[TrainingS
         settings = TrainingSettings.of(files.complete_on_root(options, comm), comm.size)
         if settings.checkpoint_minutes is None and settings.checkpoint_steps:
             in_batch_job = comm.broadcast_object(bool(batch_job().scheduler))
-            minutes = BATCH_CHECKPOINT_MINUTES if in_batch_job else None
+            minutes = DEFAULT_MINUTES if in_batch_job else None
             settings = settings.replace(checkpoint_minutes=minutes)
         if settings.stall_timeout is not None:
             comm.set_timeout(settings.stall_timeout)
@@ -102,7 +101,7 @@ def resumed_or_fresh(
     with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
         folders = settings.origins.folder.local_folders()
         if replica.dataset.context:
-            foreign = [name for name in COMPANION_FILES if name not in tokenizer_files]
+            foreign = comm.on_root(lambda: outputs.foreign_files(tokenizer_files, folders))
             comm.on_root(lambda: settings.origins.folder.set_aside_leftovers(foreign))
         comm.on_root(lambda: outputs.write_tokenizer(tokenizer_files, folders))
         _begin(training)
@@ -125,6 +124,8 @@ def _begin(training: Training) -> None:
     job.comm.on_root(lambda: training.reporter.open(resume.changed(settings, job.step)))
     if steps_are_left:
         job.leave_branch()
+    else:
+        training.saver.unmark_timed(job.step)  # the resumed checkpoint has become the final one
 
 
 @contextlib.contextmanager

@@ -16,12 +16,12 @@ from hpcai.errors import CheckpointError
 from tests.support.checkpoint.writer import LAYOUT, META
 
 
-def save(retention, step, best):
+def save(retention, step, best, **marks):
     """Save a step of a private run that keeps its best checkpoint; return the steps that stay."""
     privacy = {"privacy": {"steps": step}}
     progress = {"step": step, "history": [], "loss_sum": 0, "samples": 0} | privacy
     progress["best"] = best and {"metric": "loss", "step": best, "value": 1}
-    meta = META | privacy | {"keeps_best": True, "progress": progress}
+    meta = META | privacy | {"keeps_best": True, "progress": progress} | marks
     runs = [ArrayRun("params", 0, np.ones(LAYOUT.size, np.float32))]
     writer = CheckpointWriter(threads.alone(), retention)
     writer.save(Manifest("embeddings", step, meta, [LAYOUT]), runs)
@@ -50,6 +50,19 @@ def test_the_best_stays_beside_the_newest_until_a_better_one_is_durable(tmp_path
     store.replace_manifest.side_effect = OSError("no room")
     assert save(retention, 8, best=7) == [6, 7, 8]
     assert "states too small an epsilon" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("keep, best", [(1, None), (2, None), (1, 1)])
+def test_a_timed_one_replaces_only_a_timed_one_and_goes_after_the_commit(tmp_path, keep, best):
+    store = mock.Mock(wraps=LocalStore(tmp_path))
+    save(Retention(store, keep), 1, best)
+    kept = save(Retention(store, keep), 2, best)
+    for step in (3, 4):
+        assert save(Retention(store, keep), step, best, timed=True) == [*kept, step]
+        # A crash could keep this removal and lose the commit, and so the furthest state.
+        assert store.commit.call_args.args[2] == []
+    assert save(Retention(store, keep), 5, best) == [*[1] * bool(best), *[2, 5][-keep:]]
+    assert naming.name_of(4) not in store.commit.call_args.args[2]
 
 
 @pytest.mark.parametrize("ranks, more", [([3], ""), ([3, 5], " (and 1 more rank)")])

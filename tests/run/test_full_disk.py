@@ -1,4 +1,4 @@
-"""A checkpoint that finds no room takes that of the oldest one that may go."""
+"""A checkpoint that finds no room takes that of the one which it would replace."""
 
 import errno
 import os
@@ -47,19 +47,41 @@ def train(folder, total, ranks=1, leave_at=None, in_step=lambda run: None, **set
 
 @pytest.mark.parametrize("in_pieces", [False, True])
 @pytest.mark.parametrize("method", ["writing", "commit"])
-@pytest.mark.parametrize("ranks, keep, number", [(1, 2, errno.ENOSPC), (3, 9, errno.EDQUOT)])
+@pytest.mark.parametrize("ranks, number", [(1, errno.ENOSPC), (3, errno.EDQUOT)])
 def test_room_for_two_costs_no_step(
-    tmp_path, monkeypatch, capsys, in_pieces, method, ranks, keep, number
+    tmp_path, monkeypatch, capsys, in_pieces, method, ranks, number
 ):
     monkeypatch.setattr(pieces, "image_fits", lambda *_: not in_pieces)
     limit(monkeypatch, 2, method, number)
     limit(monkeypatch, 2, "probe", number)
-    assert train(tmp_path, 9, ranks, leave_at=6, keep_checkpoints=keep) == [6, 7]
+    assert train(tmp_path, 9, ranks, leave_at=6) == [6, 7]
     monkeypatch.setattr(LocalStore, "free_bytes", lambda store: 1000)
-    assert train(tmp_path, 9, ranks, keep_checkpoints=keep) == [8, 9]
+    assert train(tmp_path, 9, ranks) == [8, 9]
     warnings = capsys.readouterr().err
     assert "step-000000002 was removed to make room for step-000000006" in warnings
     assert "could not be written" not in warnings
+
+
+@pytest.mark.parametrize("keep, left", [(100, [2, 4, 6, 8]), (4, [4, 6, 8]), (1, [8])])
+def test_a_quota_that_others_fill_costs_only_what_one_checkpoint_replaces(
+    tmp_path, monkeypatch, keep, left
+):
+    train(tmp_path, 8, ranks=3, keep_checkpoints=keep)
+    with monkeypatch.context() as patch:
+        limit(patch, 0, "commit", errno.EDQUOT)
+        for _ in range(2):  # each start fails to write four checkpoints
+            with pytest.raises(CheckpointError, match="Disk quota exceeded"):
+                train(tmp_path, 16, ranks=3, keep_checkpoints=keep)
+            assert stored(tmp_path) == left
+    assert train(tmp_path, 10, ranks=3, keep_checkpoints=keep) == [*left, 10][-keep:]
+
+
+def test_a_start_does_not_count_on_the_room_of_kept_checkpoints(tmp_path, monkeypatch):
+    train(tmp_path, 6, keep_checkpoints=9)
+    monkeypatch.setattr(LocalStore, "free_bytes", lambda store: 1000)
+    with pytest.raises(CheckpointError, match="lower keep_checkpoints"):
+        train(tmp_path, 8, keep_checkpoints=9)
+    assert train(tmp_path, 8, keep_checkpoints=3) == [4, 6, 8]
 
 
 def test_the_votes_of_later_steps_write_it_again(tmp_path, monkeypatch):
@@ -118,10 +140,13 @@ def test_the_last_one_without_a_nan_stays(tmp_path, monkeypatch):
 
 
 def test_the_one_that_resume_names_stays(tmp_path, monkeypatch):
-    train(tmp_path, 2)
-    limit(monkeypatch, 3)
+    train(tmp_path, 4)
+    limit(monkeypatch, 2)
     origin = tmp_path / "checkpoints" / naming.name_of(2)
-    assert train(tmp_path, 10, resume=origin, keep_checkpoints=9) == [2, 8, 10]
+    monkeypatch.setattr(LocalStore, "set_aside", lambda *_: "")
+    with pytest.raises(CheckpointError, match="could not be written"):
+        train(tmp_path, 7, resume=origin, checkpoint_steps=None)
+    assert stored(tmp_path) == [2, 4]
 
 
 def test_fit_keeps_its_best_one(tmp_path, monkeypatch):

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 
 from hpcai.run import signals
+from hpcai.run.settings import DefaultMinutes
 from hpcai.train.training import Callback
 
 
@@ -31,8 +32,9 @@ class TimedCheckpoints(Callback):
         return False
 
     def wants_checkpoint(self) -> bool:
-        """See Callback."""
-        return bool(self.training.summed_votes[signals.CHECKPOINT])
+        """Return whether an interval that the user chose has passed. Such checkpoints count."""
+        is_default = isinstance(self.settings.checkpoint_minutes, DefaultMinutes)
+        return not is_default and bool(self.training.summed_votes[signals.CHECKPOINT])
 
     def _restart(self) -> None:
         self._stop()

@@ -21,6 +21,7 @@ from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
+from hpcai.run.settings import DEFAULT_MINUTES
 from hpcai.strategies import named as strategies
 from hpcai.train.options.readers import (
     MAX_F32,
@@ -131,9 +132,6 @@ FINE_TUNING: dict[str, Any] = {
     "epochs": 3,
 }
 """The defaults for fine-tuning a language model, from which planning/fine_tuning.py begins."""
-
-BATCH_CHECKPOINT_MINUTES = 10.0
-"""The default of --checkpoint-minutes in a batch job, as for `Run`."""
 
 LORA_LR = 4e-4
 """The default learning rate of adapters."""
@@ -877,8 +875,9 @@ class Options:
     checkpoint_minutes: float | None = _checkpoints(
         None,
         "also write one after the step in which so many minutes have passed since the last (0: "
-        f"never; default: {BATCH_CHECKPOINT_MINUTES:g} in a job of Slurm or PBS, unless "
-        "--checkpoint-steps is 0)",
+        f"never; default: {DEFAULT_MINUTES:g} in a job of Slurm or PBS, unless "
+        "--checkpoint-steps is 0). Those of the default do not count towards --keep-checkpoints, "
+        "and the next checkpoint replaces them",
         number(min=0, max=1e6),
         metavar="MINUTES",
     )

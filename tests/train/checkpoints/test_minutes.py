@@ -5,11 +5,13 @@ import threading
 import pytest
 
 import hpcai
+from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
 from hpcai.parallel.pipeline import Pipeline
+from hpcai.run.saving import Saver
 from hpcai.train import training
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
+pytestmark = pytest.mark.usefixtures("clean_environment")
 
 STEP_S = 166
 
@@ -44,6 +46,17 @@ def slow_steps(monkeypatch):
     monkeypatch.setattr(Pipeline, "run", run)
 
 
+def stored(folder):
+    return [*map(naming.step_of, LocalStore(folder / "checkpoints").names())]
+
+
+def fit(folder, ranks=3, **options):
+    job = {"hidden": (4,), "batch": 6, "steps": 10, "run_dir": folder}
+    hpcai.run_threads(ranks, lambda comm: hpcai.fit("mlp", "digits", comm, **job | options))
+    return stored(folder)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "in_job, options, saved",
     [
@@ -61,6 +74,41 @@ def slow_steps(monkeypatch):
 def test_steps_that_are_saved(tmp_path, monkeypatch, slow_steps, in_job, options, saved):
     if in_job:
         monkeypatch.setenv("SLURM_JOB_ID", "1")
-    job = {"hidden": (4,), "batch": 8, "steps": 10, "keep_checkpoints": 99, "run_dir": tmp_path}
-    hpcai.run_threads(2, lambda comm: hpcai.fit("mlp", "digits", comm, **job | options))
-    assert sorted(int(name[5:]) for name in LocalStore(tmp_path / "checkpoints").names()) == saved
+    commit = LocalStore.commit
+    committed = []
+
+    def note(store, name, *arguments):
+        committed.append(naming.step_of(name))
+        return commit(store, name, *arguments)
+
+    monkeypatch.setattr(LocalStore, "commit", note)
+    fit(tmp_path, 2, batch=8, **options)
+    assert committed == saved
+
+
+@pytest.mark.parametrize(
+    "options, kept",
+    [
+        pytest.param({}, [6, 12, 18], id="default"),
+        pytest.param({"checkpoint_steps": 4, "steps": 12}, [4, 8, 12], id="at_milestones"),
+        pytest.param({"checkpoint_minutes": 10}, [12, 16, 18], id="chosen_minutes"),
+    ],
+)
+def test_only_chosen_minutes_count_as_kept(tmp_path, monkeypatch, slow_steps, options, kept):
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    milestones = {"steps": 18, "checkpoint_steps": 6, "keep_checkpoints": 3}
+    assert fit(tmp_path, **milestones | options) == kept
+
+
+def test_a_timed_one_at_which_the_run_then_ends_is_kept(tmp_path, monkeypatch, slow_steps):
+    def crash(step):
+        if (tmp_path / "checkpoints" / naming.name_of(4)).exists():
+            raise KeyError
+
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    save = Saver.save
+    with monkeypatch.context() as patch, pytest.raises(KeyError):
+        patch.setattr(Saver, "save", lambda saver, *a, **k: (save(saver, *a, **k), saver.finish()))
+        fit(tmp_path, ranks=1, after_step=crash)
+    assert fit(tmp_path, steps=4, resume="auto") == [4]
+    assert fit(tmp_path, steps=6, resume="auto") == [4, 6]
