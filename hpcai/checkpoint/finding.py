@@ -86,7 +86,7 @@ def search(
             manifests.
         warns: whether each checkpoint that is skipped is named on rank 0's stderr.
     Raises: BrokenCheckpoint if all are broken; NewerCheckpoint, since the user does not mean an
-        older one. On all ranks.
+        older one; UnreadableCheckpoint, since the next start may read it. On all ranks.
     """
 
     def on_root(work: Callable[[], R]) -> R:

@@ -12,6 +12,7 @@ checksums of all runs.
 from __future__ import annotations
 
 import base64
+import errno
 import functools
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -43,7 +44,14 @@ REQUEST_BYTES = 1 << 23
 
 
 class BrokenCheckpoint(CheckpointError):
-    """A checkpoint that cannot be read: absent, incomplete, damaged, or of another format."""
+    """A checkpoint that is known to be absent, incomplete, damaged, or of another format."""
+
+
+class UnreadableCheckpoint(CheckpointError):
+    """An I/O error while a checkpoint is read.
+
+    The error may pass, and says nothing of the checkpoint, which must not be skipped or deleted.
+    """
 
 
 class NewerCheckpoint(BrokenCheckpoint):
@@ -360,13 +368,13 @@ class CheckpointReader:
             ) from None
 
     def _read_bytes(self, file: str, start: int, stop: int) -> bytes:
-        """Return exactly these bytes of a shard's file. Raises: BrokenCheckpoint."""
+        """Return exactly these bytes of a shard's file. Raises: as `open_checkpoint`."""
         try:
             raw = self.store.read(self.name, file, start, stop)
         except FileNotFoundError:
             raise self._broken(f"{file} is missing") from None
         except OSError as error:
-            raise self._broken(f"{file} cannot be read ({error})") from None
+            raise read_error(f"{self.path}/{file}", error) from None
         if len(raw) != stop - start:
             raise self._broken(f"{file} is cut short")
         progress.advance(len(raw))
@@ -393,7 +401,8 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
     """Open the checkpoint of that name, and check its manifest without reading any shard.
 
     Raises: BrokenCheckpoint, which names file and field, if it is absent, incomplete, damaged, or
-        of another format; NewerCheckpoint if a newer version has written it.
+        of another format; NewerCheckpoint if a newer version has written it;
+        UnreadableCheckpoint after an I/O error.
     """
     path = place.path(name)
     try:
@@ -407,7 +416,7 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
         # One byte more than the limit lets `decode` see that a file is too long.
         raw = place.read(name, MANIFEST, 0, manifests.MAX_BYTES + 1)
     except OSError as error:
-        raise BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}") from None
+        raise read_error(path, error) from None
     try:
         manifest = manifests.decode(raw, name)
     except manifests.NewerFormat as newer:
@@ -425,10 +434,18 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
     return CheckpointReader(place, name, manifest)
 
 
+def read_error(path: str, error: OSError) -> CheckpointError:
+    """Return BrokenCheckpoint for a file that is absent, else UnreadableCheckpoint."""
+    is_absent = isinstance(error, (FileNotFoundError, NotADirectoryError, IsADirectoryError))
+    if is_absent or error.errno == errno.ELOOP:  # a link, which a store does not follow
+        return BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}")
+    return UnreadableCheckpoint(f"checkpoint {path} cannot be read: {error}")
+
+
 def is_complete(place: Store, name: str) -> bool:
     """Return whether there is a checkpoint of this format whose shards have the right length.
 
-    Their bytes are not checked.
+    Their bytes are not checked. Raises: UnreadableCheckpoint.
     """
     try:
         open_checkpoint(place, name)

@@ -122,7 +122,12 @@ class LocalStore:
                     errno.EEXIST, "something that is not a folder is in the way", str(path)
                 )
             _move(path, replaced)
-        staging.rename(path)
+        try:
+            staging.rename(path)
+        except OSError:
+            if replaced:  # else readers would take an older one until the next `discard`
+                replaced.rename(path)
+            raise
         removed = []
         for old in superseded:
             with contextlib.suppress(OSError):
@@ -241,13 +246,13 @@ class LocalStore:
     def _delete_replaced(self, old: Path) -> None:
         """Delete a replaced checkpoint. Files that others put into it move to the new one."""
         path = self.folder / old.name.removeprefix(".replaced-")
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # the next `discard` tries again
             if _is_folder(old) and _is_folder(path):
                 for entry in os.scandir(old):
                     target = path / entry.name
                     if not OWN_FILES.fullmatch(entry.name) and not os.path.lexists(target):
                         os.rename(entry.path, target)
-        _delete(old)
+            _delete(old)
 
     def _leftovers(self, prefix: str) -> list[Path]:
         """Return the hidden folders whose names are `prefix` and a checkpoint's name, by step."""

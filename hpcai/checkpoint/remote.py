@@ -39,11 +39,8 @@ class RemoteStore:
 
     def names(self) -> list[str]:
         """List the checkpoints that have a manifest."""
-        return [
-            name
-            for name in in_order(self._list_folder(self.root))
-            if self._call("exists", self._key(name, MANIFEST))
-        ]
+        names = in_order(self._list_folder(self.root))
+        return [name for name in names if self._exists(name, MANIFEST)]
 
     def path(self, name: str) -> str:
         """Return the checkpoint's URL, for messages."""
@@ -184,8 +181,19 @@ class RemoteStore:
 
     def _delete(self, name: str, file: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            if self._call("exists", self._key(name, file)):
+            if self._exists(name, file):
                 self._call("rm_file", self._key(name, file))
+
+    def _exists(self, name: str, file: str) -> bool:
+        """Return whether an object exists. Raises: OSError.
+
+        fsspec's `exists` returns False after any error, so a timeout would hide a checkpoint.
+        """
+        try:
+            self._call("info", self._key(name, file))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
 
     def _call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
         """Call a method of the file system, without its cache of listings.

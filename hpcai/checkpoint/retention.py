@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.contents import Manifest, Shard
-from hpcai.checkpoint.format import BrokenCheckpoint
+from hpcai.checkpoint.format import BrokenCheckpoint, UnreadableCheckpoint
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.storage import Store
 from hpcai.core import log
@@ -202,7 +202,10 @@ class Retention:
         return os.path.realpath(self.store.path(name)) == os.path.realpath(self.origin)
 
     def _is_intact(self, name: str) -> bool:
-        """Read a whole checkpoint, and return whether it agrees with its checksums."""
+        """Read a whole checkpoint, and return whether it agrees with its checksums.
+
+        Raises: UnreadableCheckpoint, and then nothing is removed to make room.
+        """
         try:
             format.open_checkpoint(self.store, name).check()
         except BrokenCheckpoint:
@@ -215,11 +218,17 @@ class Retention:
         _log("pruned checkpoint %s, to keep %s", self.store.path(name), self.keep)
 
     def has(self, name: str) -> bool:
-        """Return whether that checkpoint has a readable manifest and shards of the right length."""
-        if name not in self._complete:
-            with contextlib.suppress(BrokenCheckpoint):
-                self._complete[name] = _Marks.of(format.open_checkpoint(self.store, name).meta)
+        """Return whether that checkpoint has a readable manifest and shards of the right length.
+
+        One that cannot be read now is left out of the series, so it neither counts nor goes.
+        """
+        with contextlib.suppress(BrokenCheckpoint, UnreadableCheckpoint):
+            self._read_marks(name)
         return name in self._complete
+
+    def _read_marks(self, name: str) -> None:
+        if name not in self._complete:
+            self._complete[name] = _Marks.of(format.open_checkpoint(self.store, name).meta)
 
     def _mark_good(self, name: str) -> None:
         self.last = f"the last good checkpoint is {self.store.path(name)}"
@@ -276,7 +285,13 @@ class Retention:
         if step is None:
             return ""
         best = naming.name_of(step)
-        return best if self.has(best) else ""
+        try:
+            self._read_marks(best)
+        except BrokenCheckpoint:
+            return ""
+        except UnreadableCheckpoint:
+            pass  # it must still be spared once it can be read again
+        return best
 
     def _superseded(self, step: int, spared: set[str], meta: dict[str, Any]) -> list[str]:
         """List the checkpoints up to `step` that go once a new one with this `meta` is complete.
@@ -330,9 +345,9 @@ def require_visible(store: Store, name: str, shards: Sequence[Shard]) -> None:
 
 
 def try_or_warn(work: Callable[[], T]) -> T | None:
-    """Return work(), or None with a warning after an OSError. The next checkpoint tries again."""
+    """Return work(), or None with a warning after an I/O error. The next checkpoint tries again."""
     try:
         return work()
-    except OSError as error:
+    except (OSError, UnreadableCheckpoint) as error:
         log.warn(str(error))
         return None

@@ -7,12 +7,13 @@ import itertools
 import json
 import math
 import os
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from hpcai.core import strict_json
+from hpcai.core import log, strict_json
 from hpcai.monitor.append import AppendFile
 
 FLUSH_S = 1.0
@@ -32,7 +33,12 @@ class MetricsFile(AppendFile):
 
     When a run resumes, the lines of steps after `after_step` are cut off. `backlog` holds the
     records of the last steps up to that step; the records that the file lacks are then written.
+
+    Attributes:
+        keeps_cut_lines: first append the lines that are cut off to the file NAME.later.
     """
+
+    keeps_cut_lines = False
 
     def __init__(self, path: Path, after_step: int, backlog: Iterable[dict[str, Any]] = ()):
         super().__init__(path)
@@ -56,6 +62,8 @@ class MetricsFile(AppendFile):
         valid_bytes = last_step = 0
         if self.after_step and self.path.is_file():
             valid_bytes, last_step = _find_resume_point(self.path, self.after_step)
+        if self.keeps_cut_lines and self.path.is_file() and self.path.stat().st_size > valid_bytes:
+            self._keep_lines(valid_bytes)
         super().open()
         if valid_bytes:
             os.truncate(self.path, valid_bytes)
@@ -64,6 +72,15 @@ class MetricsFile(AppendFile):
         missing = [record for record in self._backlog if record["step"] > last_step]
         self._buffer[:0] = b"".join(map(_format_line, missing))  # before all other buffered lines
         self._begun = True
+
+    def _keep_lines(self, start: int) -> None:
+        """Append the file's end to NAME.later. A full disk must not prevent the resume."""
+        try:
+            with self.path.open("rb") as lines, open(f"{self.path}.later", "ab") as later:
+                lines.seek(start)
+                shutil.copyfileobj(lines, later)
+        except OSError as error:
+            log.warn(f"{self.path} loses its lines after step {self.after_step:,}: {error}")
 
     def write(self, record: dict[str, Any]) -> None:
         """Add one line.

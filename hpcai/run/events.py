@@ -49,11 +49,18 @@ class Events:
         self._metrics: MetricsFile | None = None
         self._backlog: deque[dict[str, Any]] = deque(maxlen=KEPT_STEPS)
 
-    def open(self, about: dict[str, Any], line: ProgressLine | None, must_write: bool) -> None:
+    def open(
+        self,
+        about: dict[str, Any],
+        line: ProgressLine | None,
+        must_write: bool,
+        goes_back: bool = False,
+    ) -> None:
         """Begin to write, on rank 0.
 
         `about` describes the run to the sinks. The metrics file loses the lines after
-        about["step"], and gets the kept steps that it lacks.
+        about["step"], and gets the kept steps that it lacks. With `goes_back` those lines belong
+        to newer checkpoints, which stay, so they are kept in another file.
 
         If the metrics file cannot be opened, that is an OSError with `must_write`, else a warning.
         """
@@ -61,6 +68,7 @@ class Events:
         self.line = line
         if path := self._monitoring.metrics_path(self._folder):
             self._metrics = MetricsFile(path, after_step=about["step"], backlog=self._backlog)
+            self._metrics.keeps_cut_lines = goes_back
         self._backlog.clear()
         for sink in self._monitoring.all_sinks(self._folder, self._comm):
             sink.open(copy.deepcopy(about))

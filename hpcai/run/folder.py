@@ -7,7 +7,12 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from hpcai.checkpoint import finding, naming, storage
-from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
+from hpcai.checkpoint.format import (
+    BrokenCheckpoint,
+    CheckpointReader,
+    NewerCheckpoint,
+    UnreadableCheckpoint,
+)
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.retention import LOGGER, lacks_room
 from hpcai.checkpoint.storage import Store
@@ -20,10 +25,14 @@ from hpcai.run import lock, step_log
 
 T = TypeVar("T")
 
+LATER_METRICS = "metrics.jsonl.later"
+"""Has the metrics of the steps after an older checkpoint that a run went back to."""
+
 RUN_FILES = (
     "checkpoints",
     "events.jsonl",
     "metrics.jsonl",
+    LATER_METRICS,
     "summary.json",
     "tensorboard",
     "report.html",
@@ -74,7 +83,10 @@ class RunFolder(NamedTuple):
         return finding.resolve(self.resume)
 
     def newest(self) -> CheckpointReader | None:
-        """Open the checkpoint that the run resumes, on one rank; None if none is readable."""
+        """Open the checkpoint that the run resumes, on one rank; None if all are broken.
+
+        Raises: UnreadableCheckpoint.
+        """
         if self.resume == "never":
             return None
         try:
@@ -82,6 +94,8 @@ class RunFolder(NamedTuple):
             return finding.search(store, name, lambda reader: reader, warns=False)
         except BrokenCheckpoint:  # `read` reports it later
             return None
+        except OSError as error:
+            raise UnreadableCheckpoint(f"checkpoints cannot be listed: {error}") from None
 
     @property
     def origin(self) -> str:
@@ -174,6 +188,11 @@ class RunFolder(NamedTuple):
             return finding.search(store, name, read, comm)
         except NewerCheckpoint as error:
             raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
+        except UnreadableCheckpoint as error:
+            raise CheckpointError(
+                f"{error}. It may be intact, so the run does not go back to an older one. Start "
+                "again; if the error stays, give an older checkpoint with --resume"
+            ) from None
         except BrokenCheckpoint as error:
             raise CheckpointError(
                 f"{error}; give another one with --resume, or start afresh with --resume never"

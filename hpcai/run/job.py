@@ -142,13 +142,15 @@ class Job:
 
         `remark` is appended to the line that announces a resume.
         """
-        self._open_events(must_write=True)
+        names = self.saver.store.names() if self.saver is not None and self.has_resumed else []
+        goes_back = any(naming.step_of(name) > self.step for name in names)
+        self._open_events(must_write=True, goes_back=goes_back)
         if self.events.line is not None and self.step:
             total = self.events.line.steps
             of_total = "" if total is None else f" of {total:,}"
             self.events.say(f"continuing after step {self.step:,}{of_total}{remark}")
 
-    def _open_events(self, must_write: bool) -> None:
+    def _open_events(self, must_write: bool, goes_back: bool = False) -> None:
         """Open the metrics file, the progress line and the sinks, on rank 0.
 
         With `must_write` a metrics file that cannot be opened is an OSError, else a warning.
@@ -162,7 +164,7 @@ class Job:
         }
         if self.settings.monitoring.metrics_file is not None and "metrics_file" not in self.options:
             about["metrics_file"] = os.path.abspath(self.settings.monitoring.metrics_file)
-        self.events.open(about | {"options": self.options}, line, must_write)
+        self.events.open(about | {"options": self.options}, line, must_write, goes_back)
 
     def prepare_checkpoints(self, count: int) -> None:
         """Before the first step, check that `count` checkpoints of the state fit into the store.
@@ -221,7 +223,10 @@ class Job:
         is_kept = checkpoint or last or preempted is not None
         if (is_kept or timed) and self.saved_step < self.step:
             self.events.flush()
-            self.saver.save(self.state, self.step, is_timed=not is_kept)
+            if is_kept:
+                self.saver.save(self.state, self.step)
+            else:
+                self.saver.save(self.state, self.step, is_timed=True)
             self.saved_step = self.step
             self._saved_as_timed = not is_kept
         elif is_kept and self._saved_as_timed:

@@ -1,5 +1,6 @@
 """Which checkpoints stay, and what is said when one cannot be completed."""
 
+import errno
 from unittest import mock
 
 import numpy as np
@@ -74,3 +75,21 @@ def test_a_failure_names_the_first_rank_and_deletes_the_shards(tmp_path, capsys,
         Retention(store, 1).commit_and_prune(Manifest("model", 1, {}, []), failed)
     assert f"written: rank 3: no room{more}; the run goes on" in capsys.readouterr().err
     assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("named", [1, 3])
+@pytest.mark.parametrize("failures", range(1, 7))
+def test_the_best_stays_if_it_cannot_be_read_for_a_while(tmp_path, failures, named):
+    def read(name, *arguments):
+        if name == naming.name_of(1) and next(left, None) is not None:
+            raise OSError(errno.EIO, "Input/output error")
+        return LocalStore(tmp_path).read(name, *arguments)
+
+    left = iter(range(failures))
+    retention = Retention(LocalStore(tmp_path), 1)
+    save(retention, 1, best=1)
+    save(retention, 2, best=1)
+    retention = Retention(mock.Mock(wraps=LocalStore(tmp_path), read=read), 1)
+    retention.scan()
+    for step in (4, 5, 6):  # step 3 was never written
+        assert save(retention, step, best=named) == [1, step]

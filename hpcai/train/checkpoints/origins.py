@@ -7,7 +7,7 @@ import functools
 from typing import Any
 
 from hpcai.checkpoint import finding, naming
-from hpcai.checkpoint.format import CheckpointReader
+from hpcai.checkpoint.format import CheckpointReader, UnreadableCheckpoint
 from hpcai.core import cells
 from hpcai.errors import CheckpointError
 from hpcai.run.folder import RunFolder
@@ -53,9 +53,15 @@ class Origins:
         return {} if self.resumed is None else self.resumed.meta
 
     def readable_resumed_meta(self) -> dict[str, Any]:
-        """Return `resumed_meta`; empty after an error, which loading the checkpoint reports."""
+        """Return `resumed_meta`; empty after an error, which loading the checkpoint reports.
+
+        Raises: UnreadableCheckpoint. That error may pass before the loading, and the run would
+            then continue with the defaults and the preprocessing of a fresh one.
+        """
         try:
             return _with_cells(self.resumed_meta)
+        except UnreadableCheckpoint:
+            raise
         except (CheckpointError, OSError):
             return {}
 

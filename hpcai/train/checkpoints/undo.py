@@ -14,6 +14,7 @@ from pathlib import Path
 from hpcai.checkpoint import naming
 from hpcai.core import log
 from hpcai.errors import CheckpointError, DataError, RankFailed, UsageError
+from hpcai.run.folder import LATER_METRICS
 from hpcai.train.checkpoints import resume
 from hpcai.train.reporting import outputs
 from hpcai.train.settings import TrainingSettings
@@ -101,7 +102,9 @@ class FolderUndo:
 
     def _outputs(self) -> list[Path]:
         """List the paths that a run may write before its first step ends."""
-        named = [folder / name for folder in self._folders for name in resume.WRITTEN]
+        # The metrics that a resume has cut off are those of the earlier run, so they stay.
+        names = [name for name in resume.WRITTEN if name != LATER_METRICS]
+        named = [folder / name for folder in self._folders for name in names]
         return [
             *named,
             *outputs.files(self._settings),
