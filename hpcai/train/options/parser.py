@@ -196,7 +196,9 @@ def _from_file(kind: type, path: str, overridden: Collection[str]) -> dict[str, 
             raise _refusal(f"--config {path} has {short_repr(name)}, which is not an option{hint}")
         is_path = readers_of(kind)[name] in PATH_READERS or name in MAY_HOLD_PATHS
         if is_path and isinstance(value, str) and name not in overridden:
-            value = config_file.with_variables(value, f"{name} in {path}")
+            has_checkpoint_dir = "checkpoint_dir" in overridden or values.get("checkpoint_dir")
+            is_in_use = config_file.usage_test(name, bool(has_checkpoint_dir))
+            value = config_file.with_variables(value, f"{name} in {path}", is_in_use)
         if value is not None:
             options[name] = _read(kind, name, value, f"{name} in {path}")
     return options
