@@ -112,7 +112,7 @@ def _end() -> None:
 def _ended_among(watcher: watch.Watch, ranks: set[int]) -> set[int]:
     """Return those of the ranks that receive no more. A silent host may only have a firewall."""
     ended = ranks & watcher.left.keys()
-    for rank, answer in watcher.ask(ranks - ended).items():
+    for rank, answer in watcher.ask(ranks - ended, only="guest_has_ended").items():
         was_tried_on_its_host = answer.state not in ("", SILENT_HOST, UNASKED, *watch.STOPPED)
         has_closed = not answer.reached and answer.process is not None and answer.process.port
         if detail(answer, "guest_has_ended") or (was_tried_on_its_host and has_closed):

@@ -301,8 +301,7 @@ class RankExit:
 
 
 def _is_another_thread_calling() -> bool:
-    innermost = stacks.of_all_threads().values()
-    return any(stacks.current(frame, []) is not None for frame in innermost)
+    return any(stacks.current(stack, []) is not None for stack in stacks.copy_stacks().values())
 
 
 def _ask_all() -> dict[int, RankAnswer]:
@@ -313,4 +312,4 @@ def _may_be_saving(answer: RankAnswer) -> bool:
     """Return whether a rank may be saving, or may start to once its wait has failed."""
     if answer.snapshot is None:  # native code may keep Python's lock
         return answer.state not in (*watch.STOPPED, *findings.ENDED)
-    return is_reported(answer, "may_save") or bool(waits(answer))
+    return bool(detail(answer, "may_save") or waits(answer))

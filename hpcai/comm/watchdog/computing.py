@@ -107,7 +107,7 @@ class _WaitExtender:
         size = self._watcher.size
         asked_at = time.monotonic()
         others = {(rank + 2**power) % size for power in range((size - 1).bit_length())}
-        for answer in self._watcher.ask(others).values():
+        for answer in self._watcher.ask(others, only=DETAIL).values():
             self._heard_at = max(self._heard_at, asked_at - age_s(answer))
 
     def _limit(self, comm: Any, seconds: float) -> None:

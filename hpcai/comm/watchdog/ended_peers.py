@@ -13,7 +13,6 @@ import signal
 import sys
 import threading
 import time
-import traceback
 import weakref
 from typing import Any, NamedTuple
 
@@ -70,18 +69,21 @@ def attach(world: Any) -> None:
     """Tell the state to ranks that ask, and let waits for an ended rank of `world` end."""
     state.world = world
     stacks.details["program"] = _flags
+    stacks.details["may_save"] = lambda: not state.has_ended and _may_save()
     stacks.details["exit_code"] = lambda: state.exit_code
 
 
 def is_reported(answer: RankAnswer, flag: str) -> bool:
-    """Return whether the rank that answered has this flag of ProgramState, or "may_save"."""
+    """Return whether the rank that answered has this flag of ProgramState, or "is_leaving"."""
     return flag in (detail(answer, "program") or ())
 
 
 def _flags() -> list[str]:
+    """Return the answer to the question that waiting ranks ask each second. It reads no stack."""
     flags = [name for name, value in vars(state).copy().items() if value is True]
-    if not state.has_ended and _may_save():
-        flags.append("may_save")
+    family = list(getattr(state.world, "family", ()))  # the job's end takes the world away
+    if any(comm.guard.inside == "leave" for comm in family):
+        flags.append("is_leaving")
     return sorted(flags)
 
 
@@ -94,14 +96,11 @@ def _may_save() -> bool:
     if is_exiting or signal_log.recent(SAVING_S):
         return True
     main = threading.main_thread().ident or 0
-    exception = stacks.of_all_threads(sys._current_exceptions).get(main)
-    if exception not in (None, (None, None, None)):  # Python 3.11 gives a tuple
+    if stacks.is_handling_exception(main):
         return True
     handlers = map(signal.getsignal, (*signal_log.PREEMPTING, signal.SIGINT))
     handler_codes = [getattr(handler, "__code__", None) for handler in handlers]
-    innermost = stacks.of_all_threads().get(main)
-    frames = traceback.walk_stack(innermost) if innermost else ()
-    return any(frame.f_code in handler_codes for frame, _ in frames)
+    return any(frame.code in handler_codes for frame in stacks.of_thread(main))
 
 
 @functools.cache
@@ -127,7 +126,7 @@ def _end_hopeless_waits(watcher: watch.Watch, turn: int) -> None:
     """Let waits for an ended rank time out now."""
     for call in _long_waits(watcher):
         since = call.comm.waiting_since
-        answers = watcher.ask(_ranks_to_ask(call, turn))
+        answers = watcher.ask(_ranks_to_ask(call, turn), only="program")
         ended = [rank for rank, answer in answers.items() if _is_hopeless(call, answer)]
         if ended and since and call.comm.waiting_since == since and not _is_shortened(call.comm):
             _shortened[call.comm] = _ShortenedWait(since, call.comm.transport.timeout_s, ended[0])
@@ -153,7 +152,7 @@ def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
     waiting = [comm for comm in family if 0 < comm.waiting_since < began_before]
     if not waiting:
         return []
-    calls = [stacks.current(frame, family) for frame in stacks.of_all_threads().values()]
+    calls = [stacks.current(stack, family) for stack in stacks.copy_stacks().values()]
     return [call for call in calls if call is not None and call.comm in waiting]
 
 
@@ -186,5 +185,4 @@ def _is_hopeless(call: stacks.ActiveCall, answer: RankAnswer) -> bool:
     if call.comm is state.world and not _is_message(call):
         # It fails by itself once all ranks have arrived, but a delayed handler cannot wait so long.
         return is_reported(answer, "has_ended") and bool(signal_log.recent(SAVING_S))
-    calls = answer.snapshot["calls"] if answer.snapshot else []
-    return any(other["text"] == checks.LEFT for other in calls)
+    return is_reported(answer, "is_leaving")

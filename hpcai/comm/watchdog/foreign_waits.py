@@ -11,8 +11,6 @@ import dis
 import inspect
 import threading
 import time
-from collections import ChainMap
-from types import FrameType
 from typing import Any
 
 from hpcai.comm.watchdog import stacks
@@ -60,22 +58,21 @@ def describe(min_s: float) -> str | None:
     """Return the call and its place, if the main thread has waited in it for so long."""
     if native_s() < min_s:
         return None
-    frame = stacks.of_all_threads()[threading.main_thread().ident or 0]
-    if frame.f_globals.get("__name__", "").startswith("hpcai."):
+    stack = stacks.of_thread(threading.main_thread().ident)
+    frame = stack[0]
+    if frame.module.startswith("hpcai."):
         return None  # hpcai's own waits have timeouts
-    if maker := stacks.group_maker(frame):
-        return f"PyTorch's {maker} at {stacks.location(stacks.outside_torch(frame))}"
+    if maker := stacks.group_maker(stack):
+        return f"PyTorch's {maker} at {stacks.location(stacks.outside_torch(stack))}"
     names = _callee(frame)
     if names and _is_of_mpi4py(names, frame):
         return f"{MPI4PY}{names[-1]} at {stacks.location(frame)}"
     return None
 
 
-def _callee(frame: FrameType) -> list[str]:
+def _callee(frame: stacks.Frame) -> list[str]:
     """Return the names by which the frame makes its call, such as ["self", "comm", "bcast"]."""
-    done: list[Any] = [
-        op for op in dis.get_instructions(frame.f_code) if op.offset <= frame.f_lasti
-    ]
+    done: list[Any] = [op for op in dis.get_instructions(frame.code) if op.offset <= frame.offset]
     call = done[-1].positions
     return [
         op.argval
@@ -86,7 +83,7 @@ def _callee(frame: FrameType) -> list[str]:
     ]
 
 
-def _is_of_mpi4py(names: list[str], frame: FrameType) -> bool:
+def _is_of_mpi4py(names: list[str], frame: stacks.Frame) -> bool:
     kinds = (MPI.Comm, MPI.Request, MPI.Win)
     *owners, method = names
     if names[-2:] == ["File", "Open"]:  # its reads and writes may rightly take long
@@ -95,7 +92,9 @@ def _is_of_mpi4py(names: list[str], frame: FrameType) -> bool:
         return False
     if method not in AMBIGUOUS or "mpi" in owners:  # Communicator.mpi is a property
         return True
-    owner: Any = ChainMap(frame.f_locals, frame.f_globals).get(names[0])
+    # The program's variables are read only now, since that keeps their values alive.
+    stack = stacks.of_thread(threading.main_thread().ident, inspected=frame.code)
+    owner: Any = next(each for each in stack if each.code is frame.code).variables.get(names[0])
     for name in names[1:]:
         if type(owner) in (list, tuple) and owner:  # as in requests[0].wait()
             owner = owner[0]

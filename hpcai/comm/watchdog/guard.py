@@ -272,8 +272,7 @@ class CallGuard:
         """
         if self.inside:
             return
-        owner_frame = stacks.of_all_threads().get(self.ident or 0)
-        is_calling = stacks.current(owner_frame, []) is not None
+        is_calling = stacks.current(stacks.of_thread(self.ident), []) is not None
         if not is_calling and self.owner not in outstanding and self.owner not in queued:
             self.hand_over()
 

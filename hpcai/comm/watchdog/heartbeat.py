@@ -304,7 +304,7 @@ class SlowWork(Generic[T]):
         return self._idle_s
 
     def _describe_stall(self) -> str:
-        frames = stacks.lines(stacks.of_all_threads().get(self._worker.ident or 0))
+        frames = stacks.lines(stacks.of_thread(self._worker.ident))
         return (
             f"rank {self._ranks.rank} on {socket.gethostname()} made no progress in "
             f"{self._activity} for {self._timeout_s:g} s; check the storage, or if it is only "

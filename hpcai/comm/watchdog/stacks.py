@@ -2,6 +2,8 @@
 
 A running collective is on its thread's stack, with its communicator and its arguments. So calls
 record nothing and pay nothing.
+
+Only `copy_stacks` touches the frames of other threads. All other code reads its copies.
 """
 
 from __future__ import annotations
@@ -10,13 +12,14 @@ import gc
 import inspect
 import itertools
 import math
+import operator
 import os
 import sys
 import threading
 import time
-import traceback
-from collections.abc import Callable, Iterator
-from types import CodeType, FrameType, FunctionType
+from collections.abc import Callable
+from functools import partial
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple, TypeVar
 
 from hpcai.comm.base.levels import is_level
@@ -92,6 +95,9 @@ MAX_COUNTED = 128
 THREADS = 4
 """How many threads are reported; threads in collectives come first."""
 
+_PINNED = "<pinned by hpcai>"
+"""The key under which a frame's `f_locals` holds a second reference to each of its values."""
+
 
 def communicator(cls: type[T]) -> type[T]:
     """Decorate a communicator class, so that its methods are recognized on stacks."""
@@ -105,6 +111,89 @@ def waits(method: Callable[..., T]) -> Callable[..., T]:
     """Decorate a method that waits for a message, so that it is recognized on stacks."""
     _waits.add(method.__code__)
     return method
+
+
+class Frame(NamedTuple):
+    """A copy of a frame, which stays valid while the frame's thread runs on.
+
+    Attributes:
+        offset: the position of the running instruction in `code`.
+        address: the `id` of the original.
+        variables: empty, except where `copy_stacks` says otherwise.
+    """
+
+    code: CodeType
+    line: int
+    offset: int
+    module: str
+    address: int
+    variables: dict[str, Any]
+
+
+Stack = list[Frame]
+"""The frames of a thread, innermost first."""
+
+
+def copy_stacks(only: int | None = None, inspected: CodeType | None = None) -> dict[int, Stack]:
+    """Return the stack of each thread, by the thread's identifier.
+
+    Frames of communicators' methods and of waits come with their local variables. Other frames do
+    not, since reading `f_locals` keeps the values alive until the function returns.
+
+    Args:
+        only: the identifier of the one thread to copy.
+        inspected: code whose frames come with their local and global variables.
+    """
+    copies: dict[int, Stack] = {}
+    for ident, frame in _without_gc(sys._current_frames).items():
+        while frame is not None and only in (None, ident):
+            code = frame.f_code
+            variables = {}
+            if code is inspected:
+                variables = {**frame.f_globals, **_without_gc(partial(getattr, frame, "f_locals"))}
+            elif code in _methods or code in _waits:
+                # Before Python 3.13 each read overwrites the values of the last read. Freeing one
+                # of them there could run a finalizer, with the same effect as a garbage collection.
+                live = _without_gc(partial(getattr, frame, "f_locals"))
+                variables = live[_PINNED] = {**live, _PINNED: None}
+            module = str(frame.f_globals.get("__name__"))
+            copy = Frame(code, frame.f_lineno, frame.f_lasti, module, id(frame), variables)
+            copies.setdefault(ident, []).append(copy)
+            frame = _without_gc(partial(getattr, frame, "f_back"))
+    return copies
+
+
+def _without_gc(read: Callable[[], T]) -> T:
+    """Return `read()`, during which no garbage is collected. `read` must be written in C.
+
+    Python 3.11 may collect at any allocation, also while it holds a raw pointer into another
+    thread's stack, or the lock of its threads. If a finalizer then releases the GIL, that thread
+    runs on, and the process crashes or hangs.
+
+    One C call runs all the steps, so no other thread gets the GIL between them. As separate
+    statements they would race with the program's `gc.enable` and `gc.disable`, with a fork, and
+    with the watchdog's other threads.
+    """
+    results: list[Any] = []
+    enable_if_it_was = itertools.compress([gc.enable], results)  # lazily reads results[0]
+    steps = map(operator.call, itertools.chain([gc.isenabled, gc.disable, read], enable_if_it_was))
+    try:
+        results.extend(steps)
+    finally:
+        results.extend(steps)  # the last step, if `read` has raised
+    # Popped, since it may hold this very frame: the cycle would keep the program's variables alive.
+    return results.pop(2)
+
+
+def of_thread(ident: int | None, inspected: CodeType | None = None) -> Stack:
+    """Return one thread's stack from `copy_stacks`; empty if no thread has this identifier."""
+    return copy_stacks(ident or 0, inspected).get(ident or 0, [])
+
+
+def is_handling_exception(ident: int) -> bool:
+    """Return whether a thread is in an `except`, or in a `finally` that an exception reached."""
+    exception = _without_gc(sys._current_exceptions).get(ident)
+    return exception not in (None, (None, None, None))  # Python 3.11 gives a tuple
 
 
 class ActiveCall(NamedTuple):
@@ -125,8 +214,8 @@ class ActiveCall(NamedTuple):
     number: int | None = None
 
 
-def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
-    """Return the call on the stack whose innermost frame is `frame`, or None.
+def current(stack: Stack, family: list[Any]) -> ActiveCall | None:
+    """Return the call on this stack, or None.
 
     family: the communicators to search for the owner of a message's transport.
     """
@@ -135,22 +224,23 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
     message = ""
     comm: Any = None
     transport: Any = None
-    while frame is not None and frame.f_code.co_filename.startswith(_WITHIN_CALL):
-        code = frame.f_code
+    within = list(itertools.takewhile(lambda f: f.code.co_filename.startswith(_WITHIN_CALL), stack))
+    callers = stack[len(within) :]
+    for frame in within:
+        code = frame.code
         if code in _methods:
-            comm = comm or frame.f_locals["self"]
+            comm = comm or frame.variables["self"]
             if code.co_name in (*checks.KINDS, *_STREAMS, *_OF_ANY_KIND):
                 outermost_call_frame = frame
         elif code in _waits and comm is None:
-            request = frame.f_locals["self"]
+            request = frame.variables["self"]
             transport = request.transport
             message = request.activity
             if request.key:
                 _activity, _address, _nbytes, peer, _lane = request.key
             else:
                 peer = getattr(request, "peer", None)
-        frame = frame.f_back
-    place = location(outside_torch(frame))
+    place = location(outside_torch(callers))
     if outermost_call_frame is not None:
         text = _describe_call(outermost_call_frame, comm)
         call = ActiveCall(text, place, comm, comm.transport, number=comm.calls)
@@ -162,36 +252,32 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
             direction = "to" if "send" in message else "from"
             message += f" {direction} rank {transport.ranks[peer]}"
         call = ActiveCall(message, place, comm, transport, peer)
-    return call._replace(text=group_maker(frame) or call.text)
+    return call._replace(text=group_maker(callers) or call.text)
 
 
-def _is_in(frame: FrameType, modules: tuple[str, ...]) -> bool:
-    """Return whether the name of the frame's module has one of these prefixes."""
-    return frame.f_globals.get("__name__", "").startswith(modules)
+def _is_of_torch(frame: Frame) -> bool:
+    return frame.module.startswith(_OF_TORCH)
 
 
-def group_maker(frame: FrameType | None) -> str:
-    """Return the function of torch.distributed in which this frame makes a group; else ""."""
-    while frame is not None and _is_in(frame, _OF_TORCH):
-        if frame.f_code.co_name in GROUP_MAKERS:
-            return frame.f_code.co_name
-        frame = frame.f_back
+def group_maker(stack: Stack) -> str:
+    """Return the function of torch.distributed in which this stack makes a group; else ""."""
+    for frame in itertools.takewhile(_is_of_torch, stack):
+        if frame.code.co_name in GROUP_MAKERS:
+            return frame.code.co_name
     return ""
 
 
-def outside_torch(frame: FrameType | None) -> FrameType | None:
-    """Return the frame that has called torch.distributed, or this one if there is none."""
-    caller = frame
-    while caller is not None and _is_in(caller, _OF_TORCH):
-        caller = caller.f_back
-    is_program = caller is not None and not caller.f_code.co_filename.startswith(COMM)
-    return caller if is_program else frame
+def outside_torch(stack: Stack) -> Frame | None:
+    """Return the frame that has called torch.distributed, or the innermost if there is none."""
+    caller = next(itertools.filterfalse(_is_of_torch, stack), None)
+    is_program = caller is not None and not caller.code.co_filename.startswith(COMM)
+    return caller if is_program or not stack else stack[0]
 
 
 def is_calling(thread: threading.Thread) -> bool:
     """Return whether the thread is in a call of a communicator or of a message."""
     for frame in _frames(thread):
-        code = frame.f_code
+        code = frame.code
         if not code.co_filename.startswith(COMM):
             continue
         if os.path.basename(code.co_filename) not in _CALLERS and code.co_name not in _CALLERS:
@@ -209,54 +295,36 @@ def is_blocked(thread: threading.Thread) -> bool:
 
     Starting a thread does not count.
     """
-    frames = list(_frames(thread))
+    frames = _frames(thread)
     if not frames:
         return True
     blocking = list(itertools.takewhile(_is_in_blocking_module, frames))
-    is_starting = any(frame.f_code is threading.Thread.start.__code__ for frame in blocking)
+    is_starting = any(frame.code is threading.Thread.start.__code__ for frame in blocking)
     return bool(blocking) and not is_starting
 
 
-def _is_in_blocking_module(frame: FrameType) -> bool:
-    package, _, _ = frame.f_globals.get("__name__", "").partition(".")
+def _is_in_blocking_module(frame: Frame) -> bool:
+    package, _, _ = frame.module.partition(".")
     return package in _BLOCKING
 
 
-def of_all_threads(read: Callable[[], Any] | None = None) -> dict[int, Any]:
-    """Return each thread's innermost frame, or what `read` gives, by the thread's identifier.
-
-    Python 3.11 may collect garbage while it holds the lock of its threads. If a finalizer then lets
-    another thread run that needs this lock, the process hangs.
-    """
-    was_collecting = gc.isenabled()
-    gc.disable()
-    try:
-        return (read or sys._current_frames)()
-    finally:
-        if was_collecting:
-            gc.enable()
-
-
-def _frames(thread: threading.Thread) -> Iterator[FrameType]:
-    """Yield the frames of a thread, innermost first.
+def _frames(thread: threading.Thread) -> Stack:
+    """Return the frames of a thread.
 
     A thread that has ended has none: another thread may have its identifier now.
     """
     # `is_alive` of a native thread may raise once its callback has returned.
     is_alive = thread in threading.enumerate() if is_native(thread) else thread.is_alive()
-    frame = of_all_threads().get(thread.ident or 0) if is_alive else None
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+    return of_thread(thread.ident) if is_alive else []
 
 
-def _describe_call(frame: FrameType, inner: Any) -> str:
+def _describe_call(frame: Frame, inner: Any) -> str:
     """Describe the call in this frame of a communicator's method.
 
     inner: the communicator on which the call is now.
     """
-    values = frame.f_locals
-    name = frame.f_code.co_name
+    values = frame.variables
+    name = frame.code.co_name
     kind = values["kind"] if name in _OF_ANY_KIND else _STREAMS.get(name, name)
     comm = values["self"]
     x = values.get("x")
@@ -271,11 +339,11 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
     return text
 
 
-def location(frame: FrameType | None) -> str:
+def location(frame: Frame | None) -> str:
     """Return a frame's "file:line function"; empty for None."""
     if frame is None:
         return ""
-    return f"{_short_path(frame.f_code.co_filename)}:{frame.f_lineno} {frame.f_code.co_name}"
+    return f"{_short_path(frame.code.co_filename)}:{frame.line} {frame.code.co_name}"
 
 
 def _short_path(file: str) -> str:
@@ -294,9 +362,9 @@ timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
 details: dict[str, Callable[[], Any]] = {}
 """What a snapshot tells besides calls and stacks. Any thread may call these functions.
 
-"gpu" is set by streams.py, "signals" by signal_log.py, and "program" and "exit_code" by
-ended_peers.py. "step" and "collectives" are described in step_warnings.py, and "foreign" in
-foreign_waits.py. computing.py adds one too.
+"gpu" is set by streams.py, "signals" by signal_log.py, and "program", "may_save" and
+"exit_code" by ended_peers.py. "step" and "collectives" are described in step_warnings.py, and
+"foreign" in foreign_waits.py. computing.py adds one too.
 """
 
 
@@ -328,8 +396,7 @@ def snapshot(family: list[Any]) -> dict[str, Any]:
 
 def _is_any_thread_in_method() -> bool:
     """Return whether a method of a communicator is on any thread's stack."""
-    stacks = map(traceback.walk_stack, of_all_threads().values())
-    return any(frame.f_code in _methods for stack in stacks for frame, _ in stack)
+    return any(frame.code in _methods for stack in copy_stacks().values() for frame in stack)
 
 
 def _present_state(family: list[Any]) -> dict[str, Any]:
@@ -337,18 +404,18 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     calls = {}
     stacks = []
-    for ident, frame in of_all_threads().items():
+    for ident, stack in copy_stacks().items():
         name = names.get(ident, "a thread")
         if name.startswith(WATCHDOG_THREADS):
             continue
-        call = current(frame, family)
+        call = current(stack, family)
         timed_out_at, timed_out_call = timed_out.get(ident, (0.0, None))
         if timed_out_call is not None and time.monotonic() - timed_out_at < REPORT_TIMEOUT_FOR_S:
             calls[ident] = dict(timed_out_call)
         elif call is not None:
             calls[ident] = _as_json(call, _waited_s(call))
         # Threads in a call sort first, then the main thread.
-        stacks.append((call is None, name != "MainThread", name, lines(frame)))
+        stacks.append((call is None, name != "MainThread", name, lines(stack)))
     told = {name: read() for name, read in list(details.items())}
     if blocking := _blocking_call(calls):  # for deadlock.py
         blocking["blocks"] = True
@@ -378,9 +445,9 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
     call = calls.get(main.ident or 0)
     if call is None and len(calls) == 1:
         frames = list(itertools.filterfalse(_is_in_blocking_module, _frames(main)))
-        if frames and _is_in(frames[0], _AWAITING):
+        if frames and frames[0].module.startswith(_AWAITING):
             (call,) = calls.values()
-            outside = (frame for frame in frames if not _is_in(frame, ("hpcai.", "torch.")))
+            outside = (each for each in frames if not each.module.startswith(("hpcai.", "torch.")))
             call["place"] = location(next(outside, None)) or call["place"]
     if call is None or call["path"] is None:
         return None
@@ -421,12 +488,11 @@ def _waited_s(call: ActiveCall) -> float:
     return time.monotonic() - since if since else 0.0
 
 
-def lines(frame: FrameType | None) -> list[str]:
+def lines(stack: Stack) -> list[str]:
     """Return the locations of a stack's INNERMOST innermost frames, innermost first."""
     locations: list[str] = []
-    while frame is not None and len(locations) < INNERMOST:
-        file = frame.f_code.co_filename
-        if "<frozen " not in file and not file.endswith(_LAUNCHERS):
+    for frame in stack:
+        file = frame.code.co_filename
+        if len(locations) < INNERMOST and "<frozen " not in file and not file.endswith(_LAUNCHERS):
             locations.append(location(frame)[:200])
-        frame = frame.f_back
     return locations

@@ -7,7 +7,6 @@ that cannot poll.
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -199,7 +198,7 @@ def stall_error(
     """
     watcher = watch.of(transport)
     family = _family()
-    call = stacks.current(sys._getframe(1), family)
+    call = stacks.current(stacks.of_thread(threading.get_ident()), family)
     if policy.is_rank_failure:
         where = activity if call is None else f"{call.text} at {call.location}"
         watch.kill_frozen(where)
@@ -467,5 +466,5 @@ class _Warnings:
     def _call(self, comm: Any) -> stacks.ActiveCall | None:
         """Return the call that a thread of this process is making on `comm`, if any."""
         family = _family()
-        calls = [stacks.current(frame, family) for frame in stacks.of_all_threads().values()]
+        calls = [stacks.current(stack, family) for stack in stacks.copy_stacks().values()]
         return next((call for call in calls if call is not None and call.comm is comm), None)

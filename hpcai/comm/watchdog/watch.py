@@ -185,7 +185,7 @@ class Watch:
             ).start()
             return True
         else:
-            peer.sendall(json.dumps(self._snapshot()).encode()[:ANSWER_BYTES])
+            peer.sendall(json.dumps(self._snapshot(request.get("only"))).encode()[:ANSWER_BYTES])
         return False
 
     def _send_request(self, peer: socket.socket, request: dict[str, Any], limit_s: float) -> None:
@@ -194,7 +194,10 @@ class Watch:
         text = json.dumps(request).encode()
         peer.sendall(proof + len(text).to_bytes(LENGTH_BYTES, "little") + text)
 
-    def _snapshot(self) -> dict[str, Any]:
+    def _snapshot(self, only: str | None) -> dict[str, Any]:
+        if only:
+            details = {only: stacks.details.get(only, lambda: None)()}
+            return {"rank": self.rank, "calls": [], "stacks": [], "made": 0, "details": details}
         return {"rank": self.rank, **stacks.snapshot(list(self.family))}
 
     def _relay(self, peer: socket.socket, request: dict[str, Any]) -> None:
@@ -209,7 +212,8 @@ class Watch:
     def _answer_for_node(self, request: dict[str, Any]) -> dict[str, Any]:
         local_ranks = self.layout.nodes[self.layout.node_of(self.rank)]
         ranks = set(request["ranks"]).intersection(local_ranks)
-        return {"rank": self.rank, "node": packed(self.ask(sorted(ranks), request["limit_s"]))}
+        answers = self.ask(sorted(ranks), request["limit_s"], request["only"])
+        return {"rank": self.rank, "node": packed(answers)}
 
     def tell_end(self) -> None:
         """Tell the two neighboring ranks, if they answer, that this rank makes no more calls.
@@ -238,10 +242,15 @@ class Watch:
         ended = [calls for rank, calls in list(self.left.items()) if rank in comm.transport.ranks]
         return any(calls.get(comm.path, comm.calls) < comm.calls for calls in ended)
 
-    def ask(self, ranks: Iterable[int], limit_s: float = REPORT_S) -> dict[int, RankAnswer]:
+    def ask(
+        self, ranks: Iterable[int], limit_s: float = REPORT_S, only: str | None = None
+    ) -> dict[int, RankAnswer]:
         """Ask these world ranks concurrently, and return an answer for each, which may be empty.
 
-        limit_s: the timeout for one rank.
+        Args:
+            limit_s: the timeout for one rank.
+            only: the one of `stacks.details` to ask for, instead of a full report. Pass it for a
+                question that repeats, so that a rank at work need not read its stacks.
         """
         by_node: dict[int, list[int]] = {}
         for rank in ranks:
@@ -250,11 +259,11 @@ class Watch:
         answers = {
             rank: RankAnswer(None, False, UNASKED, self.processes[rank]) for rank in local_ranks
         }
-        questions = [partial(self._ask_rank, rank, limit_s) for rank in local_ranks]
+        questions = [partial(self._ask_rank, rank, limit_s, only) for rank in local_ranks]
         for node, members in by_node.items():
             contact = self.processes[self.layout.nodes[node][0]]
             answers.update(dict.fromkeys(members, RankAnswer(None, False, UNASKED, contact)))
-            questions.append(partial(self._ask_node, node, members, limit_s))
+            questions.append(partial(self._ask_node, node, members, limit_s, only))
         if len(questions) > 1:
             descriptors.make_room(2 * min(ASKERS, len(questions)))
         for found in askers.run(questions, ASKERS, SURVEY_S):
@@ -272,16 +281,18 @@ class Watch:
                 answers[rank] = answer
         return answers
 
-    def _ask_rank(self, rank: int, limit_s: float) -> dict[int, RankAnswer]:
+    def _ask_rank(self, rank: int, limit_s: float, only: str | None) -> dict[int, RankAnswer]:
         if rank == self.rank:
-            return {rank: RankAnswer(self._snapshot(), True, "", self.processes[rank])}
-        return {rank: self._question(rank, limit_s)}
+            return {rank: RankAnswer(self._snapshot(only), True, "", self.processes[rank])}
+        return {rank: self._question(rank, limit_s, only=only)}
 
-    def _ask_node(self, node: int, ranks: list[int], limit_s: float) -> dict[int, RankAnswer]:
+    def _ask_node(
+        self, node: int, ranks: list[int], limit_s: float, only: str | None
+    ) -> dict[int, RankAnswer]:
         """Ask ranks of another node through the first of its contacts that answers."""
         silent = {}
         for contact in directory.contacts(self.layout, node):
-            answer = self._question(contact, limit_s, ranks)
+            answer = self._question(contact, limit_s, ranks, only)
             if answer.snapshot is not None:
                 return unpacked(answer.snapshot["node"], self.processes[contact])
             if answer.state == UNASKED:
@@ -293,7 +304,9 @@ class Watch:
         first_process = self.processes[self.layout.nodes[node][0]]
         return dict.fromkeys(ranks, RankAnswer(None, reached, SILENT_HOST, first_process))
 
-    def _question(self, rank: int, limit_s: float, relayed: Sequence[int] = ()) -> RankAnswer:
+    def _question(
+        self, rank: int, limit_s: float, relayed: Sequence[int] = (), only: str | None = None
+    ) -> RankAnswer:
         """Ask a rank with a known address about itself, or about `relayed` ranks of its node."""
         process = self.processes[rank]
         state = process_state(process)
@@ -316,7 +329,7 @@ class Watch:
             with connection:
                 connection.settimeout(limit_s / 3)
                 try:
-                    reply = self._converse(connection, limit_s, relayed)
+                    reply = self._converse(connection, limit_s, relayed, only)
                 except TimeoutError:
                     reached = True
                     break
@@ -329,11 +342,12 @@ class Watch:
         return RankAnswer(None, reached, process_state(process), process)
 
     def _converse(
-        self, connection: socket.socket, limit_s: float, relayed: Sequence[int]
+        self, connection: socket.socket, limit_s: float, relayed: Sequence[int], only: str | None
     ) -> dict[str, Any]:
         """Return the reply to a question on a new connection. Raises: OSError, ValueError."""
         with identity.secured(connection) as peer:
-            self._send_request(peer, {"ranks": list(relayed), "limit_s": limit_s}, limit_s / 3)
+            request = {"ranks": list(relayed), "limit_s": limit_s, "only": only}
+            self._send_request(peer, request, limit_s / 3)
             reply_s = limit_s * (1 + ceil_div(len(relayed), ASKERS)) if relayed else limit_s / 3
             peer.settimeout(reply_s)
             return json.loads(keyed.receive(peer, NODE_BYTES, reply_s, exact=False))

@@ -21,7 +21,6 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
@@ -301,8 +300,8 @@ def _repeat_lost_signal() -> None:
     if call is None:
         return
     main = threading.main_thread().ident or 0
-    innermost = stacks.of_all_threads().get(main)
-    if innermost is None or any(frame is call for frame, _ in traceback.walk_stack(innermost)):
+    stack = stacks.of_thread(main)
+    if not stack or any(frame.address == id(call) for frame in stack):
         return
     time.sleep(ANSWER_S / 10)  # the trace function may be about to run
     for number, _ in _signals.delayed.copy():

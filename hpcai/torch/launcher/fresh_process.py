@@ -336,6 +336,5 @@ def _await_thread(thread: threading.Thread) -> None:
 
 
 def _runs_work_item(thread: threading.Thread) -> bool:
-    innermost = stacks.of_all_threads().get(thread.ident or 0)
-    frames = traceback.walk_stack(innermost) if innermost else ()
-    return any(frame.f_code.co_qualname == "_WorkItem.run" for frame, _ in frames)
+    stack = stacks.of_thread(thread.ident)
+    return any(frame.code.co_qualname == "_WorkItem.run" for frame in stack)

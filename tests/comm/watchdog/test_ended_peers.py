@@ -1,8 +1,15 @@
 """Only the wait for a rank whose program has ended gets a short timeout."""
 
+import sys
 from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
-from hpcai.comm.watchdog import ended_peers
+import pytest
+
+from hpcai.comm import threads
+from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.watchdog import ended_peers, stacks, watch
+from tests.support.command import wait_for
 
 
 class WaitingCommunicator:
@@ -19,8 +26,9 @@ def test_later_waits_have_their_own_timeout(monkeypatch):
     call = SimpleNamespace(comm=comm, transport=comm.transport, peer=1)
     monkeypatch.setattr(ended_peers, "_long_waits", lambda watcher: [call])
     monkeypatch.setattr(ended_peers, "_is_hopeless", lambda call, answer: True)
+    watcher = SimpleNamespace(ask=lambda ranks, only: dict.fromkeys(ranks))
     for _ in range(2):
-        ended_peers._end_hopeless_waits(SimpleNamespace(ask=dict.fromkeys), 0)
+        ended_peers._end_hopeless_waits(watcher, 0)
         ended_peers._restore_timeouts()
         assert comm.transport.timeout_s == ended_peers.ASK_AFTER_S
         assert ended_peers.awaited_rank(comm) == 1
@@ -50,3 +58,54 @@ def test_a_subgroup_asks_for_ranks_by_their_numbers_in_the_job():
 def test_a_collective_also_asks_at_doubling_distances():
     turns = [asked(range(8), 0, "barrier", turn=turn) for turn in range(4)]
     assert turns == [{1}, {1, 2}, {1, 4}, {1}]
+
+
+@pytest.mark.parametrize("nodes", ["aaa", "abb"])
+@pytest.mark.parametrize("is_leaving", [False, True])
+def test_the_question_of_each_second_reads_no_stack(monkeypatch, nodes, is_leaving):
+    """Rank 0 waits for a message of rank 2, which on another node is asked through a contact."""
+    comm = WaitingCommunicator()
+    comm.transport.ranks = [0, 1, 2]
+    comm.guard = SimpleNamespace(inside="leave" if is_leaving else "barrier")
+    call = SimpleNamespace(comm=comm, transport=comm.transport, peer=2, text="a receive")
+    monkeypatch.setattr(ended_peers, "_long_waits", lambda watcher: [call])
+    monkeypatch.setattr(ended_peers, "state", ended_peers.ProgramState())
+    monkeypatch.setattr(stacks, "details", {})
+    ended_peers.attach(SimpleNamespace(family=[comm]))
+    reads = Mock(return_value={})
+    answers = []
+
+    def program(world):
+        watcher = watch.Watch(world, NodeLayout(nodes))
+        world.barrier()
+
+        def ask(ranks, **options):  # without a deadline that a busy machine could miss
+            answers.append(watcher.ask(ranks, 300.0, **options))
+            return answers[-1]
+
+        if world.rank == 0:
+            with patch.multiple(sys, _current_frames=reads, _current_exceptions=reads):
+                ended_peers._end_hopeless_waits(SimpleNamespace(ask=ask), 0)
+        world.barrier()
+        watcher.close()
+
+    threads.run(3, program)
+    assert answers[0][2].snapshot is not None
+    assert not reads.called
+    assert ended_peers.awaited_rank(comm) == (2 if is_leaving else None)
+
+
+def test_a_rank_in_leave_says_so(monkeypatch):
+    monkeypatch.setattr(ended_peers.state, "world", None)
+    assert "is_leaving" not in ended_peers._flags()
+
+    def program(world):
+        if world.rank == 0:
+            monkeypatch.setattr(ended_peers.state, "world", world)
+            assert "is_leaving" not in ended_peers._flags()
+        world.barrier()
+        if world.rank == 1:
+            wait_for(lambda: "is_leaving" in ended_peers._flags())
+        world.leave()
+
+    threads.run(2, program)

@@ -1,11 +1,11 @@
 """Waits in mpi4py's own calls, and in MPI's start, get a warning. The job goes on."""
 
-import sys
+import threading
 from types import SimpleNamespace
 
 import pytest
 
-from hpcai.comm.watchdog import foreign_waits
+from hpcai.comm.watchdog import foreign_waits, stacks
 from tests.support import command
 
 
@@ -13,7 +13,8 @@ class Callee:
     """Each method returns whether its call is taken for one of mpi4py."""
 
     def recv(self, *_):
-        frame = sys._getframe(1)
+        stack = stacks.of_thread(threading.get_ident())
+        frame = next(each for each in stack if each.code.co_filename == "<string>")
         return foreign_waits._is_of_mpi4py(foreign_waits._callee(frame), frame)
 
     Barrier = sleep = recv

@@ -69,10 +69,10 @@ class StandInWatch(watch.Watch):
         self.job_ranks = ()
         self.processes = ChainMap(job.of_nodes[job.layout.node_of(rank)], job.contacts)
 
-    def _snapshot(self):
+    def _snapshot(self, only):
         return self.job.snapshot
 
-    def _question(self, rank, limit_s, relayed=()):
+    def _question(self, rank, limit_s, relayed=(), only=None):
         job = self.job
         process = self.processes[rank]
         job.dialed[rank] += 1
@@ -87,9 +87,8 @@ class StandInWatch(watch.Watch):
             )
         if not relayed:
             return RankAnswer(job.snapshot, True, "", process)
-        reply = json.dumps(
-            StandInWatch(job, rank)._answer_for_node({"ranks": relayed, "limit_s": limit_s})
-        )
+        request = {"ranks": relayed, "limit_s": limit_s, "only": only}
+        reply = json.dumps(StandInWatch(job, rank)._answer_for_node(request))
         job.bytes_between_nodes += len(reply)
         return RankAnswer(json.loads(reply), True, "", process)
 

@@ -1,26 +1,32 @@
 """A rank's report of its threads, from made-up stacks."""
 
-import gc
 import os
 import sys
 import threading
 import time
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.watchdog import stacks
+from hpcai.comm.watchdog.stacks import copy_stacks  # which the fixture `running` replaces
 
 PROGRAM = "/home/someone/program.py"
 COMMUNICATOR = os.path.join(stacks.COMM, "communicator.py")
 TRANSPORT = os.path.join(stacks.COMM, "transport", "mpi", "requests.py")
 
 
+def copied(frame):
+    """Return the copy of the stack that ends in this frame."""
+    with patch.object(sys, "_current_frames", lambda: {1: frame}):
+        return copy_stacks()[1]
+
+
 def standing(*frames, **names):
-    """The innermost frame of a stack that is as said, from the outermost frame on: (file, name,
+    """The copy of a stack that is as said, from the outermost frame on: (file, name,
     self or None).
     """
     names = dict(names)
@@ -36,7 +42,7 @@ def standing(*frames, **names):
             stacks._waits.add(space[name].__code__)
         names[f"call{i}"] = space[name]
         inner = f"call{i}(self{i})"
-    return names["call0"](names["self0"])
+    return copied(names["call0"](names["self0"]))
 
 
 def comm(ranks=(0, 1, 2), transport=None, **more):
@@ -55,7 +61,7 @@ MPI = os.path.join(stacks.COMM, "mpi.py")
 
 
 def test_a_thread_in_no_call():
-    assert stacks.current(None, []) is None
+    assert stacks.current([], []) is None
     assert stacks.current(standing(MAIN), []) is None
     assert stacks.current(standing(MAIN, (MESSAGE, "wait", "a message")), []) is None
     assert stacks.current(standing(MAIN, (COMMUNICATOR, "split_by_node", comm())), []) is not None
@@ -84,31 +90,33 @@ def test_a_collective_is_named_as_its_program_called_it(kind):
 def test_a_nested_collective_reports_the_inner_communicator(kind, more):
     outer = comm()
     inner = comm([1, 2])
-    frame = standing(
+    stack = standing(
         MAIN,
         (COMMUNICATOR, kind, outer),
         (MPI, "anything", None),
         (COMMUNICATOR, "allgather", inner),
         (MPI, "agree", None),
     )
-    call = stacks.current(frame, [])
+    call = stacks.current(stack, [])
     assert call == stacks.ActiveCall(
         f"{kind} (call 5){more}", WHERE, inner, inner.transport, number=5
     )
 
 
-def test_a_collectives_arguments_are_read_from_its_frame():
+def test_a_collectives_arguments_are_read_from_its_frame(monkeypatch):
     seen = []
 
     def allreduce(self, x, op="sum", root=0):
         seen.append(sys._getframe())
 
+    monkeypatch.setattr(stacks, "_methods", {allreduce.__code__})
     for x, text in (
         (np.zeros((2, 3), "f4"), "allreduce of float32[2, 3] op max root 1 (call 5)"),
         ([1.0], "op max root 1"),
     ):
         allreduce(comm(), x, "max", 1)
-        assert text in stacks._describe_call(seen[-1], seen[-1].f_locals["self"])
+        frame = copied(seen[-1])[0]
+        assert text in stacks._describe_call(frame, frame.variables["self"])
 
 
 @pytest.mark.parametrize(
@@ -122,15 +130,15 @@ def test_a_collectives_arguments_are_read_from_its_frame():
 def test_a_message_is_reported_with_its_peer_and_its_communicator(activity, key, text, peer):
     own_comm = comm([10, 11, 12])
     other = comm()
-    frame = standing(
+    stack = standing(
         MAIN,
         (MESSAGE, "wait", "a message"),
         (TRANSPORT, "wait", request(own_comm.transport, activity, key)),
     )
-    assert stacks.current(frame, [other, own_comm]) == stacks.ActiveCall(
+    assert stacks.current(stack, [other, own_comm]) == stacks.ActiveCall(
         text, WHERE, own_comm, own_comm.transport, peer
     )
-    assert stacks.current(frame, [other]) == stacks.ActiveCall(
+    assert stacks.current(stack, [other]) == stacks.ActiveCall(
         text, WHERE, None, own_comm.transport, peer
     )
 
@@ -146,10 +154,10 @@ def test_polling_a_request_is_not_a_wait():
 
 def test_a_wait_within_a_collective_is_the_collectives():
     outer = comm()
-    frame = standing(
+    stack = standing(
         MAIN, (COMMUNICATOR, "allreduce", outer), (TRANSPORT, "wait", request(outer.transport))
     )
-    assert stacks.current(frame, [outer]) == stacks.ActiveCall(
+    assert stacks.current(stack, [outer]) == stacks.ActiveCall(
         "allreduce (call 5)", WHERE, outer, outer.transport, number=5
     )
 
@@ -184,13 +192,13 @@ def test_only_the_innermost_frames_are_told_without_pythons_own_and_no_longer_th
     assert stacks.lines(standing(*frames)) == expected
     assert stacks.lines(standing(*frames, ("<frozen importlib>", "g", None))) == expected
     assert [len(line) for line in stacks.lines(standing(("/" + "x" * 300, "f", None)))[:1]] == [200]
-    assert stacks.lines(None) == []
+    assert stacks.lines([]) == []
     assert stacks.location(None) == ""
 
 
 @pytest.fixture
 def running(monkeypatch):
-    """Threads by name, with the frame that each stands in."""
+    """Threads by name, with the stack of each."""
 
     def those(**frames):
         numbered = dict(enumerate(frames.items(), 1))
@@ -200,9 +208,8 @@ def running(monkeypatch):
             if name != "ended"
         ]
         monkeypatch.setattr(stacks.threading, "enumerate", lambda: alive)
-        monkeypatch.setattr(
-            stacks.sys, "_current_frames", lambda: {i: frame for i, (_, frame) in numbered.items()}
-        )
+        copies = {i: stack for i, (_, stack) in numbered.items()}
+        monkeypatch.setattr(stacks, "copy_stacks", lambda *arguments: copies)
 
     monkeypatch.setattr(stacks, "timed_out", {})
     monkeypatch.setattr(stacks, "SETTLING_PAUSE_S", 0)
@@ -329,13 +336,6 @@ def test_a_thread_is_blocked_if_it_waits_for_threads_or_has_ended(running, modul
 
 
 def test_a_thread_that_starts_another_is_not_blocked(running):
-    names = vars(threading)
-    starting = Mock(f_code=threading.Thread.start.__code__, f_globals=names, f_back=None)
-    running(worker=Mock(f_globals=names, f_back=starting))
+    starting = Mock(code=threading.Thread.start.__code__, module="threading")
+    running(worker=[Mock(module="threading"), starting])
     assert not stacks.is_blocked(Mock(ident=1))
-
-
-def test_no_garbage_is_collected_while_python_lists_the_frames(monkeypatch):
-    monkeypatch.setattr(sys, "_current_frames", gc.isenabled)
-    assert stacks.of_all_threads() is False
-    assert gc.isenabled()

@@ -260,7 +260,7 @@ def test_the_call_is_that_of_the_thread_that_waits_in_this_communicator(monkeypa
         stacks.ActiveCall("x", "", other, other.transport),
         stacks.ActiveCall("y", "", comm, comm.transport),
     ]
-    monkeypatch.setattr(timeouts.sys, "_current_frames", lambda: dict(enumerate(range(3))))
+    monkeypatch.setattr(stacks, "copy_stacks", lambda: dict(enumerate(range(3))))
     monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: calls[frame])
     assert timeouts._Warnings(None)._call(comm) is calls[2]
     assert timeouts._Warnings(None)._call(member(4)) is None

@@ -79,7 +79,7 @@ def collective_deadline(activity: str, code: int, limit_s: float | None = None) 
             return
         watch.kill_frozen(activity)
         if not finished.wait(total_s - limit_s):
-            frames = stacks.lines(stacks.of_all_threads().get(waiting_thread))[:SHOWN_FRAMES]
+            frames = stacks.lines(stacks.of_thread(waiting_thread))[:SHOWN_FRAMES]
             reason = (
                 "a rank may be frozen, or MPI may be waiting for a failed rank; this rank is at "
                 f"{' called by '.join(frames)}"
