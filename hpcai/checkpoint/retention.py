@@ -31,18 +31,24 @@ The user did not ask for it, so it must not displace the checkpoints that the us
 that do not know the key read such a checkpoint as any other.
 """
 
+SIGNALED = "signaled"
+"""The same for one that only a signal asked for. It counts as kept, but is the first to go, or each
+requeue would cost one of the user's milestones.
+"""
+
 
 class _Marks(NamedTuple):
     """What a complete checkpoint's manifest says about which checkpoints stay."""
 
     is_timed: bool
+    is_signaled: bool
     has_nan: bool
     best_step: int | None
 
     @classmethod
     def of(cls, meta: dict[str, Any]) -> _Marks:
         has_nan = bool(meta.get("state", {}).get("has_nan"))
-        return cls(bool(meta.get(TIMED)), has_nan, meta.get("best_kept"))
+        return cls(bool(meta.get(TIMED)), bool(meta.get(SIGNALED)), has_nan, meta.get("best_kept"))
 
 
 class Retention:
@@ -106,13 +112,11 @@ class Retention:
                 manifest = manifest._replace(meta=meta | {"best_kept": best_step})
             raw = manifests.encode(manifest)
             # A crash may keep these removals and lose the commit. So they must leave the previous
-            # best and the newest checkpoint, which may be a timed one.
+            # best and the newest checkpoint, which may be a marked one.
             remove_with_commit = []
             if self.keep != 1:
                 remove_with_commit = [
-                    old
-                    for old in superseded
-                    if old != self._best and not self._complete[old].is_timed
+                    old for old in superseded if old != self._best and not self._is_marked(old)
                 ]
             removed = self.store.commit(name, raw, remove_with_commit)
         except BaseException as error:
@@ -148,7 +152,7 @@ class Retention:
         trial = Retention(self.store, self.keep)
         trial.origin = self.origin
         best = trial._best_named_in(naming.name_of(step))
-        names = trial._removable(step, trial._superseded(step, {best}, {}))
+        names = trial._removable(step, trial._superseded(step, {best}, {}, is_for_room=True))
         return sum(sum(self.store.files(name).values()) for name in names)
 
     def _make_room(self, pending: Manifest) -> bool:
@@ -158,7 +162,7 @@ class Retention:
             self.store.discard()
             return True
         name = naming.name_of(pending.step)
-        _, superseded = self._plan(pending.step, pending.meta)
+        _, superseded = self._plan(pending.step, pending.meta, is_for_room=True)
         removable = self._removable(pending.step, superseded)
         if not removable:
             return False
@@ -233,7 +237,9 @@ class Retention:
     def _mark_good(self, name: str) -> None:
         self.last = f"the last good checkpoint is {self.store.path(name)}"
 
-    def _plan(self, step: int, meta: dict[str, Any]) -> tuple[str, list[str]]:
+    def _plan(
+        self, step: int, meta: dict[str, Any], is_for_room: bool = False
+    ) -> tuple[str, list[str]]:
         """Return the best checkpoint and the superseded ones, once that of `step` is complete.
 
         `meta` is that of its manifest. The best is "" if none is kept. If the best epoch's
@@ -245,7 +251,7 @@ class Retention:
         if named not in ("", pending) and not self.has(named):
             self.scan()  # the first scan may have met an I/O error
             best = self._best
-        return best, self._superseded(step, {pending, best, named}, meta)
+        return best, self._superseded(step, {pending, best, named}, meta, is_for_room)
 
     def amend(self, name: str, change: Callable[[dict[str, Any]], object]) -> None:
         """Let `change` edit the `meta` of a complete checkpoint, which is replaced atomically."""
@@ -254,11 +260,14 @@ class Retention:
         change(fields["meta"])
         self.store.replace_manifest(name, manifests.write(fields))
 
-    def unmark_timed(self, name: str) -> None:
-        """Let a timed checkpoint count as a kept one, if it is in the store."""
-        if self.has(name) and self._complete[name].is_timed:
-            self._complete[name] = self._complete[name]._replace(is_timed=False)
-            self.amend(name, lambda meta: meta.pop(TIMED, None))
+    def unmark(self, name: str) -> None:
+        """Let a timed or signaled checkpoint stay as any other, if it is in the store."""
+        if self.has(name) and self._is_marked(name):
+            self._complete[name] = self._complete[name]._replace(is_timed=False, is_signaled=False)
+            self.amend(name, lambda meta: [meta.pop(mark, None) for mark in (TIMED, SIGNALED)])
+
+    def _is_marked(self, name: str) -> bool:
+        return self._complete[name].is_timed or self._complete[name].is_signaled
 
     def _update_guarantee(self, best: str, latest: dict[str, Any]) -> None:
         """Give the best checkpoint of a private run the ledger and the guarantee of the latest one.
@@ -293,7 +302,9 @@ class Retention:
             pass  # it must still be spared once it can be read again
         return best
 
-    def _superseded(self, step: int, spared: set[str], meta: dict[str, Any]) -> list[str]:
+    def _superseded(
+        self, step: int, spared: set[str], meta: dict[str, Any], is_for_room: bool
+    ) -> list[str]:
         """List the checkpoints up to `step` that go once a new one with this `meta` is complete.
 
         Any checkpoint supersedes the timed ones, and a timed one supersedes no others.
@@ -307,6 +318,9 @@ class Retention:
         if new.has_nan and (usable := [old for old in others if not self._complete[old].has_nan]):
             others.remove(usable[-1])
         counted_ones = [old for old in others if not self._complete[old].is_timed]
+        # The newest cannot go before the new one is complete, so room must come from another.
+        newest = others[-1:] if is_for_room else []
+        counted_ones.sort(key=lambda old: old in newest or not self._complete[old].is_signaled)
         excess = 0 if new.is_timed else max(0, len(counted_ones) - (self.keep - 1))
         timed = [old for old in others if self._complete[old].is_timed and not self._is_origin(old)]
         return naming.in_order([*counted_ones[:excess], *timed])

@@ -56,3 +56,30 @@ def publish(finished: Path, path: Path) -> None:
             f"{path} cannot be written: {error.strerror}. The finished result is in {finished}; "
             "rename that folder",
         ) from None
+
+
+def write_durably(path: Path, text: str) -> None:
+    """Replace a file, so that a node's crash leaves the old text or the new one.
+
+    Raises: OSError.
+    """
+    with atomic_write(path) as temporary, temporary.open("w") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    folder = os.open(path.parent, os.O_RDONLY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
+
+
+def make_numbered_folder(parent: Path, prefix: str) -> Path:
+    """Make and return the first of PREFIX1, PREFIX2, ... that does not exist. Raises: OSError."""
+    number = 1
+    while True:
+        folder = parent / f"{prefix}{number}"
+        with contextlib.suppress(FileExistsError):  # also if another job has just made it
+            folder.mkdir()
+            return folder
+        number += 1

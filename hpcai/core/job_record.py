@@ -1,20 +1,31 @@
-"""The record of a batch job, which outlives its allocations. Its path is $HPCAI_JOB_FILE.
+"""The record of a batch job, which outlives its allocations. Only this module reads it.
 
-It tells the queue whether a stop was a preemption, where the newest checkpoint is, and whether the
-job has got further. hpcai's clients write it through run/requeue.py. For any other program
-`hpcai submit` fills it from the user's pattern of checkpoints. That record has the suffix .pattern,
-since such a program may contain a client too.
+It has three parts, each in the place where its readers can find it:
+
+    JobRecord       $HPCAI_JOB_FILE            was this stop a preemption; has the job got further?
+    TrainingRecord  beside the checkpoints     whose are they: which command, training and step?
+    PatternRecord   beside the job's log       in which order did a program write its own?
+
+hpcai's clients write the first through run/requeue.py, and Lightning and Trainer the second through
+run/ownership.py. `hpcai submit --checkpoints` writes the third. Later jobs read the last two.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
+import re
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from hpcai.core import files
+from hpcai.core.batch_job import batch_job
+from hpcai.errors import UsageError
+
+MAX_BYTES = 64 << 20
+"""A larger file is no record. That of a pattern takes about 200 bytes for each checkpoint."""
 
 
 class JobRecord(NamedTuple):
@@ -26,9 +37,6 @@ class JobRecord(NamedTuple):
         directory, checkpoint: where it saves, and its newest checkpoint.
         began, saved: its step when it began in that allocation, and that of the checkpoint.
         idle_allocations: how many allocations in a row have got no further.
-        seen, starts, rejected: for a pattern, versions of checkpoints: all at the last start,
-            the one from which each allocation began, and those with which the program died.
-        fallbacks: how many this allocation has rejected.
     """
 
     is_preempted: bool = False
@@ -38,27 +46,140 @@ class JobRecord(NamedTuple):
     began: int = 0
     saved: int = 0
     idle_allocations: int = 0
+
+
+class TrainingRecord(NamedTuple):
+    """An unfinished training of Lightning or Trainer. Paths are relative to the record's folder.
+
+    Attributes:
+        program: the name of the script or command, for messages.
+        command: a digest of its directory and arguments, which may hold a password or a token.
+        inputs: a digest of the scripts and configurations that these arguments name.
+        job, job_file, restarts: the batch job, its $HPCAI_JOB_FILE, and its number of requeues.
+        number: how many trainings of the command came before this one in the folder.
+        directory: the one that the program named for checkpoints; "" if that tells no training.
+        origin: the checkpoint that the program named when this training first began.
+        checkpoint, step: the furthest complete checkpoint; "" before the first.
+        inode: the checkpoint's, which a file that was downloaded with a record cannot have.
+        was_preempted: whether hpcai has ever stopped the training.
+        links: the names of Lightning's links to its checkpoints.
+        extras: Trainer's checkpoints that only a preemption has asked for.
+    """
+
+    program: str = ""
+    command: str = ""
+    inputs: str = ""
+    job: str = ""
+    job_file: str = ""
+    restarts: int = 0
+    number: int = 0
+    directory: str = ""
+    origin: str = ""
+    checkpoint: str = ""
+    step: int = 0
+    inode: int = 0
+    was_preempted: bool = False
+    links: tuple[str, ...] = ()
+    extras: tuple[str, ...] = ()
+
+
+class PatternRecord(NamedTuple):
+    """What jobs have seen of the checkpoints that match a pattern.
+
+    Attributes:
+        job, command: the last job's $HPCAI_JOB_FILE, and a digest of its command line.
+        seen, contents: the version and the fingerprint of each checkpoint, the newest last.
+        reuses_names: whether the program was seen to overwrite a numbered checkpoint.
+        checkpoint: the one from which the last start began.
+        starts: the version from which each of the job's allocations began.
+        idle_allocations: how many of them began from the same version as this one.
+        failures: how often this allocation's program has died with that checkpoint.
+        rejected, fallbacks: the versions that the job skips, and how many this allocation added.
+    """
+
+    job: str = ""
+    command: str = ""
     seen: tuple[str, ...] = ()
+    contents: tuple[str, ...] = ()
+    reuses_names: bool = False
+    checkpoint: str = ""
     starts: tuple[str, ...] = ()
+    idle_allocations: int = 0
+    failures: int = 0
     rejected: tuple[str, ...] = ()
     fallbacks: int = 0
 
 
-def read(path: str) -> JobRecord:
-    """Return the record in a file; an empty one if there is none, or it is damaged."""
-    with contextlib.suppress(OSError, ValueError, TypeError):
-        text = os.fsdecode(Path(path).read_bytes())
-        if not text.startswith("{"):  # of version 0.6
-            step, _, directory = text.partition(" ")
-            return JobRecord(directory=directory, began=int(step), saved=int(step) + 1)
-        fields = JobRecord(**json.loads(text))
-        record = JobRecord._make(tuple(one) if isinstance(one, list) else one for one in fields)
-        if list(map(type, record)) == list(map(type, JobRecord())):
-            return record
-    return JobRecord()
+Record = TypeVar("Record", JobRecord, TrainingRecord, PatternRecord)
 
 
-def write(path: str, record: JobRecord) -> None:
-    """Replace the record. Raises: OSError."""
-    with files.atomic_write(Path(path)) as temporary:
-        temporary.write_text(json.dumps(record._asdict()))
+def read(path: str | Path) -> JobRecord:
+    """Return the JobRecord in a file, as `read_part` does."""
+    return read_part(path, JobRecord())
+
+
+def read_part(path: str | Path, empty: Record) -> Record:
+    """Return the record in a file, or `empty` if there is no such file.
+
+    Raises: UsageError if it is damaged or unreadable. To go on without it could repeat or overwrite
+        finished work.
+    """
+    try:
+        with open(path, "rb") as file:
+            return _parse(os.fsdecode(file.read(MAX_BYTES)), empty)
+    except (FileNotFoundError, NotADirectoryError):
+        return empty
+    except OSError as error:
+        problem = f"an error ({error.strerror}); try again when it can be read"
+    except (ValueError, RecursionError):
+        problem = (
+            "a damaged file; restore it, or delete it and tell the program which checkpoint to "
+            "resume from"
+        )
+    raise UsageError(f"expected hpcai's record of a job in {path}, got {problem}")
+
+
+def _parse(text: str, empty: Record) -> Record:
+    """Raises: ValueError."""
+    if isinstance(empty, JobRecord) and (of_0_6 := re.fullmatch(r"(?s)(\d+) (.+)", text)):
+        step = int(of_0_6[1])
+        return JobRecord(directory=of_0_6[2], began=step, saved=step + 1)
+    if isinstance(empty, JobRecord) and not text and not batch_job().restarts:
+        return empty  # a batch script of the user's has just made the file
+    fields = json.loads(text)
+    # Every version has written this field. Others may be absent, or unknown to this version.
+    if not isinstance(fields, dict) or "checkpoint" not in fields:
+        raise ValueError
+    values: dict[str, Any] = {}
+    for name, default in empty._asdict().items():
+        value = fields.get(name, default)
+        if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
+            value = tuple(value)
+        if type(value) is not type(default):
+            raise ValueError
+        values[name] = value
+    return empty._replace(**values)
+
+
+def read_step_of_0_7(path: Path, job_file: str) -> int:
+    """Return the step that version 0.7 noted for a job in Trainer's output_dir; 0 if none."""
+    with contextlib.suppress(
+        FileNotFoundError, NotADirectoryError, ValueError, LookupError, TypeError
+    ):
+        return int(json.loads(path.read_bytes())[job_file])
+    return 0
+
+
+def write(path: str | Path, record: Record) -> None:
+    """Replace a record, durably. Raises: OSError."""
+    text = json.dumps(record._asdict())
+    try:
+        files.write_durably(Path(path), text)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not os.path.exists(path):
+            raise
+        # The checkpoint may have taken the last room, and the old record would name a deleted one.
+        with open(path, "r+") as file:
+            file.write(text.ljust(os.path.getsize(path)))
+            file.flush()
+            os.fsync(file.fileno())

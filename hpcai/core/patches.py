@@ -90,22 +90,26 @@ def _lightning(package: str) -> Patch:
         for name in ("FitLoop", "TrainingEpochLoop")
     }
     trainer = f"{package}.trainer.trainer:Trainer"
+    connector = f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector"
     fabric = "lightning.fabric" if package == "lightning.pytorch" else "lightning_fabric"
     return Patch(
         targets=(f"{trainer}._run_stage", *loops, f"{trainer}._fit_impl"),
         optional=(
             f"{fabric}.plugins.io.torch_io:_atomic_save",
             f"{package}.utilities.combined_loader:CombinedLoader.__iter__",
+            f"{connector}._parse_ckpt_path",
+            f"{connector}._restore_modules_and_callbacks",
         ),
         when=f"the import of `{package}`, with {BRIDGE} under a launcher",
         reason="After SIGUSR1 `fit` saves a checkpoint and exits. From a `Callback`, a resume "
         "would skip a validation or a scheduler's step. `fit` gets a callback that adds random "
         "states and loaders to that checkpoint. LightningCLI may replace its config.yaml after a "
         "restart. A checkpoint's file gets its name when it is whole. Each epoch notes its "
-        "sampler's random state, so that a resume can skip the finished batches",
+        "sampler's random state, so that a resume can skip the finished batches. A record "
+        "tells whose a checkpoint is, so that no job resumes from another's link",
         noticed="One more callback during `fit`, and an exit after SIGUSR1. A checkpoint has a "
         "temporary name while it is written. After a resume in a new directory, that has the best "
-        "checkpoints so far",
+        "checkpoints so far. The same command resumes an unfinished `fit` without a `ckpt_path`",
         written_for=LIGHTNING,
         without="Lightning saves no checkpoint when the job is preempted",
         needs=(f"{package}.callbacks:ModelCheckpoint._save_last_checkpoint",),
@@ -446,9 +450,10 @@ PATCHES = {
         targets=("transformers.trainer:DEFAULT_CALLBACKS", "transformers.trainer:Trainer.train"),
         when=f"the import of transformers' Trainer, with {BRIDGE} under a launcher",
         reason="Saves a checkpoint and exits after SIGUSR1, and resumes only from a whole one",
-        noticed="Two more callbacks, and marker files in `output_dir`. A requeued job finds "
-        "`args.resume_from_checkpoint` set. A resume skips a half-written checkpoint, and "
-        "sets the loader's epoch",
+        noticed="Two more callbacks, and markers and a record in `output_dir`. The same command "
+        "finds `args.resume_from_checkpoint` set if its training is unfinished. A resume skips a "
+        "half-written checkpoint, and sets the loader's epoch. Another unfinished training's "
+        "checkpoints are moved aside",
         written_for=TRANSFORMERS,
         without="Trainer saves no checkpoint when the job is preempted",
         needs=(

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.format import CheckpointReader
+from hpcai.checkpoint.retention import SIGNALED, TIMED
 from hpcai.comm import Communicator, job, machine, name_ranks, timeouts
 from hpcai.core import torch_groups
 from hpcai.core.xp import Array
@@ -81,7 +82,7 @@ class Job:
         self.options: dict[str, Any] = {}
         self.has_resumed = False
         self.is_concluded = False
-        self._saved_as_timed = False
+        self._saved_with_mark = False
         self._location = "" if self.folder is None else str(self.folder.location)
         self._requeue = RequeueGuard(self._location, HOW_TO_RESUME, comm.rank)
 
@@ -220,19 +221,19 @@ class Job:
         if self.saver is None:
             return
         self._requeue.begin(0)  # unless it has resumed
-        is_kept = checkpoint or last or preempted is not None
-        if (is_kept or timed) and self.saved_step < self.step:
+        is_asked = checkpoint or last
+        if (is_asked or timed or preempted) and self.saved_step < self.step:
             self.events.flush()
-            if is_kept:
+            if is_asked:
                 self.saver.save(self.state, self.step)
             else:
-                self.saver.save(self.state, self.step, is_timed=True)
+                self.saver.save(self.state, self.step, SIGNALED if preempted else TIMED)
             self.saved_step = self.step
-            self._saved_as_timed = not is_kept
-        elif is_kept and self._saved_as_timed:
+            self._saved_with_mark = not is_asked
+        elif is_asked and self._saved_with_mark:
             # Only after the clock had saved this step did it turn out to end an epoch or the run.
-            self.saver.unmark_timed(self.step)
-            self._saved_as_timed = False
+            self.saver.unmark(self.step)
+            self._saved_with_mark = False
         if last:
             self.saver.close()
             self.report_checkpoint()
@@ -270,7 +271,7 @@ class Job:
         self.comm = comm
         self.step = step
         self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
-        self._saved_as_timed = False
+        self._saved_with_mark = False
         self.is_concluded = False
         if self.saver is not None:
             self.saver = self.saver.for_new_group(comm)

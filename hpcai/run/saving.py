@@ -24,7 +24,7 @@ from typing import Any
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.image import ShardImage, written_shards
-from hpcai.checkpoint.retention import TIMED, Retention, try_or_warn
+from hpcai.checkpoint.retention import Retention, try_or_warn
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
@@ -111,7 +111,7 @@ class Saver:
         self._prepare(capture, is_trial=True)
         self._writer.require_possible(capture.manifest, count)
 
-    def save(self, state: RunState, step: int, is_timed: bool = False) -> None:
+    def save(self, state: RunState, step: int, mark: str = "") -> None:
         """Copy this rank's state and start to write it.
 
         Collective. Waits for a checkpoint that is still under way.
@@ -119,7 +119,7 @@ class Saver:
         After a recovery, a checkpoint of this step that is already complete is not written again:
         its contents are the same.
 
-        is_timed: see retention.TIMED.
+        mark: retention.TIMED or retention.SIGNALED, if the program has not asked for it.
         """
         self.finish()
         if not self._has_begun:
@@ -130,8 +130,8 @@ class Saver:
             self.retention.note_begin(step)
         capture = state.capture(step)
         self._manifest = capture.manifest
-        if is_timed:
-            self._manifest = self._manifest._replace(meta=self._manifest.meta | {TIMED: True})
+        if mark:
+            self._manifest = self._manifest._replace(meta=self._manifest.meta | {mark: True})
         self._is_sparse = capture.sparse
         self._prepare(capture)
         if self._writer.in_pieces:
@@ -143,10 +143,10 @@ class Saver:
         else:
             self._write_and_look(wait_for_copies)
 
-    def unmark_timed(self, step: int) -> None:
-        """Let the checkpoint of this step count as a kept one, if it was timed. Collective."""
+    def unmark(self, step: int) -> None:
+        """Let the checkpoint of this step stay as any other, if it was marked. Collective."""
         self.finish()
-        unmark = functools.partial(self.retention.unmark_timed, naming.name_of(step))
+        unmark = functools.partial(self.retention.unmark, naming.name_of(step))
         self.comm.on_root(lambda: try_or_warn(unmark), slow=True)
 
     def process_votes(self, votes: Sequence[float] | Array) -> None:

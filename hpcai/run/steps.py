@@ -356,7 +356,7 @@ class Steps:
             if job.step > job.saved_step or self.is_in_step:
                 self._warn_of_unsaved_steps()
         elif job.saver is not None and self.first < 0:
-            job.saver.unmark_timed(job.step)  # the resumed checkpoint has become the final one
+            job.saver.unmark(job.step)  # the resumed checkpoint has become the final one
         waiting = self._name_straggler()
         comm.on_root(partial(self._write_summary, waiting))
 

@@ -39,6 +39,7 @@ retry() { # COMMAND: try up to five times, since a busy or restarting server doe
 #   end_time         print when it will end the running job, in seconds since 1970, if that is known
 #   requeue          ask for another allocation; set requeued (words for the log), requeued_code
 #   reaches_nodes    whether all nodes of the job are alive
+#   on_nodes         run a command once on each node, within limit_s seconds, if it can
 
 slurm_begin() {
     scheduler_name=Slurm
@@ -72,7 +73,7 @@ slurm_requeue() {
 slurm_on_nodes() ( # COMMAND; asks for no GPUs, since Slurm may refuse those on healthy nodes
     unset "${!SLURM_GPU@}" "${!SLURM_TRES_@}"
     unset SLURM_CPUS_PER_GPU SLURM_MEM_PER_GPU SLURM_NTASKS_PER_GPU
-    timeout -k 1 30 srun --overlap --mpi=none --gres=none \
+    timeout -k 1 "${limit_s:-30}" srun --overlap --mpi=none --gres=none \
         -N "$SLURM_NNODES" -n "$SLURM_NNODES" --ntasks-per-node=1 "$@"
 )
 
@@ -188,6 +189,8 @@ pbs_requeue() { # qrerun is for operators, so submit this script as a new job
     requeued="requeued as job $next_job"
     requeued_code=85 # with 0, jobs that wait for this one's success would start too early
 }
+
+pbs_on_nodes() { false; } # its tools for that differ between sites
 
 pbs_reaches_nodes() { timeout -k 1 60 "${launch[@]}" true; }
 
@@ -493,9 +496,32 @@ child_ends_within() { # SECONDS
     done
 }
 
+open_files() { # SECONDS: print the files that are open for writing on the job's nodes
+    local limit_s=$1 list='find /proc/[0-9]*/fd -maxdepth 1 -lname "/*" -perm -u+w -printf "%l\n" | sort -u'
+    sh -c "$list"
+    if ((nodes > 1)); then "${scheduler}_on_nodes" sh -c "$list" </dev/null; fi
+}
+
+await_checkpoint() { # UNTIL: wait while the program writes one, at most until this value of SECONDS
+    local left written told=
+    while left=$(($1 - SECONDS)) && ((left > 0)) && ! child_ends_within 0; do
+        written=$(open_files $((left < 10 ? left : 10)) |
+            timeout -k 1 "$left" "${python[@]}" -m hpcai.submit.restart writing "" "$checkpoints")
+        if [[ -z $written ]]; then return; fi
+        if [[ -z $told ]]; then say "waiting up to $left s, since the program is writing ${written@Q}"; fi
+        told=1
+        child_ends_within 1
+    done
+}
+
 stop_program() { # let it save or finish, and end it in time for a requeue; set is_stopped
-    local left grace is_near_end=0
+    local left grace last_moment is_near_end=0
     left=$(seconds_left)
+    # A checkpoint may take all that is left, but for the time to end the ranks and to requeue. After
+    # a signal by hand it gets 10 minutes, since a program may keep its file open for good.
+    last_moment=${left:-$signal_seconds}
+    if ((last_moment > signal_seconds + 600)); then last_moment=$((signal_seconds + 600)); fi
+    last_moment=$((SECONDS + last_moment - (last_moment < 110 ? 4 + last_moment / 10 : 15)))
     # Slurm's signal may be a minute early. One that is still earlier was sent by hand.
     if [[ -n $left && $signals != *TERM* ]] && ((left <= signal_seconds + 60)); then is_near_end=1; fi
     if [[ -z $left ]] || ((left > signal_seconds)); then left=$signal_seconds; fi
@@ -509,13 +535,13 @@ stop_program() { # let it save or finish, and end it in time for a requeue; set 
         say "SIG${signals%%,*} arrived; the program is ended in $grace s"
     fi
     child_ends_within "$grace" && return
-    if [[ -z $save_signal ]]; then
-        timeout -k 1 $((left > 4 ? left / 4 : 1)) "${python[@]}" -m hpcai.submit.restart settle "" "$checkpoints"
-        child_ends_within 0 && return
-    fi
+    await_checkpoint "$last_moment"
+    child_ends_within 0 && return
     is_stopped=1
     signal_handlers TERM "$child" || kill -TERM "$child"
-    child_ends_within $((left < 80 ? 2 + left / 10 : 10)) || kill -KILL "$child"
+    child_ends_within $((left < 80 ? 2 + left / 10 : 10)) && return
+    await_checkpoint "$last_moment" # it may save on TERM
+    kill -KILL "$child"
 } 2>/dev/null
 
 await_program() { # as await_child, but the program gets no signal that the user has not named
@@ -530,12 +556,13 @@ await_program() { # as await_child, but the program gets no signal that the user
 
 decide() { # EVENT: do what restart.py says
     local decision
-    decision=$(shielded "${python[@]}" -m hpcai.submit.restart "$1" "$HPCAI_JOB_FILE.pattern" \
-        "$checkpoints" "${restart_args[@]}") || refuse 1 "${python[*]} could not list the checkpoints"
+    decision=$(shielded "${python[@]}" -m hpcai.submit.restart "$1" "$HPCAI_JOB_FILE" \
+        "$checkpoints" "$command_line" "${restart_args[@]}") || refuse 1 "${python[*]} could not list the checkpoints"
     eval "$decision"
 }
 
 run_with_checkpoints() { # COMMAND, as for run_program
+    command_line="$*"
     prepare "the program" "$@"
     if [[ $1 == -m || $1 == *.py ]]; then set -- "${rank_python[@]}" "$@"; fi
     name_record
@@ -571,6 +598,10 @@ run_with_checkpoints() { # COMMAND, as for run_program
         if [[ -n $warned_at ]] && ((SECONDS >= warned_at)); then decide time-limit; else decide preemption; fi
         requeue "the program was stopped (exit code $code)"
         code=85
+    elif ((code == 0)); then
+        decide finished
+    else
+        decide error
     fi
     finish
 }

@@ -1,83 +1,20 @@
-"""--checkpoints: the options for a program with its own checkpoints, and the search for these.
-
-Only names, sizes and times are read. No file of the program is opened or changed.
-"""
+"""--checkpoints: the options for a program with its own checkpoints, and their checks."""
 
 from __future__ import annotations
 
-import contextlib
 import glob
-import os
 import re
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from hpcai.errors import UsageError
+from hpcai.submit import search
 from hpcai.submit.request import BatchJob
 
 PLACEHOLDER = "{checkpoint}"
 
 SAVE_SIGNALS = ("USR1", "USR2", "TERM", "INT", "HUP", "QUIT", "ALRM", "URG", "XCPU")
-
-_JOB_FILES = re.compile(
-    r"(slurm|pbs)-[\d_]+\.(log|status)|\.(slurm|pbs)-.*|program\.(sbatch|pbs)|\d.*\.OU"
-)
-"""The job's own files. They may lie among the checkpoints, but a longer log is no progress."""
-
-
-class FoundCheckpoint(NamedTuple):
-    """A file or a directory that the pattern matches."""
-
-    path: str
-    modified_ns: int
-    version: str
-    """Changes when the checkpoint is overwritten. A link has that of its target."""
-
-
-def find(pattern: str, seen: Sequence[str] = ()) -> list[FoundCheckpoint]:
-    """Return the checkpoints, the newest last. With equal times, step-10 comes after step-9.
-
-    seen: the versions that an earlier call returned. All others were written since, and so are
-        newer, whatever their node's clock said.
-    """
-    pattern = os.path.expanduser(pattern)
-    paths = {Path(name).absolute() for name in (pattern, *glob.glob(pattern, recursive=True))}
-    by_version: dict[str, FoundCheckpoint] = {}
-    for path in sorted(paths, key=lambda path: (os.path.realpath(path) != str(path), path)):
-        if stats := _file_stats(path):
-            modified_ns = max(stat.st_mtime_ns for stat in stats)
-            size = sum(stat.st_size for stat in stats)
-            version = f"{modified_ns} {size} {os.path.realpath(path)}"
-            by_version.setdefault(version, FoundCheckpoint(str(path), modified_ns, version))
-    places = {version: place for place, version in enumerate(seen)}
-
-    def order(found: FoundCheckpoint) -> tuple[int, int, str]:
-        padded_path = re.sub("[0-9]+", lambda number: number[0].zfill(20), found.path)
-        return places.get(found.version, len(seen)), found.modified_ns, padded_path
-
-    return sorted(by_version.values(), key=order)
-
-
-def are_rewritten(found: Sequence[FoundCheckpoint], seen: Sequence[str]) -> bool:
-    """Return whether more checkpoints were overwritten than a "last" and a "best" one."""
-    old_paths = {version.split(" ", 2)[-1] for version in seen}
-    new_versions = {one.version for one in found}.difference(seen)
-    return sum(version.split(" ", 2)[-1] in old_paths for version in new_versions) > 2
-
-
-def _file_stats(path: Path) -> list[os.stat_result]:
-    """Return the status of a file, or of all files below a directory."""
-    files = [path]
-    if os.path.isdir(path):
-        files = [Path(folder, name) for folder, _, names in os.walk(path) for name in names]
-    stats = []
-    for file in files:
-        if not _JOB_FILES.fullmatch(file.name):
-            with contextlib.suppress(OSError):  # a dangling link, or just deleted
-                stats.append(file.stat())
-    return stats
 
 
 def split_arguments(text: str) -> list[str]:
@@ -137,9 +74,22 @@ def check(job: BatchJob) -> list[str]:
             f"{cause}the program must find its newest checkpoint by itself; to pass it, write "
             f"--restart-args='--YOUR-OPTION {PLACEHOLDER}'"
         )
-    if found := next(filter(None, map(find, patterns or [job.checkpoints])), None):
-        notes.append(
-            f"{found[-1].path!r} exists, so the job resumes; to start afresh, move the "
-            "checkpoints away"
-        )
+    tasks = [of_task(job, task) for task in range(len(job.tasks))]
+    commands = [[*job.arguments, *flags] for flags in job.tasks]
+    for task, command in zip(tasks or [job], commands or [[*job.arguments]], strict=True):
+        notes += _about_existing(task, command)
     return notes
+
+
+def _about_existing(job: BatchJob, command: Sequence[str]) -> list[str]:
+    """Return notes on the checkpoint from which the job will resume, if there is one."""
+    record = search.read_record(job.folder or "", job.checkpoints)
+    listing = search.find(job.checkpoints, record)
+    if not listing.found:
+        return []
+    doubts = listing.doubts(record, search.digest_of(" ".join(command)))
+    return [
+        f"{listing.found[-1].path!r} exists, so the job resumes; to start afresh, move the "
+        "checkpoints away",
+        *(f"warning: {doubt}" for doubt in doubts),
+    ]

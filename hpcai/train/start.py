@@ -125,7 +125,7 @@ def _begin(training: Training) -> None:
     if steps_are_left:
         job.leave_branch()
     else:
-        training.saver.unmark_timed(job.step)  # the resumed checkpoint has become the final one
+        training.saver.unmark(job.step)  # the resumed checkpoint has become the final one
 
 
 @contextlib.contextmanager

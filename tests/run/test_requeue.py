@@ -1,6 +1,10 @@
 """When a job is requeued, over several allocations. test_contract.py launches the clients."""
 
+import errno
+import os
 import signal
+from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -69,11 +73,36 @@ def test_history(codes, warnings, name):
     assert (codes, len(warnings)) == (expected_codes, expected_warnings)
 
 
-@pytest.mark.parametrize("text, code", [("0 /out dir", 2), ("", 85), ('{"saved": "9"}', 85)])
-def test_an_old_record_counts_and_a_damaged_one_does_not(codes, tmp_path, text, code):
+OF_0_7 = (
+    '{"directory": "/out", "checkpoint": "c", "began": 0, "saved": 5, "seen": [], "fallbacks": 0}'
+)
+
+
+@pytest.mark.parametrize("text, code", [("0 /out dir", 2), (OF_0_7, 2), ("", 85)])
+def test_the_record_of_a_release_counts(codes, tmp_path, text, code):
     (tmp_path / "job").write_text(text)
     allocation("a:0:5")
     assert codes == [code]
+
+
+@pytest.mark.parametrize(
+    "text", ["", "\0" * 80, "[]", "{}", "[" * 9999, OF_0_7[:-9], '{"checkpoint": "", "saved": "9"}']
+)
+def test_a_damaged_record_is_an_error_that_names_it(monkeypatch, tmp_path, text):
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    (tmp_path / "job").write_text(text)
+    with pytest.raises(UsageError, match=f"{tmp_path}/job, got a damaged file"):
+        allocation("a:0:5")
+
+
+def test_a_record_is_synced_and_needs_no_room_to_change(monkeypatch, tmp_path):
+    path = tmp_path / "job"
+    monkeypatch.setattr(os, "fsync", (synced := []).append)
+    job_record.write(path, job_record.JobRecord(checkpoint="a long name"))
+    assert len(synced) == 2  # the file and its folder
+    monkeypatch.setattr(Path, "touch", mock.Mock(side_effect=OSError(errno.EDQUOT, "full")))
+    job_record.write(path, job_record.JobRecord(checkpoint="next"))
+    assert job_record.read(path).checkpoint == "next"
 
 
 def test_a_program_may_take_its_stopped_training_up_again(codes, tmp_path):

@@ -55,6 +55,12 @@ def test_milestones_stay_across_restarts(train, tmp_path, is_remote):
     assert train(until(15), ranks=3, **settings) == [5, 10, 15]
 
 
+def test_milestones_stay_through_preemptions(train):
+    for stop, kept in ((1, [2]), (6, [2, 5, 7]), (7, [5, 7, 8]), (11, [5, 10, 12])):
+        assert train(until(15), leave_at=stop, **MILESTONES) == kept
+    assert train(until(15), ranks=3, **MILESTONES) == [5, 10, 15]
+
+
 @pytest.mark.parametrize(
     "settings, kept",
     [

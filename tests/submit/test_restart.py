@@ -1,5 +1,7 @@
 """hpcai submit --checkpoints: the search, the decisions, and the script under Slurm's stand-ins."""
 
+import errno
+import json
 import os
 import shlex
 import shutil
@@ -7,10 +9,12 @@ import signal
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from hpcai.submit import pattern, restart
+from hpcai.core.job_record import PatternRecord
+from hpcai.submit import restart, search
 from tests.support.submit.batch_script import script_run
 from tests.support.submit.submit import run
 
@@ -28,7 +32,7 @@ def save(name, at=100):
     if isinstance(at, str):
         os.symlink(at, name)
     else:
-        Path(name).write_text("whole")
+        Path(name).write_text(f"{name} {at}")
         os.utime(name, (at, at))
 
 
@@ -40,6 +44,18 @@ SEARCHES = {
     "only a link": ("last", {"s1": 1, "last": "s1"}, "last"),
     "dated": ("**/c", {"2/3/c": 1, "3/1/c": 2, "0": "3"}, "2/3/c 3/1/c"),
     "logs": ("*", {"c": 1, "slurm-7.log": 2, "logs/.pbs-7.pattern": 2}, "c"),
+    "numbers before times": ("s*", {"s500": 3, "s9000": 1, "s1000": 2}, "s500 s1000 s9000"),
+    "an evaluation": ("*", {"a/weights": 1, "b/weights": 2, "a/e": 3}, "a b"),
+    "two series": ("*", {"s10": 4, "s20": 1, "t5": 2}, "s10 t5 s20"),
+    "losses": ("*", {"loss-0.9": 1, "loss-0.2": 2}, "loss-0.9 loss-0.2"),
+    "simulated times": ("*", {"0.5": 1, "1": 2, "1.5": 3}, "0.5 1 1.5"),
+    "a loop of links": (
+        "out/**/c",
+        {"out/a/c": 1, "out/a/up": "../..", "out/a/b": ".", "c": 2},
+        "out/a/c",
+    ),
+    "a link to scratch": ("out/**/c", {"far/c": 1, "out/a": "../far"}, "out/a/c"),
+    "kept copies": ("**/c", {"c": 1, "logs/hpcai-kept-1/c": 2}, "c"),
     "brackets": ("a[1]", {"a[1]": 1}, "a[1]"),
 }
 
@@ -49,7 +65,9 @@ def test_checkpoints_are_ordered(case):
     glob, files, expected = SEARCHES[case]
     for name, at in files.items():
         save(name, at)
-    assert [os.path.relpath(one.path) for one in pattern.find(glob)] == expected.split()
+    assert [
+        os.path.relpath(one.path) for one in search.find(glob, PatternRecord()).found
+    ] == expected.split()
 
 
 HISTORIES = {
@@ -60,47 +78,152 @@ HISTORIES = {
     "preempted now and then": "start preemption start a@1 preemption start=a preemption",
     "requeued by the scheduler": "start a@1 start=a start=a start=ends",
     "old checkpoints": "a@1 start=a time-limit=ends",
-    "cut": "a@1 b@2 start=b failure=a preemption start=a time-limit=ends",
-    "cut and rewritten": "a@1 b@2 start=b failure=a b@3 time-limit start=b",
-    "always cut": "a@1 start=a b@2 start=b failure=a c@3 start=c failure=ends",
-    "all fail": "a@1 b@2 c@3 d@4 start=d failure=c failure=b failure",
-    "the only one fails": "a@1 start=a failure",
+    "a passing error": "10@1 20@2 start=20 failure=20 30@3 time-limit start=30",
+    "cut": "10@1 20@2 start=20 failure=20 failure=10 preemption start=10 time-limit=ends",
+    "cut and rewritten": "10@1 20@2 start=20 failure=20 failure=10 20@3 time-limit start=20",
+    "always cut": "10@1 start=10 20@2 start=20 failure=20 failure=10 30@3 start=30 failure=30 "
+    "failure=ends",
+    "all fail": "10@1 20@2 30@3 40@4 start=40 failure=40 failure=30 failure=30 failure=20 "
+    "failure=20 failure",
+    "the only one fails": "a@1 start=a failure=a failure",
+    "last and best": "best@3 last@90 start=last failure=last failure",
+    "another lies between": "10@1 last@2 20@3 start=20 failure=20 failure",
+    "two take turns": "start 2@1 1@2 time-limit start=1 failure=1 failure 2@3 time-limit start=2",
+    "touched in the queue": "start best@1 last@2 preemption ~best start=last",
+    "touched before a kill": "10@1 20@2 start=20 ~10 start=20",
+    "touched while it runs": "start 10@1 20@2 ~10 preemption start=20",
+    "copied in the queue": "start 10@1 20@2 preemption +10 start=20",
+    "copied after a kill": "start 10@1 20@2 +10 start=20",
+    "a new job knows the order": "start 2@1 1@2 error ~2 submit start=1",
+    "a new job has its own count": "a@1 start=a start=a submit start=a",
     "fails after saving": "a@1 b@2 start=b c@3 failure",
     "fails at first": "start failure",
     "purged": "a@1 start=a -a start=ends",
     "the newest is deleted": "a@1 b@2 start=b -b time-limit=ends",
 }
-"""FILE@TIME saves, -FILE deletes, and EVENT=FILE must resume from that file."""
+"""FILE@TIME saves, -FILE deletes, ~FILE touches, +FILE copies, and "submit" begins a new job.
+
+EVENT=FILE must resume from that file.
+"""
 
 
+def decide(event, job="job", command="solver"):
+    return restart.statements(event, f"../logs/{job}", "*", command, "{checkpoint}")
+
+
+@pytest.fixture
+def beside_logs(monkeypatch, tmp_path):
+    for name in ("logs", "out"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "out")
+
+
+def kept():
+    return sorted(path.read_text() for path in Path("../logs").glob("hpcai-kept-*/*"))
+
+
+@pytest.mark.smoke
 @pytest.mark.parametrize("case", HISTORIES)
-def test_decisions(case):
+def test_decisions(beside_logs, case):
+    job = "job"
     for word in HISTORIES[case].split():
         if "@" in word:
-            save(word[0], int(word[2:]))
+            name, at = word.split("@")
+            save(name, int(at))
         elif word.startswith("-"):
             os.remove(word[1:])
+        elif word.startswith("~"):
+            Path(word[1:]).touch()
+        elif word.startswith("+"):
+            shutil.copy(word[1:], "saved")
+        elif word == "submit":
+            job = "next"
         else:
             event, _, expected = word.partition("=")
-            lines = restart.statements(event, "record", "?", "{checkpoint}")
-            outcome = [line.rstrip("')")[-1] for line in lines if line.startswith("resume=")]
+            lines = decide(event, job)
+            outcome = [Path(line[:-1]).name for line in lines if line.startswith("resume=")]
             outcome += ["ends" for line in lines if line.endswith("exit 2")]
             assert outcome == expected.split(), (word, lines)
 
 
-def test_a_program_that_rewrites_its_checkpoints_gets_a_warning():
+def test_a_checkpoint_is_copied_before_the_job_goes_back_or_else_it_does_not(beside_logs):
+    save("10", 1)
+    save("20", 2)
+    decide("start")
+    decide("failure")
+    assert not kept()
+    with mock.patch.object(shutil, "copy2", side_effect=OSError(errno.ENOSPC, "full")):
+        assert decide("failure")[-1].endswith("exit 2")
+    assert decide("failure")[-1] == "tries_again=1"
+    assert kept() == ["20 2"]
+
+
+DOUBTS = {
+    "none": ({"s10": 1, "s20": 2}, "", []),
+    "copied": ({"s10": 2, "s20": 1}, "s10' has a later time", []),
+    "two take turns": ({"r.1": 2, "r.2": 1}, "r.1' has a later time", ["r.1 2"]),
+    "best is later": ({"best.pt": 2, "last.pt": 1}, "only its time says", ["last.pt 1"]),
+    "a backup is later": ({"s_prev.cpt": 2, "s.cpt": 1}, "only its time says", ["s.cpt 1"]),
+    "fractions": ({"0.5": 2, "1.5": 1}, "only its time says", ["1.5 1"]),
+}
+
+
+@pytest.mark.parametrize("case", DOUBTS)
+def test_a_doubtful_order_is_told_before_the_queue_and_costs_no_file(beside_logs, capsys, case):
+    files, words, copies = DOUBTS[case]
+    for name, at in files.items():
+        save(name, at)
+    options = ["--dry-run", "--log-dir=../logs", "--checkpoints=*", "--restart-args={checkpoint}"]
+    code, _, err = run(capsys, *options, "--", "true")
+    assert (code, bool(err)) == (0, bool(words))
+    assert words in err
+    decide("start")
+    assert kept() == copies
+
+
+def test_another_command_is_warned_that_it_continues_an_unfinished_job(beside_logs, capsys):
+    decide("start", command="true a")
+    save("10")
+    decide("preemption", command="true a")
+    options = ["--dry-run", "--log-dir=../logs", "--checkpoints=*", "--restart-args={checkpoint}"]
+    assert not run(capsys, *options, "--", "true", "a")[2]
+    assert "another command line" in run(capsys, *options, "--", "true", "b")[2]
+    (record,) = Path("../logs").iterdir()
+    record.write_text("{")
+    code, _, err = run(capsys, *options, "--", "true", "a")
+    assert (code, record.name in err) == (2, True)
+
+
+def test_a_job_of_0_7_keeps_its_order_and_its_rejections(beside_logs):
+    for name, at in (("a", 9), ("b", 1), ("c", 2)):
+        save(name, at)
+    a, b, c = (one.version for one in sorted(search.matches("*")))
+    of_0_7 = {"checkpoint": "b", "seen": [a, b, c], "starts": [b], "rejected": [c], "saved": 0}
+    Path("../logs/job.pattern").write_text(json.dumps(of_0_7))
+    assert decide("start")[-1] == f"resume=({Path('b').absolute()})"
+
+
+def test_a_directory_that_cannot_be_listed_is_not_taken_for_empty(beside_logs, monkeypatch):
+    save("10")
+    monkeypatch.setattr(os, "scandir", mock.Mock(side_effect=OSError(errno.ESTALE, "stale")))
+    assert decide("start")[-1].endswith("exit 2")
+
+
+def test_a_program_that_rewrites_its_checkpoints_gets_a_warning(beside_logs):
     for at in (1, 2):
-        restart.statements("start", "record", "?")
+        decide("start")
         for name in "abc":
             save(name, at)
-        assert ("overwritten" in str(restart.statements("time-limit", "record", "?"))) == (at == 2)
+        assert ("overwritten" in str(decide("time-limit"))) == (at == 2)
 
 
-def test_the_kill_waits_for_a_checkpoint_that_grows(monkeypatch):
-    times = [3, 3, 2, 1]
-    monkeypatch.setattr(time, "sleep", lambda _: save("a", times.pop()))
-    restart.statements("settle", "", "?")
-    assert not times
+def test_a_checkpoint_that_grows_or_is_open_is_being_written(monkeypatch):
+    save("c/weights")
+    monkeypatch.setattr(time, "sleep", lambda _: None)
+    assert not restart.being_written("?", ["/dev/null", str(Path("c/slurm-7.log").absolute())])
+    assert restart.being_written("?", [str(Path("c/weights").resolve())])
+    monkeypatch.setattr(time, "sleep", lambda _: save("c/weights", 101))
+    assert restart.being_written("?", [])
 
 
 @pytest.fixture
@@ -152,6 +275,32 @@ def test_a_time_limit(allocation, case):
     assert (outcome[0], bool(outcome[2])) == (code, is_requeued), outcome[1]
 
 
+WRITES_SLOWLY = """
+write() { exec 3>1.chk; until grep -q waiting log; do sleep 0.1; done; echo whole >&3; exec 3>&-; }
+"""
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("start", ["write &", "trap 'write &' USR2;"])
+def test_the_kill_waits_for_a_checkpoint_that_is_open(allocation, start):
+    """The file does not change meanwhile, as when a program gathers its state."""
+    state = f"$([[ $* == *%e ]] && echo {int(time.time()) + 300} || echo RUNNING)"
+    options = ["--save-signal=USR2"] if "USR2" in start else []
+    Path("site.sh").write_text("exec >log")
+    program = f"{WRITES_SLOWLY}{start} {WORKS}"
+    outcome = allocation(program, "--site=site.sh", *options, strike=signal.SIGUSR1, state=state)
+    assert (outcome[2], Path("1.chk").read_text()) == ("requeue 41\n", "whole\n")
+
+
+@pytest.mark.promise
+def test_a_passing_error_costs_no_epoch(allocation):
+    save("best.chk", 3)
+    save("last.chk", 90)
+    program = "[[ -e was-busy ]] || { touch was-busy; exit 1; }; cat $1 > resumed"
+    assert allocation(program, "--restart-args={checkpoint}")[0] == 0
+    assert Path("resumed").read_text() == "last.chk 90"
+
+
 def test_a_task_falls_back_and_its_names_stay_text(allocation, tmp_path):
     names = [f"""[b]/-it's "$x" `touch canary`\n{{task}} {step}""" for step in (1, 2)]
     for name in (*names, "b/other"):
@@ -161,14 +310,18 @@ def test_a_task_falls_back_and_its_names_stay_text(allocation, tmp_path):
     assert allocation(program, *options, SLURM_ARRAY_TASK_ID="1")[::2] == (0, "")
     assert Path("words").read_text() == f"--lr=[b]|x={tmp_path / names[0]}|$y *|[[]b]/*|"
     assert [os.path.getmtime(name) for name in names] == [100, 100]
-    assert not [*tmp_path.glob("canary"), *tmp_path.glob(".slurm*")]
+    assert not [
+        *tmp_path.glob("canary"),
+        *tmp_path.glob(".slurm*"),
+        *tmp_path.glob(".checkpoints*"),
+    ]
 
 
 @pytest.mark.parametrize(
     "words, more, code, launches",
     [
-        ("{checkpoint}", {}, 3, 2),
-        ("--resume", {}, 3, 1),
+        ("{checkpoint}", {}, 3, 4),
+        ("--resume", {}, 3, 2),
         ("{checkpoint}", {"state": "COMPLETING"}, 85, 1),
         ("{checkpoint}", {"ping": "exit 1"}, 0, 1),
     ],

@@ -65,8 +65,6 @@ CURES = {
     "plateau_of_training": "Monitor a metric of validation_step",
     "best_of_training": "ModelCheckpoint monitors",
     "rare_reloads": "reload_dataloaders_every_n_epochs=1",
-    "no_last": "save_last=True",
-    "versioned_folder": 'ModelCheckpoint("checkpoints"',
 }
 """The set-ups that are warned of. All others must be equal, and get no warning."""
 
@@ -80,7 +78,7 @@ SET_UPS = [
 def launch(ranks, folder, names):
     options = {"program": ("-m", "hpcai.torch"), "limit": 600, "OMP_NUM_THREADS": "1"}
     for phase in ("preempt", "resume"):
-        code, _, err = command.run(ranks, PROGRAM, folder, phase, *names, **options)
+        code, _, err = command.run(ranks, PROGRAM, folder, *names, PHASE=phase, **options)
         assert code == 0, err[-4000:]
 
 

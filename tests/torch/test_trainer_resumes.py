@@ -194,14 +194,18 @@ def test_the_advice_works_at_a_first_start_with_a_slow_rank_0(tmp_path):
 
 def folder_with(path, states, **options):
     """Return a TrainerFolder whose checkpoints have these texts as their trainer_state.json."""
-    from hpcai.torch.frameworks.trainer_checkpoints import TrainerFolder
+    from hpcai.torch.frameworks.trainer_folder import TrainerFolder
 
     for step, text in states.items():
         (path / f"checkpoint-{step}").mkdir()
         if text:
             (path / f"checkpoint-{step}" / "trainer_state.json").write_text(text)
     rank = {"world_size": 1, "process_index": 0, "should_save": True}
-    options = {"save_total_limit": None, "save_only_model": False} | options
+    options = {
+        "save_total_limit": None,
+        "save_only_model": False,
+        "save_strategy": "steps",
+    } | options
     return TrainerFolder(types.SimpleNamespace(output_dir=path, **rank, **options))
 
 
@@ -268,31 +272,55 @@ def test_a_checkpoint_that_was_set_aside_is_never_deleted(tmp_path):
     assert len(list(tmp_path.glob("_half-written-checkpoint-5*"))) == 3
 
 
-def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setenv("HPCAI_JOB_FILE", "first")
+@pytest.mark.parametrize(
+    "before, now, is_kept",
+    [
+        ("ema-3.json", "ema-5.json", True),
+        ("ema.json", "other.json", False),
+        ("extra/ema.json", "ema.json", False),
+        ("ema.json", "ema.json cut", False),
+        ("rng_state_7.pth", "ema.json", True),
+    ],
+)
+def test_a_marked_checkpoint_needs_the_files_of_the_one_before(tmp_path, before, now, is_kept):
     folder = folder_with(tmp_path, {3: "{}", 5: None})
-    folder.set_last_of_job(3)
+    (tmp_path / "checkpoint-3/extra").mkdir()
+    (tmp_path / "checkpoint-3" / before).write_text("{}")
+    write_marked(tmp_path / "checkpoint-5")
+    (tmp_path / "checkpoint-5" / now.split()[0]).write_text("{" if "cut" in now else "{}")
+    assert folder.choose_whole(True) == (is_kept or str(tmp_path / "checkpoint-3"))
+    assert (tmp_path / "_half-written-checkpoint-5").exists() != is_kept
+
+
+def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCAI_JOB_FILE", str(tmp_path / "job"))
+    folder = folder_with(tmp_path, {})
+    folder.begin(0)
+    folder_with(tmp_path, {3: "{}", 5: None})
+    folder.note_saved(3)
     folder.begin_writing(5)
-    assert folder.last_of_job() == str(tmp_path / "checkpoint-3")
+    assert folder.own_checkpoint() == str(tmp_path / "checkpoint-3")
     (tmp_path / "checkpoint-5/trainer_state.json").write_text("{}")
-    assert folder.last_of_job() == str(tmp_path / "checkpoint-5")
-    monkeypatch.setenv("HPCAI_JOB_FILE", "second")
-    assert folder_with(tmp_path, {}).last_of_job() is None
+    assert folder.own_checkpoint() == str(tmp_path / "checkpoint-5")
 
 
-def test_only_the_same_job_is_given_its_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setenv("HPCAI_JOB_FILE", "first")
-    folder_with(tmp_path, {5: "{}", 9: "{}"}).set_last_of_job(5)
-    assert folder_with(tmp_path, {}).last_of_job() == str(tmp_path / "checkpoint-5")
-    monkeypatch.setenv("HPCAI_JOB_FILE", "second")
-    assert folder_with(tmp_path, {}).last_of_job() is None
+def test_a_job_of_0_7_is_given_its_checkpoint(tmp_path, monkeypatch):
+    folder = folder_with(tmp_path, {5: "{}", 9: "{}"})
+    (tmp_path / "_hpcai-job.json").write_text(json.dumps({f"{tmp_path}/first": 5}))
+    monkeypatch.setenv("HPCAI_JOB_FILE", f"{tmp_path}/second")
+    assert folder.own_checkpoint() is None
+    monkeypatch.setenv("HPCAI_JOB_FILE", f"{tmp_path}/first")
+    folder.choose_whole(folder.own_checkpoint())
+    folder.begin(5)
+    assert not (tmp_path / "_hpcai-job.json").exists()
+    assert folder.own_checkpoint() == str(tmp_path / "checkpoint-5")
 
 
-def test_an_earlier_fold_is_not_given_a_later_one_s_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setenv("HPCAI_JOB_FILE", "job")
-    folder_with(tmp_path, {}).finish()
-    folder_with(tmp_path, {5: "{}"}).set_last_of_job(5)
-    assert folder_with(tmp_path, {}).last_of_job() is None
+@pytest.mark.parametrize("max_steps, stays", [(9, False), (5, True)])
+def test_a_fresh_start_moves_only_an_unfinished_training_aside(tmp_path, max_steps, stays):
+    state = json.dumps({"global_step": 5, "max_steps": max_steps})
+    folder_with(tmp_path, {3: "{}", 5: state}).choose_whole(None)
+    assert len(list(tmp_path.glob("checkpoint-*" if stays else "_unfinished-1/*"))) == 2
 
 
 def test_transformers_4_on_cpu_ranks_is_warned_of(tmp_path):

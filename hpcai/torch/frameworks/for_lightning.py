@@ -1,8 +1,8 @@
 """Lets Lightning's Trainer survive preemption. See preemption.py.
 
 This file ties into Lightning's loops, and chooses the moment to leave. The files lightning_*.py
-hold the checkpoint's place, its additional state, the plain loaders, the time estimate, the nodes
-and the warnings.
+hold the checkpoint's place, the choice of one to resume, its additional state, the plain loaders,
+the time estimate, the nodes and the warnings.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 from hpcai.core import environment, patches
 from hpcai.core.batch_job import batch_job
 from hpcai.core.importing import after_import
-from hpcai.run import signals, site_signals
+from hpcai.run import ownership, signals, site_signals
 from hpcai.torch.backend import backends
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import (
@@ -31,8 +31,13 @@ from hpcai.torch.frameworks import (
 )
 from hpcai.torch.frameworks.lightning_loaders import PlainLoaders, loaders_of
 from hpcai.torch.frameworks.lightning_pace import EpochPace
+from hpcai.torch.frameworks.lightning_resume import FitOwnership, hiding_claimed_links
 from hpcai.torch.frameworks.lightning_warnings import HOW_TO_RESUME
-from hpcai.torch.frameworks.preemption import WatchedTraining
+from hpcai.torch.frameworks.preemption import (
+    ALLOW_CLASSES_ADVICE,
+    WatchedTraining,
+    warn_unless_loadable,
+)
 
 MEMBERS = (
     "strategy.root_device",
@@ -56,6 +61,7 @@ def install(module: Any) -> None:
 
     `module` is that of the Trainer, in the package lightning or pytorch_lightning.
     """
+    ownership.this_command()
     package = module.__name__.removesuffix(".trainer.trainer")
     patches.apply(
         f"preemption of {package}",
@@ -65,6 +71,8 @@ def install(module: Any) -> None:
         on_advance_end=_calling_back,
         _atomic_save=lightning_files.renaming,
         __iter__=_noting_starts,
+        _parse_ckpt_path=hiding_claimed_links,
+        _restore_modules_and_callbacks=_choosing,
     )
     if os.environ.get("PL_TRAINER_NUM_NODES", "1") != "1" and not backends.has_gpu():
         patches.apply(f"nodes of {package}", __init__=lightning_nodes.keeping_single_devices)
@@ -84,9 +92,9 @@ def _preparing(package: str, fit: Callable[..., Any]) -> Callable[..., Any]:
     def prepare_and_fit(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         if not _has_members(trainer, f"preemption of {package}"):
             return fit(trainer, *args, **kwargs)
-        ckpt_path = inspect.signature(fit).bind(trainer, *args, **kwargs).arguments.get("ckpt_path")
-        _let_cli_start_again(trainer, ckpt_path)
-        call = _calls[id(trainer)] = _FitCall(trainer, ckpt_path)
+        call = _FitCall(trainer, inspect.signature(fit).bind(trainer, *args, **kwargs))
+        _let_cli_start_again(trainer, call)
+        _calls[id(trainer)] = call
         # A module's configure_callbacks replaces those of the same class, except for this one.
         callback = importlib.import_module(f"{package}.callbacks").Callback()
         vars(callback).update(
@@ -106,12 +114,31 @@ def _preparing(package: str, fit: Callable[..., Any]) -> Callable[..., Any]:
     return prepare_and_fit
 
 
-def _let_cli_start_again(trainer: Any, ckpt_path: Any) -> None:
+def _let_cli_start_again(trainer: Any, call: _FitCall) -> None:
     """Let LightningCLI replace the config.yaml of the training that it continues."""
-    if batch_job().restarts or ckpt_path in ("last", "hpc"):
-        for callback in trainer.callbacks:
-            if lightning_state.is_a(callback, "SaveConfigCallback"):
+    for callback in trainer.callbacks:
+        if lightning_state.is_a(callback, "SaveConfigCallback"):
+            is_restart = batch_job().restarts or call.ckpt_path in ("last", "hpc")
+            if is_restart or call.ownership.has_unfinished_training():
                 callback.overwrite = True
+
+
+def _choosing(restore: Callable[..., None]) -> Callable[..., None]:
+    """Choose the checkpoint only now, since the ranks cannot agree on it before they are set up."""
+    has_weights_only = "weights_only" in inspect.signature(restore).parameters
+
+    @functools.wraps(restore)
+    def choose_and_restore(connector: Any, path: Any = None, *args: Any, **kwargs: Any) -> None:
+        call = _calls.get(id(connector.trainer))
+        if call is None or connector.trainer.state.fn != "fit":
+            return restore(connector, path, *args, **kwargs)
+        path = call.ownership.choose(path)
+        if has_weights_only and call.weights_only is None and call.ownership.is_trusted:
+            # Hyperparameters often hold objects, and the program may have no ckpt_path at all.
+            return restore(connector, path, weights_only=False)
+        return restore(connector, path, *args, **kwargs)
+
+    return choose_and_restore
 
 
 def _watching(run_stage: Callable[..., Any]) -> Callable[..., Any]:
@@ -119,9 +146,11 @@ def _watching(run_stage: Callable[..., Any]) -> Callable[..., Any]:
     def run_and_watch(trainer: Any) -> Any:
         if trainer.state.fn != "fit" or id(trainer) not in _calls:
             return run_stage(trainer)
-        with _Fit(trainer, _calls[id(trainer)]):
+        call = _calls[id(trainer)]
+        with call.ownership.recording(), _Fit(trainer, call):
             result = run_stage(trainer)
-        lightning_files.finish(trainer)
+        lightning_files.finished_folders.add(str(trainer.default_root_dir))
+        trainer.strategy.barrier()  # until the links are gone, `trainer.test` could load one
         return result
 
     return run_and_watch
@@ -167,9 +196,13 @@ class _FitCall:
         to_save: our part of the preemption's checkpoint.
     """
 
-    def __init__(self, trainer: Any, ckpt_path: Any):
-        self.ckpt_path = ckpt_path
-        self.warnings = lightning_warnings.about_resuming(trainer, ckpt_path)
+    def __init__(self, trainer: Any, given: inspect.BoundArguments):
+        self.ckpt_path = given.arguments.get("ckpt_path")
+        self.weights_only = given.arguments.get("weights_only")
+        # Before version 2.6, Lightning had no such argument, and loaded any class.
+        self.restricts_classes = "weights_only" in given.signature.parameters
+        self.ownership = FitOwnership(trainer, self.ckpt_path)
+        self.warnings: list[str] = []
         self.pace = EpochPace()
         self.plain = PlainLoaders(trainer.fit_loop)
         self.loaded: lightning_state.FitState | None = None
@@ -183,6 +216,7 @@ class _FitCall:
         if CHECKPOINT_KEY in checkpoint and lightning_state.is_supported(trainer):
             self.loaded = checkpoint[CHECKPOINT_KEY]
             self.pace.validation_s, self.pace.epoch_end_s = self.loaded["pace"]
+        if self.loaded or self.ownership.is_chosen_by_record:
             for path in lightning_files.carry_best(trainer, checkpoint["callbacks"]):
                 self.warnings.append(lightning_warnings.LOST_BEST_WARNING.format(path=path))
 
@@ -272,9 +306,7 @@ class _Fit(WatchedTraining):
 
     def _warn_of_set_up(self) -> None:
         self._has_warned = True
-        found = lightning_warnings.about_training(
-            self._trainer, self._call.plain, self._call.ckpt_path
-        )
+        found = lightning_warnings.about_training(self._trainer, self._call.plain)
         for text in self._call.warnings + found:
             self.warn(text)
 
@@ -299,7 +331,25 @@ class _Fit(WatchedTraining):
             self._handler(self._signal, None)
             call.to_save = None
         else:
-            self.leave(self._step, lightning_files.save(self._trainer))
+            path, needs_link = lightning_files.save(self._trainer)
+            call.ownership.note_preemption(path, needs_link)
+            if self._trainer.is_global_zero:
+                self._warn_of_next_start(path)
+            self.leave(self._step, path)
+
+    def _warn_of_next_start(self, path: str) -> None:
+        """Say now, and not after the next wait in the queue, what could keep it from resuming."""
+        call = self._call
+        owner = call.ownership.owner
+        is_trusted = call.weights_only is None and owner is not None and owner.vouches_for(path)
+        if call.restricts_classes and call.weights_only is not False and not is_trusted:
+            warn_unless_loadable(path, f"give fit weights_only=False, or {ALLOW_CLASSES_ADVICE}")
+        if call.ckpt_path is not None or owner is None:
+            return
+        if not owner.is_identified:
+            self.warn(lightning_warnings.UNIDENTIFIED_FIT_WARNING.format(path=path))
+        elif batch_job().id and not environment.value_of("JOB_FILE"):
+            self.warn(lightning_warnings.SAME_COMMAND_WARNING.format(path=path))
 
 
 def _requeue_signal(trainer: Any) -> signal.Signals:

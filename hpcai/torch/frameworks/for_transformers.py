@@ -1,7 +1,7 @@
 """The callbacks by which transformers' Trainer survives preemption. See preemption.py.
 
-trainer_checkpoints.py tells whole checkpoints from half-written ones, and trainer_warnings.py
-knows the set-ups that Trainer cannot resume exactly.
+trainer_folder.py chooses the checkpoint to resume, trainer_checkpoints.py tells whole ones from
+half-written ones, and trainer_warnings.py knows the set-ups that Trainer cannot resume exactly.
 """
 
 from __future__ import annotations
@@ -18,10 +18,15 @@ from typing import Any
 import torch
 
 from hpcai.core import patches
+from hpcai.run import ownership
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import trainer_generator, trainer_warnings
-from hpcai.torch.frameworks.preemption import WatchedTraining
-from hpcai.torch.frameworks.trainer_checkpoints import TrainerFolder
+from hpcai.torch.frameworks.preemption import (
+    ALLOW_CLASSES_ADVICE,
+    WatchedTraining,
+    warn_unless_loadable,
+)
+from hpcai.torch.frameworks.trainer_folder import TrainerFolder
 
 try:
     from transformers.trainer_callback import TrainerCallback
@@ -36,6 +41,7 @@ HOW_TO_RESUME = (
 
 def install(module: Any) -> None:
     """Add the callbacks to each Trainer that is made from now on."""
+    ownership.this_command()
     patches.apply(
         "preemption of transformers",
         DEFAULT_CALLBACKS=lambda callbacks: operator.iadd(callbacks, [RequeueCallback]),
@@ -54,6 +60,9 @@ def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
         self.add_callback(callback)
         try:
             return train(self, checkpoint, *args, **kwargs)
+        except BaseException as error:
+            folder.abandon(error)
+            raise
         finally:
             callback.close()
             self.pop_callback(callback)
@@ -62,21 +71,22 @@ def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class RequeueCallback(TrainerCallback):
-    """In a requeued job it sets `args.resume_from_checkpoint`, which stock scripts pass on."""
+    """At a restart it sets `args.resume_from_checkpoint`, which stock scripts pass on."""
 
     _replaced: tuple[Any, ...] = ()
     _added: PreemptionCallback | None = None
 
     def on_init_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Name the last checkpoint that this job wrote into output_dir, if there is one."""
-        if checkpoint := TrainerFolder(args).last_of_job():
+        """Name the last checkpoint of this command's unfinished training, if it has one."""
+        if checkpoint := TrainerFolder(args).own_checkpoint():
             self._replaced = (args.resume_from_checkpoint,)
             args.resume_from_checkpoint = checkpoint
             if args.process_index == 0:
                 backends.say(
-                    "the job was requeued, so hpcai has set args.resume_from_checkpoint to "
-                    f"{checkpoint}. If your program passes that to trainer.train(), it resumes "
-                    "there, and no action is needed"
+                    "this command has an unfinished training, so hpcai has set "
+                    f"args.resume_from_checkpoint to {checkpoint}. If your program passes that to "
+                    "trainer.train(), it resumes there. To start afresh instead, move that "
+                    "checkpoint away"
                 )
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -113,6 +123,8 @@ class PreemptionCallback(TrainerCallback):
         self._undo = contextlib.ExitStack()
         self._undo_arguments = contextlib.ExitStack()
         self._has_asked = False
+        self._is_extra = False
+        self._has_raised_limit = False
         self._has_stepped = False
         self._saved_step: int | None = None
         self._random_states: trainer_warnings.GlobalRandomStates | None = None
@@ -127,6 +139,7 @@ class PreemptionCallback(TrainerCallback):
         self.close()  # auto_find_batch_size begins again after an error
         self._move_last()
         step = state.global_step
+        self._folder.begin(step)
         self._training = self._undo.enter_context(
             WatchedTraining(args.world_size, args.device, str(args.output_dir), step, HOW_TO_RESUME)
         )
@@ -152,6 +165,7 @@ class PreemptionCallback(TrainerCallback):
             trainer_generator.follow_rank(self._trainer, Path(checkpoint))
         self._move_last()
         self._folder.end_writing()  # an evaluation may have decided against a checkpoint
+        self._undo_arguments.close()
         if self._random_states and trainer_warnings.loader_has_drawn(self._random_states):
             self._training.warn(trainer_warnings.RANDOM_LOADER_WARNING)
         self._random_states = None
@@ -165,33 +179,41 @@ class PreemptionCallback(TrainerCallback):
             self._training.warn(trainer_warnings.SHORT_EPOCH_WARNING)
         self._has_stepped = True
         self._training.vote()
+        self._folder.prune_extras(state.best_model_checkpoint)  # all ranks have saved by now
         if state.epoch % 1:
             self._ask_if_leaving(args, state, control)
-        self._mark_if_saving(state, control)
+        self._mark_if_saving(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Ask for a checkpoint if the ranks leave."""
         self._ask_if_leaving(args, state, control)
-        self._mark_if_saving(state, control)
+        self._mark_if_saving(args, state, control)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Mark the checkpoint that may follow an evaluation."""
         if self._has_stepped and (control.should_save or args.save_strategy == "best"):
-            self._folder.begin_writing(state.global_step)
+            self._begin_writing(args, state)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Exit, unless the evaluation before the checkpoint has ended the training."""
         step = self._saved_step = state.global_step
         if self._has_asked:
             self._wait_for_uploads()
+        if self._has_asked or self._has_raised_limit:
             self._restore_arguments(args, step)
+        is_leaving = self._has_asked and not control.should_training_stop
+        self._folder.note_saved(step, is_leaving, self._is_extra)
         self._folder.end_writing()
-        self._folder.set_last_of_job(step)
-        if self._has_asked and not control.should_training_stop:
+        if is_leaving and args.process_index == 0:
+            for name in ("optimizer.pt", "scheduler.pt"):
+                warn_unless_loadable(self._folder.checkpoint(step) / name, ALLOW_CLASSES_ADVICE)
+        if is_leaving:
             self._training.leave(step, str(self._folder.checkpoint(step)))
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Remove hpcai's files from output_dir."""
+        self._undo_arguments.close()
+        self._folder.prune_extras(state.best_model_checkpoint)
         self._folder.finish()
 
     def _move_last(self) -> None:
@@ -199,26 +221,39 @@ class PreemptionCallback(TrainerCallback):
         others = [callback for callback in handler.callbacks if callback is not self]
         handler.callbacks = [*others, self]  # a new list, since the handler iterates over its own
 
-    def _mark_if_saving(self, state: Any, control: Any) -> None:
+    def _mark_if_saving(self, args: Any, state: Any, control: Any) -> None:
         if control.should_save:
-            self._folder.begin_writing(state.global_step)
+            self._begin_writing(args, state)
+
+    def _begin_writing(self, args: Any, state: Any) -> None:
+        """Mark the checkpoint, and keep those of preemptions from displacing the program's own."""
+        self._folder.begin_writing(state.global_step)
+        extras = self._folder.count_extras() + self._is_extra
+        if extras and args.save_total_limit and not self._has_raised_limit:
+            self._change(args, save_total_limit=args.save_total_limit + extras)
+            self._has_raised_limit = True
+            self._undo_arguments.callback(setattr, self, "_has_raised_limit", False)
+
+    def _change(self, args: Any, **values: Any) -> None:
+        """Change TrainingArguments until the checkpoint is written."""
+        for name, value in values.items():
+            self._undo_arguments.callback(setattr, args, name, getattr(args, name))
+            setattr(args, name, value)
 
     def _ask_if_leaving(self, args: Any, state: Any, control: Any) -> None:
         if not self._training.is_leaving or control.should_training_stop:
             return
         self._training.wait_for_gpu()
         self._wait_for_uploads()  # Trainer skips an upload while the last one is running
-        for name, value in _arguments_of_last_checkpoint(args, control.should_save).items():
-            self._undo_arguments.callback(setattr, args, name, getattr(args, name))
-            setattr(args, name, value)
-        is_extra = not control.should_save and state.global_step != self._saved_step
-        if is_extra and getattr(state, "best_global_step", None) == state.global_step:
+        self._is_extra = not control.should_save and state.global_step != self._saved_step
+        self._change(args, **_arguments_of_last_checkpoint(args, control.should_save))
+        if self._is_extra and getattr(state, "best_global_step", None) == state.global_step:
             state.best_global_step = None  # or a later save would make this one the best model
         self._has_asked = True
         control.should_save = True
 
     def _restore_arguments(self, args: Any, step: int) -> None:
-        """Undo `_arguments_of_last_checkpoint`, in the checkpoint's copy too."""
+        """Undo `_change`, in the checkpoint's copy too."""
         self._undo_arguments.close()
         stored = self._folder.checkpoint(step) / "training_args.bin"
         if args.should_save and stored.exists():
@@ -232,7 +267,8 @@ class PreemptionCallback(TrainerCallback):
 def _arguments_of_last_checkpoint(args: Any, is_due: bool) -> dict[str, Any]:
     """Return the TrainingArguments with which a checkpoint is whole, and changes nothing else."""
     changed: dict[str, Any] = {"save_only_model": False}
-    if args.save_total_limit == 1:  # Trainer deletes the old one before the new one is whole
+    # Trainer deletes the old one before the new one is whole. `_begin_writing` spares an extra.
+    if args.save_total_limit == 1 and is_due:
         changed["save_total_limit"] = 2
     strategy = type(args.save_strategy)
     if args.save_strategy != "best":

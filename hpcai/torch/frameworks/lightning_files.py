@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 import shutil
 import uuid
@@ -16,8 +17,11 @@ from typing import Any
 
 from hpcai.core import files
 
-_finished_folders: set[str] = set()
+finished_folders: set[str] = set()
 """The `default_root_dir` of each `fit` that this process has finished."""
+
+listeners: list[Callable[[Path, dict[str, Any]], None]] = []
+"""What to call with each local checkpoint and its path, as soon as it is whole."""
 
 
 def renaming(write: Callable[..., None]) -> Callable[..., None]:
@@ -26,7 +30,8 @@ def renaming(write: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(write)
     def write_and_rename(checkpoint: Any, filepath: Any) -> None:
         if ":/" in str(filepath):
-            return write(checkpoint, filepath)
+            write(checkpoint, filepath)
+            return
         path = Path(filepath).expanduser()
         partial = path.with_name(f".partial-{uuid.uuid4().hex}")  # a resume looks for "ckpt"
         try:
@@ -34,19 +39,24 @@ def renaming(write: Callable[..., None]) -> Callable[..., None]:
             partial.replace(path)
         finally:
             partial.unlink(missing_ok=True)
+        for listener in tuple(listeners):
+            listener(path, checkpoint)
 
     return write_and_rename
 
 
-def save(trainer: Any) -> str:
-    """Write a checkpoint, wait for all writers and loggers, and return its path. Collective."""
+def save(trainer: Any) -> tuple[str, bool]:
+    """Write a checkpoint, and wait for all writers and loggers. Collective.
+
+    Returns: its path, and whether the root folder needs a link to it.
+    """
     keepers = [one for one in trainer.checkpoint_callbacks if getattr(one, "save_last", None)]
     full_keepers = [keeper for keeper in keepers if not keeper.save_weights_only]
     if keepers:
         path = _save_last(trainer, (full_keepers or keepers)[0])
     if not full_keepers:  # a link needs a file that keeps its optimizer
         folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
-        path = os.path.join(folder, f"preempted-{trainer.global_step}.ckpt")
+        path = trainer.strategy.broadcast(_unused_path(folder, trainer.global_step))
         trainer.save_checkpoint(path, weights_only=False)
 
     # Under Slurm, a `fit` without a ckpt_path takes the newest hpc_ckpt_N.ckpt of the root folder.
@@ -54,19 +64,25 @@ def save(trainer: Any) -> str:
     root = str(trainer.default_root_dir)
     environment = trainer._accelerator_connector.cluster_environment
     may_expect_link = not full_keepers or getattr(environment, "auto_requeue", False)
-    needs_link = may_expect_link and root not in _finished_folders
+    needs_link = may_expect_link and root not in finished_folders
     is_remote = "://" in root or "://" in path
-    next_link = functools.partial(trainer._checkpoint_connector.hpc_save_path, root)
     if needs_link and is_remote:
-        trainer.save_checkpoint(next_link(), weights_only=False)
+        copy = trainer._checkpoint_connector.hpc_save_path(root)
+        trainer.save_checkpoint(copy, weights_only=False)
     trainer.strategy.checkpoint_io.teardown()  # waits for asynchronous writes
     trainer.strategy.barrier()
-    if needs_link and not is_remote and trainer.is_global_zero:
-        os.makedirs(root, exist_ok=True)
-        os.symlink(os.path.relpath(os.path.realpath(path), os.path.realpath(root)), next_link())
     for logger in trainer.loggers:
         logger.finalize("finished")  # as before Lightning's own requeue
-    return path
+    return path, needs_link and not is_remote
+
+
+def _unused_path(folder: str, step: int) -> str:
+    """Return a name for a preemption's checkpoint. Another job may have stopped at that step."""
+    names = (f"preempted-{step}-v{version}.ckpt" for version in itertools.count(1))
+    paths = (
+        os.path.join(folder, name) for name in itertools.chain([f"preempted-{step}.ckpt"], names)
+    )
+    return next(itertools.filterfalse(os.path.lexists, paths))
 
 
 def _save_last(trainer: Any, keeper: Any) -> str:
@@ -114,26 +130,18 @@ def _carry_files(state: dict[str, Any], folder: str) -> dict[str, str] | None:
             target = os.path.join(folder, Path(path).relative_to(state["dirpath"]))
             if "://" not in target and not os.path.lexists(target):
                 os.makedirs(os.path.dirname(target), exist_ok=True)
-                _link_or_copy(path, target)
+                link_or_copy(path, target)
                 paths[path] = target
     return paths
 
 
-def _link_or_copy(source: str, target: str) -> None:
+def link_or_copy(source: str, target: str) -> None:
+    """Give a checkpoint a second name, without a copy where the file system has hard links."""
     if os.path.isdir(source):  # of FSDP or DeepSpeed
-        shutil.copytree(source, target, copy_function=_link_or_copy)
+        shutil.copytree(source, target, copy_function=link_or_copy)
         return
     try:
         os.link(source, target)
     except OSError:
         with files.atomic_write(Path(target)) as partial:
             shutil.copy2(source, partial)
-
-
-def finish(trainer: Any) -> None:
-    """Remove the links of `save`, or `trainer.test` would load the weights of a preemption."""
-    _finished_folders.add(str(trainer.default_root_dir))
-    if trainer.is_global_zero:
-        for link in filter(Path.is_symlink, Path(trainer.default_root_dir).glob("hpc_ckpt_*.ckpt")):
-            link.unlink(missing_ok=True)
-    trainer.strategy.barrier()

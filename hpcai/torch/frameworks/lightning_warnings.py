@@ -36,6 +36,15 @@ LOST_POSITION_WARNING = (
     "samples and omits others. Later epochs are complete. For an exact resume, keep the number of "
     "ranks, the batch size, the seed, the data set and the version of hpcai"
 )
+UNIDENTIFIED_FIT_WARNING = (
+    "the program calls fit several times, and no directory tells this call from the earlier ones, "
+    "so the next start begins it at step 0. To resume, pass ckpt_path={path!r} to this call. For "
+    "future jobs, give each call a ModelCheckpoint with a dirpath of its own"
+)
+SAME_COMMAND_WARNING = (
+    "fit has no ckpt_path, so only a start with the very same arguments resumes. If your batch "
+    "script always passes the same, no action is needed. Otherwise pass ckpt_path={path!r}"
+)
 LOST_BEST_WARNING = (
     "the best checkpoint so far, {path}, no longer exists, so ModelCheckpoint chooses only among "
     "later ones. To keep it, put the file back and resume again"
@@ -50,42 +59,14 @@ HARMLESS_AT_EPOCH_START = ("ProgressBar", "LearningRateMonitor", "GradientAccumu
 
 
 @advisory(list)
-def about_resuming(trainer: Any, ckpt_path: Any) -> list[str]:
-    """Return a warning if the next start will find no checkpoint. Call it before `fit` sets up."""
-    keepers = [one for one in trainer.checkpoint_callbacks if getattr(one, "save_last", None)]
-    is_under_slurm = is_a(trainer._accelerator_connector.cluster_environment, "SLURMEnvironment")
-    is_cli = any(is_a(callback, "SaveConfigCallback") for callback in trainer.callbacks)
-    counts_versions = (
-        is_a(trainer.logger, "CSVLogger", "TensorBoardLogger") and trainer.logger._version is None
-    )
-    if ckpt_path == "last" and keepers and keepers[0].dirpath is None and counts_versions:
-        cause = "last.ckpt is saved in the logger's directory, which changes at each start"
-    elif ckpt_path is None and is_cli and not is_under_slurm:
-        cause = "without --ckpt_path=last LightningCLI resumes only under Slurm"
-    else:
-        return []
-    return [f"{cause}, so after a preemption the training starts over. To resume, {HOW_TO_RESUME}"]
-
-
-@advisory(list)
-def about_training(trainer: Any, plain: PlainLoaders, ckpt_path: Any) -> list[str]:
+def about_training(trainer: Any, plain: PlainLoaders) -> list[str]:
     """Return the warnings about a `fit` that has made a step."""
     if not is_supported(trainer):
         return [
             "with this version of Lightning, a resume may repeat batches and steps of the "
             "learning rate scheduler. Run pip install 'lightning==2.6.*'"
         ]
-    found = [*_about_loaders(trainer, plain), *_about_hooks(trainer), *_about_monitors(trainer)]
-    has_last = any(
-        getattr(callback, "save_last", None) or is_a(callback, "OnExceptionCheckpoint")
-        for callback in trainer.checkpoint_callbacks
-    )
-    if ckpt_path == "last" and not has_last:
-        found.append(
-            "nothing writes last.ckpt, so after a preemption the training starts over. To resume, "
-            f"{HOW_TO_RESUME}"
-        )
-    return found
+    return [*_about_loaders(trainer, plain), *_about_hooks(trainer), *_about_monitors(trainer)]
 
 
 def _about_loaders(trainer: Any, plain: PlainLoaders) -> Iterator[str]:

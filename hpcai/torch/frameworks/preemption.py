@@ -24,11 +24,16 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment, handlers
+from hpcai.core.batch_job import batch_job
+from hpcai.core.job_record import TrainingRecord
 from hpcai.core.log import advisory
+from hpcai.core.text import name_list
 from hpcai.errors import UsageError
-from hpcai.run import signals, site_signals
+from hpcai.run import ownership, signals, site_signals
 from hpcai.run.requeue import RequeueGuard
 from hpcai.torch.backend import backends, signal_handlers, start
+
+ALLOW_CLASSES_ADVICE = "pass these classes to torch.serialization.add_safe_globals in your program"
 
 UNHANDLED_SIGNAL_NOTICE = (
     "the program has no handler for this signal, so it goes on without saving a checkpoint. If a "
@@ -81,6 +86,39 @@ def _warn_unless_answered() -> None:
     register_optimizer_step_pre_hook(lambda *_: check())
 
 
+def trains_alone(ranks: int) -> bool:
+    """Return whether a framework's world has one rank, although several were started."""
+    return ranks == 1 and start.world_size() > 1
+
+
+def announce_resume(checkpoint: str, step: int) -> None:
+    """Say that a training continues from its record, which the program has not asked for."""
+    backends.say(
+        f"this command has an unfinished training, so it resumes from {checkpoint}, after step "
+        f"{step:,}. To start afresh instead, move that checkpoint away"
+    )
+
+
+def warn_of_takeover(checkpoint: Any, record: TrainingRecord) -> None:
+    """Warn if the program asks for the checkpoint of another batch job's unfinished training."""
+    if record.job and record.job != batch_job().name:
+        backends.say(
+            f"warning: the program asks for {checkpoint}, which belongs to "
+            f"{ownership.describe(record)}, and continues it. If this is another experiment, "
+            "give it a directory of its own"
+        )
+
+
+@advisory()
+def warn_unless_loadable(path: str | Path, cure: str) -> None:
+    """Warn if `torch.load(weights_only=True)` will refuse a file. It reads no tensors."""
+    if names := torch.serialization.get_unsafe_globals_in_checkpoint(path):
+        backends.say(
+            f"warning: the next start cannot load {path}, since it holds {name_list(sorted(names))}"
+            f" and is read with weights_only=True. To resume, {cure}"
+        )
+
+
 def _spare_seconds(job_file: str) -> float:
     """Return how long the job may still train after its signal; 0 if that is not known.
 
@@ -126,13 +164,13 @@ class WatchedTraining(contextlib.ExitStack):
         is_free = is_free or number in site_signals.submitit_handlers()
         if handlers.dumps_stacks(number) and not self._job_file:  # there USR1 preempts
             is_free = False
-        if self._ranks == 1 and (launched := start.world_size()) > 1:
+        if trains_alone(self._ranks):
             if not launch().rank:
                 backends.say(
-                    f"warning: the Trainer's world has 1 rank, but {launched:,} were started. "
-                    "Each rank trains alone, and SIGUSR1 writes no checkpoint. In Lightning, pass "
-                    "Trainer(devices=RANKS_PER_NODE, num_nodes=NODES). With transformers, import "
-                    "hpcai.torch before you make TrainingArguments"
+                    f"warning: the Trainer's world has 1 rank, but {start.world_size():,} were "
+                    "started. Each rank trains alone, and SIGUSR1 writes no checkpoint. In "
+                    "Lightning, pass Trainer(devices=RANKS_PER_NODE, num_nodes=NODES). With "
+                    "transformers, import hpcai.torch before you make TrainingArguments"
                 )
         elif not self.on_any_rank(not is_free):
             self.handles_signals = True

@@ -1,8 +1,8 @@
 """Usual set-ups of Lightning, each undisturbed, and preempted in every step or in some.
 
-    lightning_set_ups.py FOLDER PHASE SET_UP ...
+    lightning_set_ups.py FOLDER SET_UP ...
 
-PHASE is "preempt" or "resume". Each rank appends what it trains to
+$PHASE is "preempt" or "resume". Each rank appends what it trains to
 FOLDER/SET_UP/STEP/RANK.trace. STEP is that of the signal, or 0 for the undisturbed run.
 """
 
@@ -542,7 +542,8 @@ def fit(folder, signal_step=0):
 warnings.simplefilter("ignore")
 logging.disable(logging.WARNING)
 gc.freeze()
-root, phase, *names = sys.argv[1:]
+root, *names = sys.argv[1:]
+phase = os.environ["PHASE"]  # a restart has the same command line
 for row in (Path(root, name) for name in names):
     if phase == "preempt":
         last_step = fit(row / "0")

@@ -13,7 +13,6 @@ delta and length of the run for which the noise was chosen, or null).
 from __future__ import annotations
 
 import json
-import os
 import uuid
 from collections import Counter
 from collections.abc import Sequence
@@ -47,15 +46,8 @@ def write(path: Path, ledger: Ledger, steps: int) -> None:
     Raises: OSError.
     """
     *earlier, current = ledger["starts"]
-    with files.atomic_write(path) as temporary, temporary.open("w") as file:
-        json.dump(ledger | {"starts": [*earlier, current | {"steps": steps}]}, file, indent=1)
-        file.flush()
-        os.fsync(file.fileno())
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    updated = ledger | {"starts": [*earlier, current | {"steps": steps}]}
+    files.write_durably(path, json.dumps(updated, indent=1))
 
 
 def counts(starts: Sequence[Start]) -> accounting.StepCounts:

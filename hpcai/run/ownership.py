@@ -1,0 +1,328 @@
+"""Whose a checkpoint of Lightning or Trainer is, and which one a start continues.
+
+These frameworks resume from whatever lies in a folder, or write over it, and jobs share folders. So
+each unfinished training has a record there (core/job_record.py), which its end deletes.
+
+A *command* is a working directory with a command line. It may run several *trainings*, such as the
+members of an ensemble. Everything here runs on one rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import hashlib
+import os
+import sys
+import uuid
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hpcai.core import environment, job_record, log
+from hpcai.core.batch_job import batch_job
+from hpcai.core.job_record import JobRecord, TrainingRecord
+from hpcai.run.lock import LOCK_HELD_ERRORS
+
+RECORD_NAME = "_hpcai-training-{}.json"
+"""The underscore keeps the file out of uploads to Hugging Face's Hub."""
+
+ASIDE_PREFIX = "_unfinished-"
+"""The folders that keep a training's checkpoints from another that would overwrite them."""
+
+INPUT_SUFFIXES = (".py", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin")
+MAX_INPUT_BYTES = 1 << 20
+"""People edit such a file and submit the same line again, for another experiment."""
+
+TASK_VARIABLES = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "HPCAI_SWEEP_INDEX")
+"""The tasks of an array have one command line, and read their index from one of these."""
+
+_IDENTITY = ("program", "command", "inputs", "job", "job_file", "restarts", "number", "directory")
+
+
+class CommandLine(NamedTuple):
+    """This process's command, and a digest of the scripts and configurations that it names."""
+
+    directory: str
+    words: tuple[str, ...]
+    inputs: str
+
+
+@functools.cache
+def this_command() -> CommandLine:
+    """Return the command as at the first call, since programs change sys.argv and the directory."""
+    inputs = hashlib.sha256()
+    for word in sys.argv:
+        path = word.rpartition("=")[2]
+        if path.endswith(INPUT_SUFFIXES) and os.path.isfile(path):
+            with contextlib.suppress(OSError), open(path, "rb") as file:
+                inputs.update(file.read(MAX_INPUT_BYTES))
+    program, *arguments = sys.argv
+    # The program's own path may lead into a staged copy, which each job names anew.
+    return CommandLine(os.getcwd(), (os.path.basename(program), *arguments), inputs.hexdigest())
+
+
+class _Ended(NamedTuple):
+    """A training of this process that has ended, in any way."""
+
+    path: Path
+    directory: str
+    is_finished: bool
+    has_failed: bool
+
+
+_ended: list[_Ended] = []
+
+
+def records_in(folder: Path) -> dict[Path, TrainingRecord]:
+    """Return a folder's records by their paths, the furthest first. Raises: UsageError."""
+    paths = sorted(folder.glob(RECORD_NAME.format("*")))
+    records = [(path, job_record.read_part(path, TrainingRecord())) for path in paths]
+    return dict(sorted(records, key=lambda pair: -pair[1].step))
+
+
+def is_running(path: Path) -> bool:
+    """Return whether another process trains under this record, as far as locks can tell."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:
+            return error.errno in LOCK_HELD_ERRORS
+    return False
+
+
+def describe(record: TrainingRecord) -> str:
+    """Return the words for a training in a message."""
+    return f"an unfinished training of {record.program}" + f" (job {record.job})" * bool(record.job)
+
+
+class Ownership:
+    """One training's view of a folder's records, and its own record among them.
+
+    Args:
+        folder: where the records lie.
+        directory: the one that the program has named for this training's checkpoints, if any.
+
+    Attributes:
+        path, record: this training's record. An earlier start's, if this command continues one.
+        others: all other records, by their paths.
+
+    Raises: UsageError if a record is damaged.
+    """
+
+    def __init__(self, folder: Path, directory: str | Path | None = None) -> None:
+        self.folder = Path(os.path.abspath(folder))
+        self._directory = self.relative(directory) if directory else ""
+        self._lock = contextlib.ExitStack()
+        self._fresh = self._new_record()
+        self.others = {path: self._located(one) for path, one in records_in(self.folder).items()}
+        self.path = self._new_path()
+        self.record = self._fresh
+        failed = {training.path for training in _ended if training.has_failed}
+        self._own = [path for path in self.others if path not in failed and self._is_own(path)]
+        usable = [path for path in self._own if self.checkpoint_of(self.others[path])]
+        if self._own:
+            self.path = (usable or self._own)[0]
+            self.record = self.others.pop(self.path)
+
+    @property
+    def checkpoint(self) -> str | None:
+        """The checkpoint from which this command continues this training, if there is one."""
+        return self.checkpoint_of(self.record)
+
+    @property
+    def is_in_job(self) -> bool:
+        """Whether a scheduler may start the command again."""
+        return bool(self._fresh.job_file or self._fresh.job)
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether a later start can tell this training from the command's others."""
+        return self._fresh.number == 0 or bool(self._fresh.directory)
+
+    def relative(self, path: str | Path) -> str:
+        """Return a path as a record has it, so that the folder can be moved or copied."""
+        if "://" in str(path):
+            return str(path)
+        return os.path.relpath(os.path.realpath(path), os.path.realpath(self.folder))
+
+    def checkpoint_of(self, record: TrainingRecord) -> str | None:
+        """Return a record's checkpoint; None if it has none, or the user has moved it away."""
+        if "://" in record.checkpoint:
+            return record.checkpoint
+        path = os.path.normpath(os.path.join(os.path.realpath(self.folder), record.checkpoint))
+        return path if record.checkpoint and os.path.exists(path) else None
+
+    def began_at(self, checkpoint: str | Path) -> bool:
+        """Return whether the program names the checkpoint at which this training first began.
+
+        A restart has the same arguments, and must not take the training back there.
+        """
+        return bool(self.checkpoint) and self.relative(checkpoint) == self.record.origin
+
+    def vouches_for(self, checkpoint: str | Path) -> bool:
+        """Return whether a record shows that a training of this user has written this very file."""
+        if not os.path.isfile(checkpoint):
+            return False
+        status = os.stat(checkpoint)
+        known = {(one.checkpoint, one.inode) for one in (self.record, *self.others.values())}
+        return status.st_uid == os.getuid() and (self.relative(checkpoint), status.st_ino) in known
+
+    def unfinished(self) -> dict[Path, TrainingRecord]:
+        """Return the other records whose checkpoint exists, and whose training is not running."""
+        return {
+            path: record
+            for path, record in self.others.items()
+            if self.checkpoint_of(record) and not is_running(path)
+        }
+
+    def start_afresh(self) -> None:
+        """Leave an earlier start's checkpoint to its record, since this one does not resume it."""
+        if self.checkpoint:
+            self.others[self.path] = self.record
+            self.path = self._new_path()
+        self.record = self._fresh._replace(links=() if self.checkpoint else self.record.links)
+
+    def take_over(self, path: Path) -> TrainingRecord:
+        """Make another record this training's, since the program continues it in its place."""
+        self.path = path
+        self.record = self.others.pop(path)
+        return self.record
+
+    def begin(self, **changes: Any) -> None:
+        """Write the record in this command's name, and hold it until `end`."""
+        for training in _ended:
+            # The program has gone on after the error, as a sweep does after a pruned trial.
+            record = self.others.get(training.path)
+            if training.has_failed and record and not record.was_preempted:
+                self._remove(training.path)
+        job_file = self._fresh.job_file
+        if job_file and not os.path.exists(job_file):  # see `_is_own`
+            with contextlib.suppress(OSError):
+                job_record.write(job_file, JobRecord())
+        self.update(**{name: getattr(self._fresh, name) for name in _IDENTITY}, **changes)
+
+    def note(self, step: int, checkpoint: str | Path, **changes: Any) -> None:
+        """Record a complete checkpoint."""
+        self.point_at(step, checkpoint)
+        self.update(**changes)
+
+    def point_at(self, step: int, checkpoint: str | Path) -> None:
+        """Make a checkpoint the record's, without writing the record yet."""
+        inode = os.stat(checkpoint).st_ino if os.path.exists(checkpoint) else 0
+        path = self.relative(checkpoint)
+        self.record = self.record._replace(step=step, checkpoint=path, inode=inode)
+
+    def update(self, **changes: Any) -> bool:
+        """Change fields of the record. If that fails, warn and return False."""
+        self.record = self.record._replace(**changes)
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            job_record.write(self.path, self.record)
+        except OSError as error:
+            if self.record.checkpoint:
+                log.warn(
+                    f"{self.path} cannot be written ({error.strerror}), so a restart may not find "
+                    f"{self.checkpoint}. Make room, or pass that checkpoint to the next start"
+                )
+            return False
+        self._lock.close()  # the lock was on the file that has just been replaced
+        with contextlib.suppress(OSError):
+            file = self._lock.enter_context(self.path.open("r+b"))
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+
+    def move(self, paths: Iterable[Path], new_place: Callable[[str], Path]) -> None:
+        """Tell these other records where their checkpoints lie from now on. Raises: OSError."""
+        for path in paths:
+            record = self.others[path]
+            checkpoint = self.relative(new_place(os.path.basename(record.checkpoint)))
+            self.others[path] = record._replace(checkpoint=checkpoint)
+            job_record.write(path, self.others[path])
+
+    def end(self, error: BaseException | None = None) -> None:
+        """Release the record. Without an error the training is finished, and needs none."""
+        self._lock.close()
+        has_failed = error is not None and not isinstance(error, SystemExit)
+        _ended.append(_Ended(self.path, self._directory, error is None, has_failed))
+        if error is None:
+            for path in self.others.keys() & self._own:  # of starts that were not resumed
+                self._remove(path)
+            self._remove(self.path)
+
+    def discard_if_empty(self) -> None:
+        """Delete the record of a training that has failed before its first checkpoint."""
+        if not self.record.checkpoint:
+            self._remove(self.path)
+
+    def _remove(self, path: Path) -> None:
+        """Delete a record and its links. Its checkpoints stay."""
+        record = self.others.pop(path, self.record)
+        with contextlib.suppress(OSError):
+            for name in record.links:
+                link = self.folder / os.path.basename(name)
+                if link.is_symlink():
+                    link.unlink()
+            path.unlink()
+
+    def _located(self, record: TrainingRecord) -> TrainingRecord:
+        """Correct a record that says "aside", if a kill has left its checkpoint in the folder."""
+        aside, name = os.path.split(record.checkpoint)
+        if aside.startswith(ASIDE_PREFIX) and not self.checkpoint_of(record):
+            with contextlib.suppress(FileNotFoundError):
+                is_same = (self.folder / name).stat().st_ino == record.inode
+                if is_same and (self.folder / aside).is_dir():  # else the user has deleted it
+                    return record._replace(checkpoint=name)
+        return record
+
+    def _new_path(self) -> Path:
+        return self.folder / RECORD_NAME.format(uuid.uuid4().hex[:12])
+
+    def _new_record(self) -> TrainingRecord:
+        command = this_command()
+        task = next(filter(None, map(os.environ.get, TASK_VARIABLES)), "")
+        words = "\0".join([self.relative(command.directory), task, *command.words])
+        # A training that is taken up again after an error or a signal keeps its number.
+        earlier = [
+            training.directory
+            for training in _ended
+            if training.path.parent == self.folder
+            and (training.is_finished or training.directory != self._directory)
+        ]
+        job_file = environment.value_of("JOB_FILE")
+        return TrainingRecord(
+            program=command.words[0],
+            command=hashlib.sha256(os.fsencode(words)).hexdigest(),
+            inputs=command.inputs,
+            job=batch_job().name,
+            job_file=os.path.abspath(job_file) if job_file else "",
+            restarts=batch_job().restarts,
+            number=len(earlier),
+            directory="" if self._directory in earlier else self._directory,
+        )
+
+    def _is_own(self, path: Path) -> bool:
+        """Return whether a record is of this training, in an earlier start of this command."""
+        record, fresh = self.others[path], self._fresh
+        # A restart may skip its finished trainings or repeat them, so a number above 0 tells none.
+        has_same_directory = bool(fresh.directory) and fresh.directory == record.directory
+        if not (has_same_directory or fresh.number == record.number == 0):
+            return False
+        is_same_command = record.command == fresh.command
+        if fresh.job_file:
+            is_same_job = record.job_file == fresh.job_file
+        else:
+            is_same_job = bool(fresh.job) and record.job == fresh.job
+        if is_same_job and record.restarts != fresh.restarts:
+            # A job of hpcai submit has one command, even if its arguments hold the time. Other
+            # batch scripts may run several. A lost node may still hold the record's lock.
+            return is_same_command or bool(fresh.job_file)
+        if not is_same_command or is_running(path):
+            return False
+        if is_same_job and fresh.job_file:
+            return True
+        # After Ctrl-C or an error, a start by hand begins anew, as under torchrun. But a job of
+        # hpcai submit is meant to finish, and deletes its file only then.
+        is_meant_to_go_on = record.was_preempted or os.path.exists(record.job_file)
+        return is_meant_to_go_on and record.inputs == fresh.inputs

@@ -1,0 +1,81 @@
+"""Expands a pattern of paths as bash does.
+
+Python's glob will not do. It takes an I/O error for an empty directory, so that a program would
+start afresh over its checkpoints. And its ** follows links, which never ends if they form loops.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fnmatch
+import glob
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES, errno.ENAMETOOLONG, errno.ENXIO)
+
+
+@contextlib.contextmanager
+def unless_absent() -> Iterator[None]:
+    """Skip the body's rest if a file is gone or not the user's. Other errors may pass, so raise."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _ABSENT:
+            raise
+
+
+def expand(pattern: str) -> Iterator[Path]:
+    """Yield the paths that match; those without a wildcard at their end may not exist."""
+    path = Path(pattern)
+    for match in _expand(Path(path.anchor), path.parts[bool(path.anchor) :], set()):
+        if not pattern.endswith("/") or match.is_dir():
+            yield match
+
+
+def _expand(folder: Path, parts: Sequence[str], entered: set[tuple[str, int]]) -> Iterator[Path]:
+    if not parts:
+        yield folder
+        return
+    first, *rest = parts
+    if not glob.has_magic(first):
+        yield from _expand(folder / first, rest, entered)
+        return
+    # A link may lead to the checkpoints on another file system, so follow each one, but only once.
+    place = (os.path.realpath(folder), len(rest))
+    if first == "**" and place in entered:
+        return
+    entered.add(place)
+    if first == "**":
+        yield from _expand(folder, rest, entered)
+    for entry in _entries(folder):
+        if entry.name.startswith(".") and not first.startswith("."):
+            continue
+        path = folder / entry.name
+        if first != "**":
+            if fnmatch.fnmatchcase(entry.name, first):
+                yield from _expand(path, rest, entered)
+        elif os.path.isdir(entry):
+            # A link back to the project would make the pattern match its other runs.
+            if not Path(place[0]).is_relative_to(os.path.realpath(path)):
+                yield from _expand(path, parts, entered)
+        elif not rest:
+            yield path
+
+
+def files_below(path: Path) -> Iterator[Path]:
+    """Yield the path itself if it is no directory, and else all files below it."""
+    if not os.path.isdir(path):
+        yield path
+        return
+    for entry in _entries(path):
+        if not (entry.is_symlink() and os.path.isdir(entry)):
+            yield from files_below(path / entry.name)
+
+
+def _entries(folder: Path) -> list[os.DirEntry[str]]:
+    with unless_absent(), os.scandir(folder) as entries:
+        return sorted(entries, key=lambda entry: (entry.is_symlink(), entry.name))
+    return []

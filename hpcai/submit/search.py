@@ -1,0 +1,295 @@
+"""Finds a program's own checkpoints by a pattern, and tells which is the newest.
+
+A restart from an older one overwrites the newer, and times mislead: a copy, a `touch` or an
+evaluation changes them. So the order follows from
+
+    1. what jobs have seen being written, which the pattern's record keeps,
+    2. the numbers within a *series*: the paths that differ only in their digits,
+    3. the times.
+
+No file of the program is changed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from hpcai.core import job_record
+from hpcai.core.job_record import PatternRecord
+from hpcai.submit.globbing import expand, files_below, unless_absent
+
+KEPT_PREFIX = "hpcai-kept-"
+"""The folders beside the log with copies of checkpoints that a restart could overwrite."""
+
+SAMPLES = 16
+SAMPLE_BYTES = 4096
+"""A fingerprint reads so many pieces of a file, since a checkpoint may have terabytes."""
+
+_JOB_FILES = re.compile(
+    r"(slurm|pbs)-[\d_]+\.(log|status)|\.(slurm|pbs|checkpoints)-.*|program\.(sbatch|pbs)|\d.*\.OU"
+    r"|_hpcai-training-.*"
+)
+"""The job's own files. They may lie among the checkpoints, but a longer log is no progress."""
+
+_NUMBER = re.compile(r"[0-9]+(?:\.[0-9]+)?")
+
+_BACKUP = re.compile(r"(?<![a-z])(prev|previous|bak|backup|old|copy)(?![a-z])", re.IGNORECASE)
+_LATEST = re.compile("last|latest|current", re.IGNORECASE)
+"""Names that speak against the times. They lead to a warning and a copy, and only break a tie."""
+
+
+class FoundCheckpoint(NamedTuple):
+    """A file or a directory that the pattern matches.
+
+    Attributes:
+        version: changes when any of its files does. A link has that of its target.
+        main_file, modified_ns: its largest file and that file's time. An evaluation adds a small
+            file to a directory, and changes neither.
+        numbers: those in its path that are integers in its whole series. A fraction may be a
+            simulated time, which rises, or a loss, which falls.
+    """
+
+    path: str
+    version: str
+    main_file: str
+    modified_ns: int
+    numbers: tuple[int, ...] = ()
+
+    @property
+    def series(self) -> str:
+        """The path without its numbers."""
+        return _NUMBER.sub("#", self.path)
+
+    @property
+    def fractions(self) -> list[float]:
+        """All numbers in its path."""
+        return list(map(float, _NUMBER.findall(self.path)))
+
+
+class OrderedCheckpoints(NamedTuple):
+    """The checkpoints that match a pattern.
+
+    Attributes:
+        found: the newest last.
+        contents: for each, its path from the working directory, after its fingerprint.
+        unseen: those whose content no job has seen before.
+        reuses_names: see PatternRecord.
+    """
+
+    found: list[FoundCheckpoint]
+    contents: list[str]
+    unseen: set[FoundCheckpoint]
+    reuses_names: bool
+
+    def noted_in(self, record: PatternRecord) -> PatternRecord:
+        """Return the record with this order."""
+        versions = tuple(one.version for one in self.found)
+        contents = tuple(self.contents)
+        return record._replace(seen=versions, contents=contents, reuses_names=self.reuses_names)
+
+    def rival(self, is_witnessed: bool = False) -> FoundCheckpoint | None:
+        """Return a checkpoint that may be newer than the newest, which a restart could replace.
+
+        is_witnessed: whether the program has only just ended, so that nobody has copied its files.
+        """
+        if not self.found or self.found[-1] not in self.unseen:
+            return None
+        *others, newest = [one for one in self.found if one in self.unseen]
+        series = [one for one in others if one.series == newest.series]
+        rivals = []
+        if _may_be_slots([*series, newest]) and not self.reuses_names:
+            rivals += [one for one in series if one.modified_ns > newest.modified_ns]
+            rivals += [one for one in series if one.numbers > newest.numbers]
+        if not is_witnessed:
+            equals = [one for one in series if one.numbers == newest.numbers]
+            rivals += [one for one in equals if one.fractions > newest.fractions]
+        # GROMACS writes its backup after the checkpoint.
+        if not is_witnessed or _BACKUP.search(os.path.basename(newest.path)):
+            rivals += [one for one in others if _rank_of_name(one) > _rank_of_name(newest)]
+        fingerprints = {
+            one: text.split()[0] for one, text in zip(self.found, self.contents, strict=True)
+        }
+        rivals = [one for one in rivals if fingerprints[one] != fingerprints[newest]]
+        return rivals[-1] if rivals else None
+
+    def doubts(self, record: PatternRecord, command: str) -> Iterator[str]:
+        """Yield what speaks against a restart of this command from the newest checkpoint."""
+        *others, newest = self.found
+        advice = "If that is wrong, cancel the job, and move the older checkpoints away"
+        series = [one for one in others if one.series == newest.series]
+        higher = [one for one in series if one.numbers > newest.numbers]
+        later = [one for one in others if one.modified_ns > newest.modified_ns]
+        if higher and not self.reuses_names:
+            yield (
+                f"{higher[-1].path!r} has a higher number than {newest.path!r}, but a job wrote "
+                f"it earlier, so the job resumes from the lower number. {advice}"
+            )
+        elif later:
+            reason = "by its number" if newest in self.unseen else "by the order of writing"
+            yield (
+                f"{later[-1].path!r} has a later time than {newest.path!r}, as after a copy. The "
+                f"job resumes from {newest.path!r}, which is the newest {reason}. {advice}"
+            )
+        elif rival := self.rival():
+            yield (
+                f"only its time says that {newest.path!r} is newer than {rival.path!r}, and the "
+                "job resumes from it. If that is wrong, cancel the job, and let --checkpoints "
+                f"match only {rival.path!r}"
+            )
+        if record.command not in ("", command) and newest not in self.unseen:
+            yield (
+                f"{newest.path!r} is of an unfinished job with another command line, and this job "
+                "continues it. If this is another experiment, cancel it, and give it checkpoints "
+                "of its own"
+            )
+
+
+def find(pattern: str, record: PatternRecord) -> OrderedCheckpoints:
+    """Return the checkpoints in their order. Raises: OSError.
+
+    All that the record does not know are newer than the others, whatever their node's clock said.
+    """
+    found = matches(pattern)
+    known = dict(zip(record.seen, record.contents, strict=False))
+    contents = {one: known.get(one.version) or _content(one) for one in found}
+    by_version = {version: place for place, version in enumerate(record.seen)}
+    by_content = {content: place for place, content in enumerate(record.contents)}
+    by_fingerprint = {content.split()[0]: place for place, content in enumerate(record.contents)}
+    known_paths = {content.partition(" ")[2] for content in record.contents}
+    last_place = len(record.seen)
+
+    groups: dict[int, list[FoundCheckpoint]] = defaultdict(list)
+    overwritten = set()
+    for one, content in contents.items():
+        fingerprint, _, path = content.partition(" ")
+        place = by_fingerprint.get(fingerprint, last_place)  # a copy is as old as its original
+        place = by_version.get(one.version, by_content.get(content, place))
+        groups[place].append(one)
+        if place == last_place and path in known_paths:
+            overwritten.add(one.series)
+
+    ordered = []
+    for place in sorted(groups):
+        is_of_job = bool(record.job) and place == last_place
+        ordered += _in_order(groups[place], contents, is_of_job)
+    # After a fallback a program also overwrites the checkpoint that was skipped.
+    has_reused = sum(one.series in overwritten for one in found) > len(overwritten)
+    reuses_names = record.reuses_names or (has_reused and not record.rejected)
+    return OrderedCheckpoints(
+        ordered, [contents[one] for one in ordered], set(groups[last_place]), reuses_names
+    )
+
+
+def _in_order(
+    group: Iterable[FoundCheckpoint], contents: Mapping[FoundCheckpoint, str], is_of_job: bool
+) -> list[FoundCheckpoint]:
+    """Sort checkpoints by their times, after each series has dealt its times out by the numbers."""
+    times = {}
+    for series in _by_series(group):
+        series.sort(key=lambda one: (one.numbers, one.modified_ns))
+        if is_of_job and _may_be_slots(series):
+            series.sort(key=lambda one: one.modified_ns)
+        times.update(zip(series, sorted(one.modified_ns for one in series), strict=True))
+    first_times: dict[str, int] = {}  # a copy is as old as its original
+    for one in sorted(times, key=times.__getitem__):
+        first_times.setdefault(contents[one].split()[0], times[one])
+
+    def age(one: FoundCheckpoint) -> tuple[object, ...]:
+        first_time = first_times[contents[one].split()[0]]
+        return first_time, times[one], _rank_of_name(one), one.numbers, one.path
+
+    return sorted(times, key=age)
+
+
+def _by_series(found: Iterable[FoundCheckpoint]) -> Iterable[list[FoundCheckpoint]]:
+    groups = defaultdict(list)
+    for one in found:
+        groups[one.series].append(one)
+    return groups.values()
+
+
+def _with_numbers(series: Sequence[FoundCheckpoint]) -> Iterator[FoundCheckpoint]:
+    rows = [_NUMBER.findall(one.path) for one in series]
+    are_integers = [all(map(str.isdecimal, column)) for column in zip(*rows, strict=False)]
+    for one, row in zip(series, rows, strict=True):
+        yield one._replace(numbers=tuple(map(int, itertools.compress(row, are_integers))))
+
+
+def _may_be_slots(series: Sequence[FoundCheckpoint]) -> bool:
+    """Return whether the numbers may name files that take turns, as restart.1 and restart.2."""
+    columns = zip(*(one.numbers for one in series), strict=False)
+    return all(len(set(column)) == 1 or max(column) < 10 for column in columns)
+
+
+def _rank_of_name(one: FoundCheckpoint) -> int:
+    name = os.path.basename(one.path)
+    if _BACKUP.search(name) or "best" in name.lower():
+        return -1
+    return 1 if _LATEST.search(name) else 0
+
+
+def matches(pattern: str) -> list[FoundCheckpoint]:
+    """Return the checkpoints in no order of age. A link and its target count once."""
+    pattern = os.path.expanduser(pattern)
+    paths = {Path(name).absolute() for name in (pattern, *expand(pattern))}
+    by_version: dict[str, FoundCheckpoint] = {}
+    for path in sorted(paths, key=lambda path: (os.path.realpath(path) != str(path), path)):
+        is_kept_copy = KEPT_PREFIX in str(path) and KEPT_PREFIX not in pattern
+        if not is_kept_copy and (stats := _file_stats(path)):
+            modified_ns = max(stat.st_mtime_ns for stat in stats.values())
+            size = sum(stat.st_size for stat in stats.values())
+            version = f"{modified_ns} {size} {os.path.realpath(path)}"
+            main_file = max(sorted(stats), key=lambda file: stats[file].st_size)
+            one = FoundCheckpoint(str(path), version, str(main_file), stats[main_file].st_mtime_ns)
+            by_version.setdefault(version, one)
+    return [one for series in _by_series(by_version.values()) for one in _with_numbers(series)]
+
+
+def _file_stats(path: Path) -> dict[Path, os.stat_result]:
+    """Return the status of a file, or of all files below a directory."""
+    stats = {}
+    for file in files_below(path):
+        with unless_absent():
+            if not is_of_job(file):
+                stats[file] = file.stat()
+    return stats
+
+
+def is_of_job(file: Path) -> bool:
+    """Return whether a file is hpcai's or the scheduler's, and so no part of a checkpoint."""
+    return bool(_JOB_FILES.fullmatch(file.name))
+
+
+def _content(one: FoundCheckpoint) -> str:
+    """Return a fingerprint, which a copy shares, and the path, which a moved project keeps."""
+    pieces = [os.fsencode(one.version)]  # for a file that is gone, or that the user may not read
+    with unless_absent():
+        size = os.path.getsize(one.main_file)
+        last = max(0, size - SAMPLE_BYTES)
+        offsets = [last * index // (SAMPLES - 1) for index in range(SAMPLES)]
+        with open(os.open(one.main_file, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            samples = [os.pread(file.fileno(), SAMPLE_BYTES, at) for at in offsets if size]
+        pieces = [str(size).encode(), *samples]
+    return f"{hashlib.sha256(b''.join(pieces)).hexdigest()[:24]} {os.path.relpath(one.path)}"
+
+
+def digest_of(text: str) -> str:
+    """Return a short name for a command line or a pattern."""
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
+
+
+def record_path(log_dir: str, pattern: str) -> Path:
+    """Return the path of a pattern's record. All jobs with this pattern and log_dir share it."""
+    return Path(log_dir, f".checkpoints-{digest_of(os.path.relpath(pattern, log_dir or '.'))}")
+
+
+def read_record(log_dir: str, pattern: str) -> PatternRecord:
+    """Return a pattern's record. Raises: UsageError if it is damaged."""
+    return job_record.read_part(record_path(log_dir, pattern), PatternRecord())

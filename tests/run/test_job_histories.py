@@ -1,0 +1,40 @@
+"""No history costs a job its furthest state, or gives it another's. See job_histories.py.
+
+HPCAI_TORTURE sets the number of histories, and HPCAI_TORTURE_SEED the first one's seed.
+"""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.run import job_histories
+from tests.support import command
+
+FIRST_SEED = int(os.environ.get("HPCAI_TORTURE_SEED", 0))
+
+IN_GATE = {"program": 40, "run": 2, "fit": 2, "lightning": 2, "trainer": 5}
+NEEDS = {"lightning": "lightning", "trainer": "transformers"}
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+
+
+def check(folder, client, seeds):
+    pytest.importorskip(NEEDS.get(client, "numpy"))
+    words = [sys.executable, job_histories.__file__, folder, client, *map(str, seeds)]
+    variables = command.environment(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
+    done = subprocess.run(command.tied(words), env=variables, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("client", IN_GATE)
+def test_a_few_histories(tmp_path, client):
+    check(tmp_path, client, range(IN_GATE[client]))
+
+
+@pytest.mark.parametrize("client", IN_GATE)
+def test_many_histories(tmp_path, client):
+    count = int(os.environ.get("HPCAI_TORTURE", 10 * IN_GATE[client]))
+    check(tmp_path, client, range(FIRST_SEED + 100, FIRST_SEED + 100 + count))

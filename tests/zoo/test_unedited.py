@@ -1,0 +1,101 @@
+"""Public programs, as they are shipped, finish through three requeues of a real Slurm.
+
+`make requeued-programs` installs them, and runs this.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import command
+from tests.support.record import ROOT
+from tests.support.submit.queued import QueuedProgram
+from tests.support.submit.slurm_cluster import Cluster, refused, wait_for
+from tests.zoo.install import ENVIRONMENTS
+from tests.zoo.launch import OFFLINE, ONE_THREAD, Launches
+from tests.zoo.package import load
+from tests.zoo.packages import chemprop
+
+pytestmark = [
+    pytest.mark.skipif("REQUEUED_PROGRAMS" not in os.environ, reason="run make requeued-programs"),
+    pytest.mark.timeout(1500),
+]
+
+REQUEUES = 3
+GMX = ROOT / "build/gromacs/bin/gmx"
+
+TOPOLOGY = """\
+#include "oplsaa.ff/forcefield.itp"
+#include "oplsaa.ff/spce.itp"
+[ system ]
+water
+[ molecules ]
+"""
+DYNAMICS = "nsteps=30000\ndt=0.002\nrcoulomb=0.8\nrvdw=0.8\ngen-vel=yes\ngen-seed=1\nnstlog=100\n"
+
+
+@pytest.fixture
+def slurm():
+    if why := refused():
+        pytest.skip(why)
+    cluster = Cluster(dead_s=60)
+    yield cluster
+    cluster.close()
+
+
+def requeue(job: QueuedProgram, times: int, has_worked) -> None:
+    """Announce the time limit, once this allocation's program has done some work."""
+    job.wait_for(f"(restarts: {times - 1})")
+    wait_for(has_worked, job.log, limit=200)
+    job.slurm.run("scancel", "--batch", "--signal=USR1", job.job)
+    job.slurm.starts_again(job.job, times=times)
+
+
+@pytest.mark.parametrize("output", ["-o out", ""], ids=["named", "named by the time"])
+def test_chemprop(slurm, tmp_path: Path, output: str) -> None:
+    Launches("chemprop", tmp_path)
+    folder = tmp_path / "input"
+    python = ENVIRONMENTS / "chemprop/bin/python"
+    variables = command.environment() | OFFLINE | ONE_THREAD
+    variables["PATH"] = f"{python.parent}:{os.environ['PATH']}"
+    line = f"--ranks-per-node=2 -- hpcai torch {chemprop.COMMAND} {output} --epochs 150 --devices 2"
+    job = QueuedProgram(slurm, python, line.split(), folder, variables)
+    for times in range(1, REQUEUES + 1):
+        start = f"(restarts: {times - 1})"
+        requeue(job, times, lambda: job.log().partition(start)[2].count("Epoch") > 3)  # noqa: B023
+    log = job.completes()
+    saved = re.findall(r"preempted: saved \S+ after step (\d+)", log)
+    print("saved and resumed after the steps", saved)
+    assert len(set(saved)) == REQUEUES
+    assert re.findall(r"so it resumes from \S+ after step (\d+)", log) == saved
+    (model,) = (path for path in folder.rglob("best.pt") if "early" not in path.parts)
+    assert load(model.with_name("checkpoints") / "last.ckpt")["epoch"] == 149
+    assert not [*folder.glob("_hpcai*"), *folder.glob("hpc_ckpt*")]
+
+
+def test_gromacs(slurm, tmp_path: Path) -> None:
+    def gmx(line: str) -> None:
+        subprocess.run([GMX, *line.split()], cwd=tmp_path, check=True, capture_output=True)
+
+    (tmp_path / "topol.top").write_text(TOPOLOGY)
+    (tmp_path / "grompp.mdp").write_text(DYNAMICS)
+    gmx("solvate -cs spc216 -box 1.86206 -p topol.top -o conf.gro")
+    gmx("grompp -maxwarn 2")
+    mdrun = "mdrun -nt 1 -reprod"
+    gmx(f"{mdrun} -s topol.tpr -deffnm whole")
+
+    options = ["--checkpoints=state.cpt", "--restart-args=-cpi {checkpoint}", "--save-signal=INT"]
+    words = [*options, "--", GMX, *mdrun.split()]
+    job = QueuedProgram(slurm, sys.executable, words, tmp_path, command.environment())
+    for times in range(1, REQUEUES + 1):
+        requeue(job, times, lambda: job.log().count("starting mdrun") == times)  # noqa: B023
+    steps = re.findall(r"continuing from step (\d+)", job.completes())
+    print("resumed after the steps", steps)
+    assert len(set(steps)) == REQUEUES
+    assert (tmp_path / "confout.gro").read_text() == (tmp_path / "whole.gro").read_text()
