@@ -64,18 +64,18 @@ def test_chemprop(slurm, tmp_path: Path, output: str) -> None:
     python = ENVIRONMENTS / "chemprop/bin/python"
     variables = command.environment() | OFFLINE | ONE_THREAD
     variables["PATH"] = f"{python.parent}:{os.environ['PATH']}"
-    line = f"--ranks-per-node=2 -- hpcai torch {chemprop.COMMAND} {output} --epochs 150 --devices 2"
+    line = f"--ranks-per-node=2 -- hpcai torch {chemprop.COMMAND} {output} --epochs 400 --devices 2"
     job = QueuedProgram(slurm, python, line.split(), folder, variables)
     for times in range(1, REQUEUES + 1):
-        start = f"(restarts: {times - 1})"
-        requeue(job, times, lambda: job.log().partition(start)[2].count("Epoch") > 3)  # noqa: B023
+        # hpcai warns of chemprop's sampler after the first step.
+        requeue(job, times, lambda: job.log().count("has no state_dict") == times)  # noqa: B023
     log = job.completes()
     saved = re.findall(r"preempted: saved \S+ after step (\d+)", log)
     print("saved and resumed after the steps", saved)
     assert len(set(saved)) == REQUEUES
     assert re.findall(r"so it resumes from \S+ after step (\d+)", log) == saved
     (model,) = (path for path in folder.rglob("best.pt") if "early" not in path.parts)
-    assert load(model.with_name("checkpoints") / "last.ckpt")["epoch"] == 149
+    assert load(model.with_name("checkpoints") / "last.ckpt")["epoch"] == 399
     assert not [*folder.glob("_hpcai*"), *folder.glob("hpc_ckpt*")]
 
 
