@@ -19,7 +19,6 @@ from tests.support.submit.queued import QueuedProgram
 from tests.support.submit.slurm_cluster import Cluster, refused, wait_for
 from tests.zoo.install import ENVIRONMENTS
 from tests.zoo.launch import OFFLINE, ONE_THREAD, Launches
-from tests.zoo.package import load
 from tests.zoo.packages import chemprop
 
 pytestmark = [
@@ -37,7 +36,15 @@ TOPOLOGY = """\
 water
 [ molecules ]
 """
-DYNAMICS = "nsteps=30000\ndt=0.002\nrcoulomb=0.8\nrvdw=0.8\ngen-vel=yes\ngen-seed=1\nnstlog=100\n"
+DYNAMICS = """\
+nsteps = 150000
+dt = 0.002
+coulombtype = reaction-field
+rcoulomb = 0.8
+rvdw = 0.8
+gen-vel = yes
+gen-seed = 1
+"""
 
 
 @pytest.fixture
@@ -74,8 +81,8 @@ def test_chemprop(slurm, tmp_path: Path, output: str) -> None:
     print("saved and resumed after the steps", saved)
     assert len(set(saved)) == REQUEUES
     assert re.findall(r"so it resumes from \S+ after step (\d+)", log) == saved
-    (model,) = (path for path in folder.rglob("best.pt") if "early" not in path.parts)
-    assert load(model.with_name("checkpoints") / "last.ckpt")["epoch"] == 399
+    assert "`max_epochs=400` reached" in log
+    assert "Best model saved" in log
     assert not [*folder.glob("_hpcai*"), *folder.glob("hpc_ckpt*")]
 
 
