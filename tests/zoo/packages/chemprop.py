@@ -8,7 +8,6 @@ from pathlib import Path
 
 from tests.zoo.package import Package, Weights, load
 
-
 COMMAND = (
     "chemprop train -i molecules.csv --warmup-epochs 0 --batch-size 8 --split-sizes 0.8 0.2 0 "
     "--pytorch-seed 1"
