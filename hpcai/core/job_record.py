@@ -29,23 +29,71 @@ MAX_BYTES = 64 << 20
 
 
 class JobRecord(NamedTuple):
-    """What a job knows of the training that saved last.
+    """What a job knows of its trainings.
 
-    Attributes:
-        is_preempted: whether it has stopped for a signal, and asks for another allocation.
-        is_refused: whether it has stopped, but must get none. job.sh reads these two as text.
+    Of the training that saved last:
         directory, checkpoint: where it saves, and its newest checkpoint.
         began, saved: its step when it began in that allocation, and that of the checkpoint.
-        idle_allocations: how many allocations in a row have got no further.
+        training: its number among the program's trainings, from 0.
+        can_resume: False if it was told never to resume.
+
+    Of the last allocation:
+        is_supervised: whether job.sh decides on a requeue. In other scripts the exit code does.
+        is_preempted: whether a training has stopped for a signal, and asks for another allocation.
+        is_refused: whether it has stopped, but must get none.
+        has_begun, has_finished: whether any training has begun, and the last one has finished.
+        has_progressed: whether the job has got further; see run/requeue.py.
+        has_repeated: whether it has only trained steps again that it had saved.
+
+    Of the job:
+        finished: digests of the directories in which trainings have finished.
+        idle_allocations: how many have reached their time limit since the last progress.
+        is_over: whether it has ended with 0 while Slurm was preempting it.
     """
 
-    is_preempted: bool = False
-    is_refused: bool = False
     directory: str = ""
     checkpoint: str = ""
     began: int = 0
     saved: int = 0
+    training: int = 0
+    can_resume: bool = True
+    is_supervised: bool = False
+    is_preempted: bool = False
+    is_refused: bool = False
+    has_begun: bool = False
+    has_finished: bool = False
+    has_progressed: bool = False
+    has_repeated: bool = False
+    finished: tuple[str, ...] = ()
     idle_allocations: int = 0
+    is_over: bool = False
+
+    @property
+    def client(self) -> str:
+        """What the allocation's last training did, in the words of submit/decision.py."""
+        events = {
+            "refused": self.is_refused,
+            "stopped": self.is_preempted,
+            "finished": self.has_finished,
+            "began": self.has_begun,
+        }
+        return next((name for name, has_happened in events.items() if has_happened), "")
+
+    @property
+    def is_used(self) -> bool:
+        """Whether any training has written to it."""
+        return bool(self.client or self.directory)
+
+    @property
+    def max_idle_allocations(self) -> int:
+        """After so many the job ends. A long start may keep its parts, as a cache does."""
+        return 1 if self.has_repeated else 3
+
+    def for_new_allocation(self) -> JobRecord:
+        """Return the record with which job.sh begins an allocation."""
+        flags = ("is_preempted", "is_refused", "has_begun", "has_finished", "has_progressed")
+        cleared: dict[str, Any] = dict.fromkeys((*flags, "has_repeated"), False)
+        return self._replace(is_supervised=True, can_resume=True, **cleared)
 
 
 class TrainingRecord(NamedTuple):
@@ -56,6 +104,7 @@ class TrainingRecord(NamedTuple):
         command: a digest of its directory and arguments, which may hold a password or a token.
         inputs: a digest of the scripts and configurations that these arguments name.
         job, job_file, restarts: the batch job, its $HPCAI_JOB_FILE, and its number of requeues.
+        is_first_command: whether no other command had trained in that job's allocation.
         number: how many trainings of the command came before this one in the folder.
         directory: the one that the program named for checkpoints; "" if that tells no training.
         origin: the checkpoint that the program named when this training first began.
@@ -72,6 +121,7 @@ class TrainingRecord(NamedTuple):
     job: str = ""
     job_file: str = ""
     restarts: int = 0
+    is_first_command: bool = False
     number: int = 0
     directory: str = ""
     origin: str = ""
@@ -88,23 +138,24 @@ class PatternRecord(NamedTuple):
 
     Attributes:
         job, command: the last job's $HPCAI_JOB_FILE, and a digest of its command line.
+        is_running: whether a program has run since, so that a change is probably its work.
         seen, contents: the version and the fingerprint of each checkpoint, the newest last.
         reuses_names: whether the program was seen to overwrite a numbered checkpoint.
-        checkpoint: the one from which the last start began.
-        starts: the version from which each of the job's allocations began.
-        idle_allocations: how many of them began from the same version as this one.
+        checkpoint, version: the one from which the last start began.
+        fallen_to: the version to which the job went back, for each of its fallbacks.
         failures: how often this allocation's program has died with that checkpoint.
         rejected, fallbacks: the versions that the job skips, and how many this allocation added.
     """
 
     job: str = ""
     command: str = ""
+    is_running: bool = False
     seen: tuple[str, ...] = ()
     contents: tuple[str, ...] = ()
     reuses_names: bool = False
     checkpoint: str = ""
-    starts: tuple[str, ...] = ()
-    idle_allocations: int = 0
+    version: str = ""
+    fallen_to: tuple[str, ...] = ()
     failures: int = 0
     rejected: tuple[str, ...] = ()
     fallbacks: int = 0

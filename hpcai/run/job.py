@@ -62,7 +62,8 @@ class Job:
     state: RunState
     new_line: Callable[[], ProgressLine]
 
-    def __init__(self, comm: Communicator, settings: RunSettings):
+    def __init__(self, comm: Communicator, settings: RunSettings, weights: str = ""):
+        """`weights` is the checkpoint or run from which a fresh start takes its weights."""
         self.comm = comm
         self.settings = settings
         with self.errors_of_all_ranks():
@@ -85,6 +86,8 @@ class Job:
         self._saved_with_mark = False
         self._location = "" if self.folder is None else str(self.folder.location)
         self._requeue = RequeueGuard(self._location, HOW_TO_RESUME, comm.rank)
+        self._requeue.can_resume = settings.resume != "never"
+        self._requeue.weights = weights
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[Job]:

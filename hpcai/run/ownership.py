@@ -22,8 +22,9 @@ from typing import Any, NamedTuple
 
 from hpcai.core import environment, job_record, log
 from hpcai.core.batch_job import batch_job
-from hpcai.core.job_record import JobRecord, TrainingRecord
+from hpcai.core.job_record import TrainingRecord
 from hpcai.run.lock import LOCK_HELD_ERRORS
+from hpcai.run.requeue import without_time
 
 RECORD_NAME = "_hpcai-training-{}.json"
 """The underscore keeps the file out of uploads to Hugging Face's Hub."""
@@ -47,6 +48,7 @@ class CommandLine(NamedTuple):
     directory: str
     words: tuple[str, ...]
     inputs: str
+    process: int
 
 
 @functools.cache
@@ -60,7 +62,9 @@ def this_command() -> CommandLine:
                 inputs.update(file.read(MAX_INPUT_BYTES))
     program, *arguments = sys.argv
     # The program's own path may lead into a staged copy, which each job names anew.
-    return CommandLine(os.getcwd(), (os.path.basename(program), *arguments), inputs.hexdigest())
+    return CommandLine(
+        os.getcwd(), (os.path.basename(program), *arguments), inputs.hexdigest(), os.getpid()
+    )
 
 
 class _Ended(NamedTuple):
@@ -73,6 +77,11 @@ class _Ended(NamedTuple):
 
 
 _ended: list[_Ended] = []
+
+
+@functools.cache
+def _is_first_command(job_file: str) -> bool:
+    return bool(job_file) and not job_record.read(job_file).has_begun
 
 
 def records_in(folder: Path) -> dict[Path, TrainingRecord]:
@@ -141,11 +150,18 @@ class Ownership:
         """Whether a later start can tell this training from the command's others."""
         return self._fresh.number == 0 or bool(self._fresh.directory)
 
+    @property
+    def has_other_directory(self) -> bool:
+        """Whether the earlier start saved in a directory that differs by more than the time."""
+        return without_time(self.record.directory) != without_time(self._fresh.directory)
+
     def relative(self, path: str | Path) -> str:
         """Return a path as a record has it, so that the folder can be moved or copied."""
         if "://" in str(path):
             return str(path)
-        return os.path.relpath(os.path.realpath(path), os.path.realpath(self.folder))
+        parent, name = os.path.split(os.path.abspath(path))  # a checkpoint may be a link
+        resolved = os.path.join(os.path.realpath(parent), name)
+        return os.path.relpath(resolved, os.path.realpath(self.folder))
 
     def checkpoint_of(self, record: TrainingRecord) -> str | None:
         """Return a record's checkpoint; None if it has none, or the user has moved it away."""
@@ -198,10 +214,12 @@ class Ownership:
             if training.has_failed and record and not record.was_preempted:
                 self._remove(training.path)
         job_file = self._fresh.job_file
-        if job_file and not os.path.exists(job_file):  # see `_is_own`
+        if job_file:  # job.sh keeps a file that was used, until the job succeeds; see `_is_own`
             with contextlib.suppress(OSError):
-                job_record.write(job_file, JobRecord())
-        self.update(**{name: getattr(self._fresh, name) for name in _IDENTITY}, **changes)
+                job_record.write(job_file, job_record.read(job_file)._replace(has_begun=True))
+        identity = {name: getattr(self._fresh, name) for name in _IDENTITY}
+        is_first_command = self.record.is_first_command or self._fresh.is_first_command
+        self.update(**identity, is_first_command=is_first_command, **changes)
 
     def note(self, step: int, checkpoint: str | Path, **changes: Any) -> None:
         """Record a complete checkpoint."""
@@ -298,7 +316,9 @@ class Ownership:
             job=batch_job().name,
             job_file=os.path.abspath(job_file) if job_file else "",
             restarts=batch_job().restarts,
-            number=len(earlier),
+            is_first_command=_is_first_command(job_file),
+            # A forked child, as of ddp_fork, does not know the trainings of the children before it.
+            number=len(earlier) + (os.getpid() != command.process),
             directory="" if self._directory in earlier else self._directory,
         )
 
@@ -307,7 +327,11 @@ class Ownership:
         record, fresh = self.others[path], self._fresh
         # A restart may skip its finished trainings or repeat them, so a number above 0 tells none.
         has_same_directory = bool(fresh.directory) and fresh.directory == record.directory
-        if not (has_same_directory or fresh.number == record.number == 0):
+        # Another directory may be named by a new id, or be the next trial's. Lightning's link has
+        # always led there in a batch job, so that stays, with a warning.
+        is_linked = bool(record.links and fresh.job)
+        may_be_same = is_linked or without_time(fresh.directory) == without_time(record.directory)
+        if not (has_same_directory or (may_be_same and fresh.number == record.number == 0)):
             return False
         is_same_command = record.command == fresh.command
         if fresh.job_file:
@@ -315,9 +339,9 @@ class Ownership:
         else:
             is_same_job = bool(fresh.job) and record.job == fresh.job
         if is_same_job and record.restarts != fresh.restarts:
-            # A job of hpcai submit has one command, even if its arguments hold the time. Other
-            # batch scripts may run several. A lost node may still hold the record's lock.
-            return is_same_command or bool(fresh.job_file)
+            # The job's first command is the same one even if its arguments hold the time.
+            # A lost node may still hold the record's lock.
+            return is_same_command or record.is_first_command
         if not is_same_command or is_running(path):
             return False
         if is_same_job and fresh.job_file:

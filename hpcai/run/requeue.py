@@ -1,8 +1,15 @@
 """The contract between a training and its queue, for the trainer, Run, fit, Lightning and Trainer.
 
 A training that stops for a signal says so in the job's record (core/job_record.py), and its process
-exits with 85, whatever a framework makes of the exception. But a job that gets no further must not
-use up its allocations: it exits with 2.
+exits with 85, whatever a framework makes of the exception. The record also says whether the job has
+got further in this allocation. It has, if it has saved or finished
+
+    a later training, by their number or by a directory in which none had finished,
+    a later step of a training that it has resumed, or
+    a training that starts from the weights that the last allocation saved.
+
+job.sh decides what follows (submit/decision.py). In any other batch script the exit code must: it
+is 2 for a job that gets no further, and there each signal counts as a time limit.
 
 Nothing here is collective. Every rank reads the record once, before rank 0 writes it, so all come
 to the same verdict.
@@ -12,7 +19,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import os
+import re
+from pathlib import Path
+from typing import Any
 
 from hpcai.comm import job
 from hpcai.comm.launch.launcher import launch
@@ -25,17 +36,31 @@ from hpcai.errors import Preempted, UsageError
 REQUEUE = 85
 """The exit code by which a job asks for a restart."""
 
-MAX_IDLE_ALLOCATIONS = 3
-"""A job ends after so many allocations in a row without a new checkpoint. One may be bad luck."""
+MAX_FINISHED = 1000
+"""The record remembers the directories of so many finished trainings."""
+
+_TIME_STAMP = re.compile(
+    r"20[0-9]{2}-[0-9]{2}-[0-9]{2}([-T_:/ .]?[0-9]{2}){0,3}/?|20[0-9]{6}[-T_]?[0-9]{4,}"
+)
+
+
+def without_time(directory: str) -> str:
+    """Return a path without its time stamps, which differ at each start of one training.
+
+    >>> without_time("outputs/2027-01-04/09-00-00/fold_1")
+    'outputs/fold_1'
+    """
+    return _TIME_STAMP.sub("", directory)
 
 
 class _Allocation:
     """What the trainings of this process share.
 
     Attributes:
-        earlier: the record of the last allocation, until a training has resumed from it.
-        idle_allocations: how many in a row have got no further, this one included.
-        has_begun: whether any training has.
+        earlier: the record as the last allocation has left it.
+        record: the record as it is to be written.
+        finished: how many trainings have ended in this allocation.
+        has_warned: whether a training has repeated steps.
         stopped: the directory of the training that has stopped for the signal, if one has.
         refusal: why the job is not requeued after that stop, if it is not.
     """
@@ -43,8 +68,10 @@ class _Allocation:
     def __init__(self, path: str):
         self.path = path
         self.earlier = job_record.read(path) if path else JobRecord()
-        self.idle_allocations = self.earlier.idle_allocations + 1
-        self.has_begun = False
+        is_supervised = self.earlier.is_supervised
+        self.record = self.earlier.for_new_allocation()._replace(is_supervised=is_supervised)
+        self.finished = 0
+        self.has_warned = False
         self.stopped: str | None = None
         self.refusal = ""
 
@@ -60,6 +87,10 @@ class RequeueGuard:
         how_to_resume: advice for a program that begins anew after a requeue.
         rank: this process's rank in the training. Of several trainings side by side, the record
             follows the one on the job's first ranks.
+
+    Attributes:
+        can_resume: False if the program has told it never to resume.
+        weights: the checkpoint or run from whose weights it starts, if any.
     """
 
     def __init__(self, directory: str = "", how_to_resume: str = "", rank: int | None = None):
@@ -68,10 +99,13 @@ class RequeueGuard:
         self._is_root = is_followed and launch().rank == 0
         is_local = directory and "://" not in directory
         self._directory = os.path.abspath(directory) if is_local else directory
+        self._digest = hashlib.sha256(os.fsencode(without_time(directory))).hexdigest()[:12]
         self._how_to_resume = how_to_resume
-        self._record: JobRecord | None = None
-        self._restarted_without_resume = False
-        self._never_resumes = False
+        self._began: int | None = None
+        self._saved = 0
+        self._is_repeating = False
+        self.can_resume = True
+        self.weights = ""
 
     def may_start(self) -> bool:
         """Return False if the allocation is ending, as when a sweep goes on after an exception.
@@ -88,71 +122,89 @@ class RequeueGuard:
 
     def begin(self, step: int, has_own_checkpoint: bool = False) -> None:
         """Note the training's first step, and warn if it repeats steps. It acts once."""
-        if self._record is not None:
+        if self._began is not None:
             return
-        self._record = JobRecord(directory=self._directory, began=step, saved=step)
+        self._began = self._saved = step
         allocation = self._allocation
         earlier = allocation.earlier
         is_same_directory = earlier.directory == self._directory
-        is_other_training = has_own_checkpoint and not is_same_directory
-        if step < earlier.saved and step in (0, earlier.began) and not is_other_training:
-            self._restarted_without_resume = True
-            # In the same directory, the newest checkpoint may only have been damaged.
-            self._never_resumes = not (step and is_same_directory)
+        # An earlier member of an ensemble, or a later one, is not the training that was stopped.
+        is_other_training = not is_same_directory and (
+            has_own_checkpoint or self._digest in earlier.finished
+        )
+        is_later = allocation.record.has_progressed or allocation.finished > earlier.training
+        is_back = step < earlier.saved and step in (0, earlier.began)
+        self._is_repeating = is_back and not (is_other_training or is_later or self._is_warm())
+        if self._is_repeating and not allocation.has_warned:
+            allocation.has_warned = True
             self._warn(
                 f"this job saved {earlier.checkpoint or earlier.directory} before it was requeued, "
                 f"but this training begins at step {step:,}, so it repeats finished steps. If that "
                 f"goes on, the job is not requeued. To resume, {self._how_to_resume}"
             )
-        elif is_same_directory or step == earlier.saved:
-            allocation.earlier = JobRecord()
-        if not (step or allocation.path or allocation.has_begun) and batch_job().restarts:
+        if not (step or allocation.path or allocation.record.has_begun) and batch_job().restarts:
             self._warn(
                 "this job was requeued, but its training begins at step 0. If it had saved a "
                 f"checkpoint, it now repeats finished steps. To resume, {self._how_to_resume}"
             )
-        allocation.has_begun = True
+        # In the same directory, the newest checkpoint may only have been damaged.
+        has_repeated = self._is_repeating and not (step and is_same_directory)
+        self._change(has_begun=True, has_finished=False)
+        self._change(has_repeated=has_repeated and not allocation.finished)
 
     def note_checkpoint(self, step: int, path: str) -> None:
         """Record a complete checkpoint."""
-        if self._record is None or step <= self._record.saved:
+        if self._began is None or step <= self._saved:
             return
-        self._record = self._record._replace(checkpoint=path, saved=step)
-        if not self._restarted_without_resume:
-            self._allocation.idle_allocations = 0
-        self._write(self._record)
+        self._saved = step
+        allocation = self._allocation
+        earlier = allocation.earlier
+        number = allocation.finished
+        if self._is_repeating:
+            is_further = (
+                not allocation.record.has_repeated and 0 < self._began < earlier.saved < step
+            )
+        else:
+            is_first_save = number == earlier.training and not earlier.saved
+            is_further = bool(self._began) or number > earlier.training or is_first_save
+        if is_further or self._is_warm():
+            self._note_progress()
+            self._change(training=number)  # a restart may skip its finished trainings
+        # An earlier member of an ensemble must not take the place of the one that was stopped.
+        if number >= allocation.record.training or not allocation.record.saved:
+            self._change(directory=self._directory, checkpoint=path, began=self._began, saved=step)
+        self._write()
 
     def finish(self) -> None:
         """Note that the training has ended, so that the program's next one may begin at step 0."""
-        # A sweep may have given up its stopped trial, and yet gets further.
-        if self._restarted_without_resume:
-            self._allocation.earlier = JobRecord()
-            self._allocation.idle_allocations = 0
-        if os.path.exists(self._allocation.path):
-            self._write(self._allocation.earlier._replace(is_preempted=False, is_refused=False))
+        allocation = self._allocation
+        finished = allocation.record.finished
+        if allocation.stopped is not None:
+            return
+        is_later = allocation.finished >= allocation.earlier.training
+        if self._began is not None and (self._digest not in finished or is_later):
+            self._note_progress()
+        allocation.finished += 1
+        if allocation.finished > allocation.record.training:
+            self._change(
+                directory="", checkpoint="", began=0, saved=0, training=allocation.finished
+            )
+        finished = tuple(dict.fromkeys((*finished, self._digest)))[-MAX_FINISHED:]
+        self._change(has_finished=True, has_repeated=False, finished=finished)
+        if os.path.exists(allocation.path):
+            self._write()
 
     def stop(self) -> str:
         """Ask for another allocation, after a signal. Return the reason if the job gets none."""
         allocation = self._allocation
-        idle = allocation.idle_allocations
-        record = self._record or allocation.earlier
-        reason = ""
-        if self._never_resumes:
-            reason = (
-                f"expected the program to resume, but it began at step {record.began:,} again, so "
-                f"the job is not requeued; {self._how_to_resume}"
-            )
-        elif idle >= MAX_IDLE_ALLOCATIONS:
-            reason = (
-                f"expected the job to get further, got {counted(idle, 'allocation')} in a row that "
-                "did not, so it is not requeued. Give it more time than its start takes, and check "
-                "that its checkpoints are written and resumed"
-            )
         if allocation.stopped is None:
-            record = record._replace(is_preempted=not reason, is_refused=bool(reason))
-            self._write(record._replace(idle_allocations=idle))
+            if not (allocation.record.is_supervised or allocation.record.has_progressed):
+                self._change(idle_allocations=allocation.earlier.idle_allocations + 1)
+                allocation.refusal = self._why_refused()
+            self._change(is_preempted=not allocation.refusal, is_refused=bool(allocation.refusal))
+            self._change(can_resume=self.can_resume, has_finished=False)
+            self._write()
             allocation.stopped = self._directory
-            allocation.refusal = reason
         job.replace_failure_code(UsageError.exit_code if allocation.refusal else REQUEUE)
         return allocation.refusal
 
@@ -166,13 +218,45 @@ class RequeueGuard:
         """Take back the request for another allocation."""
         self._allocation.stopped = None
         job.replace_failure_code(1)
-        self.finish()
+        self._allocation.refusal = ""
+        self._change(is_preempted=False, is_refused=False)
+        if os.path.exists(self._allocation.path):
+            self._write()
 
-    def _write(self, record: JobRecord) -> None:
+    def _is_warm(self) -> bool:
+        """Return whether the training starts from the weights that the last allocation saved."""
+        saved = self._allocation.earlier.checkpoint
+        if not (self.weights and saved):
+            return False
+        return Path(os.path.realpath(saved)).is_relative_to(os.path.realpath(self.weights))
+
+    def _why_refused(self) -> str:
+        record = self._allocation.record
+        if record.idle_allocations < record.max_idle_allocations:
+            return ""
+        if record.has_repeated:
+            return (
+                f"expected the program to resume, but it began at step {self._began or 0:,} again, "
+                f"so the job is not requeued; {self._how_to_resume}"
+            )
+        allocations = counted(record.idle_allocations, "allocation")
+        return (
+            f"expected the job to get further, got {allocations} in a row that did not, so it is "
+            "not requeued. Give it more time than its start takes, and check that its checkpoints "
+            "are written and resumed"
+        )
+
+    def _note_progress(self) -> None:
+        self._change(has_progressed=True, has_repeated=False, idle_allocations=0)
+
+    def _change(self, **fields: Any) -> None:
+        self._allocation.record = self._allocation.record._replace(**fields)
+
+    def _write(self) -> None:
         allocation = self._allocation
         if allocation.path and self._is_root and allocation.stopped is None:
             with contextlib.suppress(OSError):  # the exit code remains
-                job_record.write(allocation.path, record)
+                job_record.write(allocation.path, allocation.record)
 
     def _warn(self, text: str) -> None:
         if self._is_root:

@@ -37,7 +37,7 @@ from hpcai.core.options import option
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import checks, gpus, pattern, schedulers, script, sweep
+from hpcai.submit import checks, gpus, pattern, schedulers, script, site_file, sweep
 from hpcai.submit.durations import seconds
 from hpcai.submit.request import BatchJob
 from hpcai.submit.schedulers import SCHEDULERS
@@ -101,6 +101,14 @@ class SubmitOptions:
         "the signal that makes your program save a checkpoint (default: none)",
         lambda name: name.upper().removeprefix("SIG"),
         choices=pattern.SAVE_SIGNALS,
+    )
+    save_command: str = option(
+        "",
+        "a line of bash that makes your program save, as in 'touch STOP' (default: none)",
+        metavar="COMMAND",
+    )
+    resubmit: bool = option(
+        False, "for sites that forbid requeueing: each allocation submits the next as a new job"
     )
     sweep: Sequence[str] = option(
         (), "an array job; may be repeated", action="append", metavar="OPTION=V,V,..."
@@ -334,7 +342,8 @@ def _check_combination(args: SubmitOptions) -> None:
                     f"give --{command} instead"
                 )
     schedulers.check_launcher(args.launcher, args.scheduler)
-    needs_pattern = args.restart_args or args.save_signal or args.checkpoints is not None
+    pattern_options = (args.restart_args, args.save_signal, args.save_command)
+    needs_pattern = any(pattern_options) or args.checkpoints is not None
     if needs_pattern and not args.checkpoints:
         raise UsageError(
             "expected a pattern of the program's checkpoints, got none; give one in quotes, as in "
@@ -398,7 +407,11 @@ def _job(
         checkpoints=args.checkpoints or "",
         restart_args=pattern.split_arguments(args.restart_args),
         save_signal=args.save_signal,
+        save_command=args.save_command,
+        resubmits=args.resubmit,
     )
+    if problem := site_file.problem(os.environ.get("HPCAI_SITE") or job.site):
+        raise UsageError(problem)
     scheduler.check(job)
     return job
 

@@ -17,7 +17,7 @@ WHOLE_NODE = 0.75
 OF_OUTER_JOB = (
     *launcher.JOB_VARIABLES,
     *("PBS_", "NCPUS", "HPCAI_FIRST_JOB", "HPCAI_JOB_FILE", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX"),
-    "HPCAI_CHECKPOINT_PATTERN",
+    *("HPCAI_CHECKPOINT_PATTERN", "HOSTNAME"),
     *("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"),
 )
 """Prefixes of the variables that a job must not inherit from the job in which it is submitted."""
@@ -57,10 +57,10 @@ def processors() -> Processors:
     return Processors(len(cpus), cores, host.node_cores(), os.cpu_count() or 1)
 
 
-def variables_for_new_job() -> dict[str, str]:
-    """Return this process's environment without what belongs to the job in which it runs."""
-    job = batch_job().id
-    variables = launcher.without(OF_OUTER_JOB if job else launcher.RANK_VARIABLES, os.environ)
+def variables_for_new_job(given: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return an environment without what belongs to the job in which this process runs."""
+    job = batch_job(given).id
+    variables = launcher.without(OF_OUTER_JOB if job else launcher.RANK_VARIABLES, given)
     if job and job in variables.get("TMPDIR", ""):  # the folder ends with that job
         del variables["TMPDIR"]
     return variables

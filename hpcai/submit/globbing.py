@@ -11,6 +11,9 @@ import errno
 import fnmatch
 import glob
 import os
+import signal
+import stat
+import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -25,6 +28,29 @@ def unless_absent() -> Iterator[None]:
     except OSError as error:
         if error.errno not in _ABSENT:
             raise
+
+
+@contextlib.contextmanager
+def within(seconds: float) -> Iterator[None]:
+    """Raise TimeoutError in a search that takes longer, as ** through a data set may."""
+
+    def interrupt(*_: object) -> None:
+        raise TimeoutError(
+            f"the search for --checkpoints took over {seconds:.0f} s; let the pattern begin with "
+            "the directory of the checkpoints"
+        )
+
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    handler = signal.signal(signal.SIGALRM, interrupt)
+    outer_timer = signal.setitimer(signal.ITIMER_REAL, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, handler)
+        signal.setitimer(signal.ITIMER_REAL, *outer_timer)
 
 
 def expand(pattern: str) -> Iterator[Path]:
@@ -57,7 +83,7 @@ def _expand(folder: Path, parts: Sequence[str], entered: set[tuple[str, int]]) -
         if first != "**":
             if fnmatch.fnmatchcase(entry.name, first):
                 yield from _expand(path, rest, entered)
-        elif os.path.isdir(entry):
+        elif _is_folder(path):
             # A link back to the project would make the pattern match its other runs.
             if not Path(place[0]).is_relative_to(os.path.realpath(path)):
                 yield from _expand(path, parts, entered)
@@ -67,12 +93,18 @@ def _expand(folder: Path, parts: Sequence[str], entered: set[tuple[str, int]]) -
 
 def files_below(path: Path) -> Iterator[Path]:
     """Yield the path itself if it is no directory, and else all files below it."""
-    if not os.path.isdir(path):
+    if not _is_folder(path):
         yield path
         return
     for entry in _entries(path):
-        if not (entry.is_symlink() and os.path.isdir(entry)):
+        if not (entry.is_symlink() and _is_folder(path / entry.name)):
             yield from files_below(path / entry.name)
+
+
+def _is_folder(path: Path) -> bool:
+    with unless_absent():  # os.path.isdir would hide any error
+        return stat.S_ISDIR(path.stat().st_mode)
+    return False
 
 
 def _entries(folder: Path) -> list[os.DirEntry[str]]:

@@ -1,4 +1,4 @@
-"""`python -m hpcai.submit.job` prints job.sh, the bash functions that batch scripts call.
+"""`python -m hpcai.submit.job` prints job.sh and its parts: the functions that batch scripts call.
 
 A script gets them from the job's own Python, so it holds no path into an installation.
 """
@@ -6,5 +6,13 @@ A script gets them from the job's own Python, so it holds no path into an instal
 import sys
 from pathlib import Path
 
+FILES = ("schedulers.sh", "relay.sh", "job.sh")
+
+
+def functions() -> str:
+    """Return the text that a batch script evaluates."""
+    return "".join(Path(__file__).with_name(name).read_text(encoding="utf-8") for name in FILES)
+
+
 if __name__ == "__main__":
-    sys.stdout.write(Path(__file__).with_suffix(".sh").read_text(encoding="utf-8"))
+    sys.stdout.write(functions())

@@ -17,6 +17,9 @@ PASSED_VARIABLES = (
 )
 """Prefixes of the variables that Open MPI is told to pass to its ranks under PBS."""
 
+OF_THIS_NODE = ("_", "SHLVL", "PWD", "OLDPWD", "TMPDIR", "HOSTNAME")
+"""Variables that must not reach other nodes, like the lists of visible devices."""
+
 MAX_STEPS = 16
 """A batch script calls srun less often than this in one allocation."""
 
@@ -32,6 +35,8 @@ class JobFacts(NamedTuple):
     options: Sequence[str] = ()
     """The words of HPCAI_LAUNCHER_OPTIONS."""
     elastic: str = "never"
+    of_site: Sequence[str] = ()
+    """The names of the variables that site.sh has set."""
 
 
 class LaunchPlan(NamedTuple):
@@ -220,8 +225,9 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
         if not _has_option(facts, "host", "H", "hostfile", "machinefile"):
             options += ["--hostfile", facts.allocation.hostfile]
         # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
-        for name in sorted(name for name in facts.variables if name.startswith(PASSED_VARIABLES)):
-            if not name.endswith("_VISIBLE_DEVICES"):  # which differ between nodes
+        names = {name for name in facts.variables if name.startswith(PASSED_VARIABLES)}
+        for name in sorted(names.union(filter(str.isidentifier, facts.of_site))):
+            if not name.endswith("_VISIBLE_DEVICES") and name not in OF_THIS_NODE:
                 options += ["-x", name]
     if not _has_option(facts, "bind-to"):
         options += ["--bind-to", "core" if cores else "none"]

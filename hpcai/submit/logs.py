@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 import time
 from collections.abc import Sequence
@@ -32,6 +33,19 @@ class LogPrinter:
         for _ in range(3):
             self.print_new()
             time.sleep(POLL_S)
+
+
+def status_of(log: Path) -> tuple[str, int | None]:
+    """Return the newest job that writes a log, and its exit code if it has left one.
+
+    A job notes these in a file with the suffix .status. Without that the answer is ("", None).
+    """
+    try:
+        job, _, code = log.with_suffix(".status").read_text(encoding="ascii").strip().partition(" ")
+    except (OSError, ValueError):
+        return "", None
+    exit_code = int(code) if code.isdecimal() else None
+    return (job if re.fullmatch(r"[0-9][\w.@;\[\]-]*", job) else ""), exit_code
 
 
 def _print_new(log: Path, start: int, prefix: str) -> int:

@@ -5,14 +5,17 @@ from __future__ import annotations
 import glob
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from hpcai.errors import UsageError
-from hpcai.submit import search
+from hpcai.submit import globbing, search
 from hpcai.submit.request import BatchJob
 
 PLACEHOLDER = "{checkpoint}"
+
+SEARCH_S = 30
+"""How long `hpcai submit` looks for existing checkpoints."""
 
 SAVE_SIGNALS = ("USR1", "USR2", "TERM", "INT", "HUP", "QUIT", "ALRM", "URG", "XCPU")
 
@@ -29,16 +32,22 @@ def split_arguments(text: str) -> list[str]:
 
 
 def of_task(job: BatchJob, task: int) -> BatchJob:
-    """Return the job with a task's values for {task} and {OPTION} in its pattern and restart."""
+    """Return a program's job with a task's values for {task} and {OPTION}, wherever they stand."""
     values = {"{task}": str(task)}
     for flag in job.tasks[task]:
         name, _, value = flag.removeprefix("--").partition("=")
         values[f"{{{name}}}"] = value
     values.pop(PLACEHOLDER, None)
-    names = re.compile("|".join(map(re.escape, values)))
+    names = re.compile(f"(?<![$])(?:{'|'.join(map(re.escape, values))})")  # ${NAME} is the shell's
+
+    def filled(text: str, escape: Callable[[str], str] = str) -> str:
+        return names.sub(lambda name: escape(values[name[0]]), text)
+
     return job._replace(
-        checkpoints=names.sub(lambda name: glob.escape(values[name[0]]), job.checkpoints),
-        restart_args=[names.sub(lambda name: values[name[0]], word) for word in job.restart_args],
+        arguments=list(map(filled, job.arguments)),
+        checkpoints=filled(job.checkpoints, glob.escape),
+        restart_args=list(map(filled, job.restart_args)),
+        save_command=filled(job.save_command, shlex.quote),
     )
 
 
@@ -75,9 +84,12 @@ def check(job: BatchJob) -> list[str]:
             f"--restart-args='--YOUR-OPTION {PLACEHOLDER}'"
         )
     tasks = [of_task(job, task) for task in range(len(job.tasks))]
-    commands = [[*job.arguments, *flags] for flags in job.tasks]
-    for task, command in zip(tasks or [job], commands or [[*job.arguments]], strict=True):
-        notes += _about_existing(task, command)
+    try:
+        with globbing.within(SEARCH_S):
+            for task, flags in zip(tasks or [job], job.tasks or [()], strict=True):
+                notes += _about_existing(task, [*task.arguments, *flags])
+    except TimeoutError as error:
+        notes.append(f"warning: {error}")
     return notes
 
 

@@ -16,8 +16,8 @@ from shlex import quote
 from hpcai.core.text import short_repr
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import allocation, durations, gpus, launchers
-from hpcai.submit.logs import LogPrinter
-from hpcai.submit.request import BatchJob, HostFacts
+from hpcai.submit.logs import LogPrinter, status_of
+from hpcai.submit.request import BatchJob, HostFacts, LaunchReport
 
 UNREACHABLE_AFTER = 200
 """Following stops after this many failed queries in a row: ten minutes or more."""
@@ -218,6 +218,21 @@ def granted(
     return found._replace(hostfile=variables.get("PBS_NODEFILE", ""))
 
 
+def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[str]:
+    """Return qsub's options for the run's next job: what the first qsub's command line has set."""
+    attributes = dict(re.findall(r"^ +(\S+) = (.*)$", report.account, re.MULTILINE))
+    flags = ["-V"]
+    for name in ("select", "place", "walltime", "filesystems"):
+        if value := attributes.get(f"Resource_List.{name}"):
+            flags += ["-l", f"{name}={value}"]
+    named = {
+        "-A": attributes.get("Account_Name"),
+        "-N": attributes.get("Job_Name"),
+        "-q": variables.get("PBS_O_QUEUE"),  # not the queue that it was routed to
+    }
+    return flags + [word for flag, value in named.items() if value for word in (flag, value)]
+
+
 def enqueue(path: Path) -> tuple[str, str]:
     """Queue the script, and return the job's number and its full ID.
 
@@ -261,7 +276,7 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
             if active is None or _without_server(job) in active:
                 continue
             # A job names its successor before it ends, so this is read after the query.
-            job_in_status, code = _status(log)
+            job_in_status, code = status_of(log)
             if job_in_status and _without_server(job_in_status) != _without_server(job):
                 newest_job_by_log[log] = job_in_status
             elif _without_server(job_in_status) == _without_server(job) and code is not None:
@@ -287,16 +302,6 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
 def _without_server(job_id: str) -> str:
     """Return a job's ID without the server, whose name qsub and qstat may spell differently."""
     return job_id.partition(".")[0]
-
-
-def _status(log: Path) -> tuple[str, int | None]:
-    """Return the newest job of a task, and its exit code if it has ended; ("", None) at first."""
-    try:
-        job, _, code = log.with_suffix(".status").read_text(encoding="ascii").strip().partition(" ")
-    except (OSError, ValueError):
-        return "", None
-    exit_code = int(code) if code.isdecimal() else None
-    return (job if _JOB_ID.fullmatch(job) else ""), exit_code
 
 
 def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:

@@ -1,32 +1,34 @@
 """`python -m hpcai.submit.plan FACTS -- COMMAND`: decides in a job how its ranks are started.
 
-job.sh passes what only the host's commands can tell, and evaluates the bash that this prints.
+job.sh passes what only the host's commands can tell, and takes the answer (answer.py).
 """
 
 from __future__ import annotations
 
 import os
-import shlex
+import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 
 from hpcai.core.arguments import Parser, split_at_dashes
 from hpcai.core.commands import module_of
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError
-from hpcai.submit import allocation, gpus, launchers, schedulers
+from hpcai.submit import allocation, answer, gpus, launchers, library, schedulers, site_file
+from hpcai.submit.answer import AnswerLine
 from hpcai.submit.request import HostFacts
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Print assignments of launcher, launch, device and nodes, or a call of `refuse`."""
+    """Answer with launcher, launch, device and nodes; or with a problem and its exit code."""
     host_arguments, command = split_at_dashes(arguments)
     args = Parser("hpcai.submit.plan", __doc__, HostFacts).parse(host_arguments)
     try:
         lines = list(statements(args, command, os.environ, allocation.processors()))
     except HpcaiError as error:
-        lines = [f"refuse {error.exit_code} {shlex.quote(one_line(error))}"]
-    sys.stdout.buffer.write(os.fsencode("\n".join(lines) + "\n"))
+        lines = answer.assign(code=error.exit_code, problem=one_line(error))
+    answer.send(lines)
 
 
 def statements(
@@ -34,8 +36,8 @@ def statements(
     command: Sequence[str],
     variables: Mapping[str, str],
     seen: allocation.Processors,
-) -> Iterator[str]:
-    """Yield the lines of bash. Raises: UsageError if the job cannot run as it was asked for."""
+) -> Iterator[AnswerLine]:
+    """Yield the answer. Raises: UsageError if the job cannot run as it was asked for."""
     schedulers.check_launcher(args.launcher, args.scheduler)
     scheduler = schedulers.SCHEDULERS[args.scheduler]
     launcher = args.launcher
@@ -43,10 +45,17 @@ def statements(
         launcher = scheduler.choose_launcher(args, variables)
     job_allocation = scheduler.allocation(args, launcher, variables, seen)
     options = args.launcher_options.split()
-    facts = launchers.JobFacts(args.library, job_allocation, seen, variables, options, args.elastic)
+    facts = launchers.JobFacts(
+        args.library, job_allocation, seen, variables, options, args.elastic, args.of_site.split()
+    )
     planned = launchers.plan(launcher, facts)
 
     notes = list(planned.notes)
+    if launcher == "mpirun" and command:
+        planned.command[0], warnings = _mpirun_for(command, args, variables.get("PATH", ""))
+        notes += warnings
+    if problem := site_file.problem(args.site):
+        notes.append(f"warning: {problem}")
     device_flags = []
     reserved = job_allocation.reservation
     has_gpus = reserved is not None and bool(reserved.per_rank or reserved.present)
@@ -60,23 +69,59 @@ def statements(
     if has_gpus and job_allocation.cores_per_rank == 1:
         notes.append(gpus.ONE_CORE_NOTICE)
 
-    yield f"launcher={shlex.quote(launcher)}"
-    yield f"launch=({shlex.join(planned.command)})"
-    yield f"device=({shlex.join(device_flags)})"
-    yield f"nodes={job_allocation.nodes}"
+    yield from answer.assign(launcher=launcher, nodes=job_allocation.nodes)
+    yield from answer.add("launch", planned.command)
+    yield from answer.add("device", device_flags)
     if has_gpus and job_allocation.nodes > 1:
-        yield "has_gpu_nodes=1"
-    if stale_memory := launchers.stale_memory(launcher, facts):
-        yield f"stale_memory=({shlex.join(stale_memory)})"
+        yield from answer.assign(has_gpu_nodes=1)
+    if ids := launchers.stale_memory(launcher, facts):
+        yield from answer.assign(stale_memory=" ".join(f"/dev/shm/mpich_???_{id}_*" for id in ids))
     if module_of(command)[0] == "hpcai.torch":
-        yield "tells_when_ready=1"
-    for name, value in planned.variables.items():
-        yield f"unset {name}" if value is None else f"export {name}={shlex.quote(value)}"
+        yield from answer.assign(tells_when_ready=1)
+    changes = dict(planned.variables)
+    # After sbatch --export=NONE, srun would give the ranks neither site.sh's variables nor ours.
+    changes |= {
+        name: "ALL" for name in ("SLURM_EXPORT_ENV", "SRUN_EXPORT_ENV") if name in variables
+    }
     if timeout := variables.get("OPENBLAS_THREAD_TIMEOUT"):
         # `import hpcai` has set it here. In a user's program that may come after numpy's import.
-        yield f"export OPENBLAS_THREAD_TIMEOUT={shlex.quote(timeout)}"
-    for note in notes:
-        yield f"say {shlex.quote(note)}"
+        changes["OPENBLAS_THREAD_TIMEOUT"] = timeout
+    for name, value in changes.items():
+        yield AnswerLine("unset", name) if value is None else AnswerLine("export", name, value)
+    yield from map(answer.say, notes)
+
+
+def _mpirun_for(command: Sequence[str], args: HostFacts, path: str) -> tuple[str, list[str]]:
+    """Return the mpirun of the program's own MPI, and a warning if that is in doubt.
+
+    The batch script has put Python's directory before the user's `path`, for Python's own MPI.
+    """
+    folder, _, users_path = path.partition(os.pathsep)
+    is_pythons = Path(args.mpirun).parent == Path(folder) == Path(sys.executable).parent
+    if linked := library.linked(command):
+        own = library.mpirun_of(linked, args.library)
+        if own is None and is_pythons:
+            return shutil.which("mpirun", path=users_path) or "mpirun", []
+        if own is None or (args.mpirun and own.samefile(args.mpirun)):
+            return "mpirun", []
+        # One that the user has chosen, such as a site's wrapper, stays unless it cannot be right.
+        is_open_mpi = "Open MPI" in args.library
+        is_chosen = bool(args.mpirun) and not is_pythons
+        fits = is_chosen and library.is_of_open_mpi(args.mpirun) == is_open_mpi
+        return "mpirun" if fits else str(own), []
+    users = shutil.which("mpirun", path=users_path)
+    if (
+        is_pythons
+        and users
+        and not library.is_python(command)
+        and not Path(users).samefile(args.mpirun)
+    ):
+        return "mpirun", [
+            f"warning: the ranks start by Python's {args.mpirun}, since {command[0]} does not show "
+            f"which MPI it uses. If it needs {users}, each rank runs alone: cancel the job, and "
+            f"add PATH={Path(users).parent}:$PATH to site.sh"
+        ]
+    return "mpirun", []
 
 
 if __name__ == "__main__":

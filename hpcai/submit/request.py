@@ -43,6 +43,9 @@ class BatchJob(NamedTuple):
     """The pattern of a program's own checkpoints."""
     restart_args: Sequence[str] = ()
     save_signal: str = ""
+    save_command: str = ""
+    resubmits: bool = False
+    """Whether a job of Slurm submits itself again, in place of a requeue."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,3 +65,46 @@ class HostFacts:
     tasks: str = option("", "PBS: the number of ranks on each node")
     select: str = option("", "PBS: the job's select statement")
     min_cpus: str = option("", "PBS: not empty if its cores are only the minimum for its GPUs")
+    site: str = option("", "the path of site.sh")
+    of_site: str = option("", "the names of the variables that site.sh has set")
+
+
+@dataclass(frozen=True, kw_only=True)
+class LaunchReport:
+    """What job.sh reports before and after a launch, as the options of supervise.py.
+
+    Each is a variable of bash, and empty if it is not known.
+    """
+
+    event: str = option("", "begin or end")
+    kind: str = option("", "training, program, checkpoints, server or benchmark")
+    scheduler: str = option("", "slurm or pbs")
+    job: str = option("", "the job's id")
+    first_job: str = option("", "the id of the first job, if each allocation is a new one")
+    task: str = option("", "PBS: the index in a sweep")
+    log: str = option("", "the path of the log")
+    job_file: str = option("", "the path of the job's record")
+    restarts: str = option("", "how often the job was requeued")
+    max_restarts: str = option("", "how often it may be")
+    submitter: str = option("", "the path of sbatch or qsub")
+    directives: str = option("", "Slurm: the script's lines on its time and its signal")
+    state: str = option("", "the job's state, as the scheduler says")
+    account: str = option("", "the scheduler's description of the job")
+    signals: str = option("", "those that the script has got")
+    signal_seconds: str = option("", "how long before the time limit the signal comes")
+    seconds_left: str = option("", "until the time limit")
+    seconds_used: str = option("", "of this allocation")
+    seconds_run: str = option("", "of the launch")
+    problem: str = option("", "why the ranks cannot start")
+    code: str = option("", "the exit code of the launch, or for the problem")
+    launcher: str = option("", "the launcher's name")
+    elastic: str = option("", "as the option of training")
+    library: str = option("", "the MPI library's version text")
+    nodes: str = option("", "their number")
+    has_lost_node: str = option("", "not empty if a node does not answer")
+    finished_code: str = option("", "the exit code of finished.py")
+    was_stopped: str = option("", "not empty if the script has stopped the program")
+    checkpoints: str = option("", "the pattern of the program's own checkpoints")
+    command_line: str = option("", "the program's")
+    save_signal: str = option("", "as the option of hpcai.submit")
+    save_command: str = option("", "as the option of hpcai.submit")

@@ -1,4 +1,4 @@
-"""The table of batch systems. What each does inside a job is in job.sh, under the same name."""
+"""The table of batch systems. What each does inside a job is in schedulers.sh."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ from hpcai.core import environment
 from hpcai.errors import UsageError
 from hpcai.submit import gpus, pbs, slurm
 from hpcai.submit.allocation import Allocation, Processors, of_slurm
-from hpcai.submit.request import BatchJob, HostFacts
+from hpcai.submit.request import BatchJob, HostFacts, LaunchReport
 
 
 class BatchSystem(NamedTuple):
     """How scripts are written for a scheduler, submitted and followed."""
 
+    title: str
     command: str
     """The program that submits. The option of hpcai.submit with this name passes options to it."""
     options: Sequence[str]
@@ -39,10 +40,17 @@ class BatchSystem(NamedTuple):
     """The launcher that works under no other scheduler."""
     choose_launcher: Callable[[HostFacts, Mapping[str, str]], str]
     allocation: Callable[[HostFacts, str, Mapping[str, str], Processors], Allocation]
+    is_preempted: Callable[[LaunchReport], bool]
+    is_ending: Callable[[LaunchReport], bool]
+    full_time: Callable[[LaunchReport], str]
+    """The time limit that a requeued job must get back; "" if it has that."""
+    resubmit_flags: Callable[[LaunchReport, Mapping[str, str]], list[str]]
+    """The options with which a job submits itself again, given its variables."""
 
 
 SCHEDULERS = {
     "slurm": BatchSystem(
+        title="Slurm",
         command="sbatch",
         options=("sbatch",),
         suffix=".sbatch",
@@ -53,15 +61,20 @@ SCHEDULERS = {
         caveats=lambda job: [],
         reservation=slurm.reservation,
         directives=slurm.directives,
-        setup=lambda job: [],
+        setup=lambda job: ["resubmits=1"] if job.resubmits else [],
         trial=slurm.check_with_slurm,
         enqueue=slurm.enqueue,
         follow=slurm.follow,
         own_launcher="srun",
         choose_launcher=slurm.choose_launcher,
         allocation=lambda host, launcher, variables, seen: of_slurm(variables, seen),
+        is_preempted=slurm.is_preempted,
+        is_ending=lambda report: report.state not in ("", "RUNNING", "SIGNALING"),
+        full_time=slurm.full_time,
+        resubmit_flags=slurm.resubmit_flags,
     ),
     "pbs": BatchSystem(
+        title="PBS",
         command="qsub",
         options=("qsub", "select"),
         suffix=".pbs",
@@ -79,6 +92,11 @@ SCHEDULERS = {
         own_launcher="pals",
         choose_launcher=pbs.choose_launcher,
         allocation=pbs.granted,
+        # TERM comes with qdel, the walltime, and preemption, after which PBS reruns the job.
+        is_preempted=lambda report: False,
+        is_ending=lambda report: "TERM" in report.signals or report.state not in ("", "R"),
+        full_time=lambda report: "",
+        resubmit_flags=pbs.resubmit_flags,
     ),
 }
 

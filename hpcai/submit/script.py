@@ -36,6 +36,7 @@ FIELD_LABELS = {
     "tasks": "an option of --sweep",
     "more": "--sbatch or --qsub",
     "restart_args": "--restart-args",
+    "save_command": "--save-command",
 }
 """The names of a job's fields in messages; the other fields are options of the same name."""
 
@@ -119,7 +120,7 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         *([f"log_dir={quote(job.folder)}"] if job.folder else []),
         f"options=({join(job.arguments)})",
         *_restart_settings(job),
-        *_tasks(job, scheduler.task_index),
+        *_tasks(job, scheduler.task_index, is_program=function != "run_training"),
         "",
     ]
     if os.path.isabs(job.python) and ":" not in job.python:  # for the environment's own mpirun
@@ -136,14 +137,17 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
     return "\n".join(lines) + "\n"
 
 
-def _tasks(job: BatchJob, index: str) -> list[str]:
+def _tasks(job: BatchJob, index: str, is_program: bool) -> list[str]:
     """Return the lines that give each task of an array its options."""
     if not job.tasks:
         return []
     error = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '{index}'"
     lines = [f"case {index} in"]
     for number, task in enumerate(job.tasks):
-        settings = [f"options+=({join(task)})", *_restart_settings(pattern.of_task(job, number))]
+        own = pattern.of_task(job, number)
+        settings = [f"options+=({join(task)})", *_restart_settings(own)]
+        if is_program and own.arguments != list(job.arguments):
+            settings.insert(0, f"options=({join(own.arguments)})")
         lines.append(f"    {number}) {'; '.join(settings)} ;;")
     return [*lines, f'    *) echo "{error}" >&2; exit 2 ;;', "esac"]
 
@@ -156,6 +160,7 @@ def _restart_settings(job: BatchJob) -> list[str]:
         f"checkpoints={quote(job.checkpoints)}",
         f"restart_args=({join(job.restart_args)})",
         f"save_signal={quote(job.save_signal)}",
+        f"save_command={quote(job.save_command)}",
         f"signal_seconds={job.signal_seconds}",
     ]
 

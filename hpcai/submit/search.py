@@ -16,7 +16,7 @@ import hashlib
 import itertools
 import os
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -42,7 +42,7 @@ _NUMBER = re.compile(r"[0-9]+(?:\.[0-9]+)?")
 
 _BACKUP = re.compile(r"(?<![a-z])(prev|previous|bak|backup|old|copy)(?![a-z])", re.IGNORECASE)
 _LATEST = re.compile("last|latest|current", re.IGNORECASE)
-"""Names that speak against the times. They lead to a warning and a copy, and only break a tie."""
+"""Names that speak against the times. They lead to a warning and a copy, or break a tie."""
 
 
 class FoundCheckpoint(NamedTuple):
@@ -80,13 +80,14 @@ class OrderedCheckpoints(NamedTuple):
         found: the newest last.
         contents: for each, its path from the working directory, after its fingerprint.
         unseen: those whose content no job has seen before.
-        reuses_names: see PatternRecord.
+        reuses_names, is_witnessed: see PatternRecord and `find`.
     """
 
     found: list[FoundCheckpoint]
     contents: list[str]
     unseen: set[FoundCheckpoint]
     reuses_names: bool
+    is_witnessed: bool
 
     def noted_in(self, record: PatternRecord) -> PatternRecord:
         """Return the record with this order."""
@@ -94,29 +95,26 @@ class OrderedCheckpoints(NamedTuple):
         contents = tuple(self.contents)
         return record._replace(seen=versions, contents=contents, reuses_names=self.reuses_names)
 
-    def rival(self, is_witnessed: bool = False) -> FoundCheckpoint | None:
-        """Return a checkpoint that may be newer than the newest, which a restart could replace.
-
-        is_witnessed: whether the program has only just ended, so that nobody has copied its files.
-        """
+    def rival(self) -> FoundCheckpoint | None:
+        """Return a checkpoint that may be newer than the newest, which a restart could replace."""
         if not self.found or self.found[-1] not in self.unseen:
             return None
-        *others, newest = [one for one in self.found if one in self.unseen]
+        *others, newest = self.found
         series = [one for one in others if one.series == newest.series]
         rivals = []
-        if _may_be_slots([*series, newest]) and not self.reuses_names:
-            rivals += [one for one in series if one.modified_ns > newest.modified_ns]
+        if not self.reuses_names:
+            if _may_be_slots([*series, newest]):
+                rivals += [one for one in series if one.modified_ns > newest.modified_ns]
             rivals += [one for one in series if one.numbers > newest.numbers]
-        if not is_witnessed:
+        if not self.is_witnessed:
             equals = [one for one in series if one.numbers == newest.numbers]
             rivals += [one for one in equals if one.fractions > newest.fractions]
         # GROMACS writes its backup after the checkpoint.
-        if not is_witnessed or _BACKUP.search(os.path.basename(newest.path)):
-            rivals += [one for one in others if _rank_of_name(one) > _rank_of_name(newest)]
-        fingerprints = {
-            one: text.split()[0] for one, text in zip(self.found, self.contents, strict=True)
-        }
-        rivals = [one for one in rivals if fingerprints[one] != fingerprints[newest]]
+        if not self.is_witnessed or _BACKUP.search(os.path.basename(newest.path)):
+            unseen = [one for one in others if one in self.unseen]
+            rivals += [
+                one for one in unseen if _rank_of_name(one.path) > _rank_of_name(newest.path)
+            ]
         return rivals[-1] if rivals else None
 
     def doubts(self, record: PatternRecord, command: str) -> Iterator[str]:
@@ -151,59 +149,89 @@ class OrderedCheckpoints(NamedTuple):
             )
 
 
-def find(pattern: str, record: PatternRecord) -> OrderedCheckpoints:
+def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> OrderedCheckpoints:
     """Return the checkpoints in their order. Raises: OSError.
 
-    All that the record does not know are newer than the others, whatever their node's clock said.
+    is_witnessed: whether the program has only just ended, so that nobody has copied its files.
     """
     found = matches(pattern)
     known = dict(zip(record.seen, record.contents, strict=False))
     contents = {one: known.get(one.version) or _content(one) for one in found}
+    places = _known_places(contents, record)
+    unseen = set(found) - places.keys()
+    known_paths = {content.partition(" ")[2] for content in record.contents}
+    overwritten = {one.series for one in unseen if contents[one].partition(" ")[2] in known_paths}
+    has_reused = sum(one.series in overwritten for one in found) > len(overwritten)
+    # After a fallback a program also overwrites the checkpoint that was skipped.
+    reuses_names = record.reuses_names or (has_reused and not record.rejected)
+
+    last = len(record.seen) - 1
+    usable = (one for one, place in places.items() if one.version not in record.rejected)
+    newest = next((one for one in usable if places[one] == last), None)
+    by_times = set()
+    for series in _by_series(found):
+        is_ring = reuses_names or _may_be_slots(series, may_be_many=is_witnessed)
+        if record.is_running and is_ring:
+            by_times.add(series[0].series)
+    for one in unseen:
+        # What a job has written is newer than the rest, whatever its node's clock said. But unless
+        # the job has only just ended, a user may have brought an old milestone back.
+        if newest and one.series == newest.series and not is_witnessed:
+            places[one] = last + 1 if one.series in by_times else last
+        else:
+            places[one] = last + 1 if record.is_running or not newest else -1
+
+    groups = defaultdict(list)
+    for one in found:
+        groups[places[one]].append(one)
+    ordered = [one for key in sorted(groups) for one in _in_order(groups[key], contents, by_times)]
+    in_order = [contents[one] for one in ordered]
+    return OrderedCheckpoints(ordered, in_order, unseen, reuses_names, is_witnessed)
+
+
+def _known_places(
+    contents: Mapping[FoundCheckpoint, str], record: PatternRecord
+) -> dict[FoundCheckpoint, int]:
+    """Return the place in the record of each checkpoint that it knows, if touched or copied too."""
     by_version = {version: place for place, version in enumerate(record.seen)}
     by_content = {content: place for place, content in enumerate(record.contents)}
-    by_fingerprint = {content.split()[0]: place for place, content in enumerate(record.contents)}
-    known_paths = {content.partition(" ")[2] for content in record.contents}
-    last_place = len(record.seen)
-
-    groups: dict[int, list[FoundCheckpoint]] = defaultdict(list)
-    overwritten = set()
+    by_fingerprint = {_fingerprint(content): place for content, place in by_content.items()}
+    sizes = Counter(one.series for one in contents)
+    newest_rank = _rank_of_name(record.seen[-1]) if record.seen else 0
+    places = {}
     for one, content in contents.items():
-        fingerprint, _, path = content.partition(" ")
-        place = by_fingerprint.get(fingerprint, last_place)  # a copy is as old as its original
-        place = by_version.get(one.version, by_content.get(content, place))
-        groups[place].append(one)
-        if place == last_place and path in known_paths:
-            overwritten.add(one.series)
-
-    ordered = []
-    for place in sorted(groups):
-        is_of_job = bool(record.job) and place == last_place
-        ordered += _in_order(groups[place], contents, is_of_job)
-    # After a fallback a program also overwrites the checkpoint that was skipped.
-    has_reused = sum(one.series in overwritten for one in found) > len(overwritten)
-    reuses_names = record.reuses_names or (has_reused and not record.rejected)
-    return OrderedCheckpoints(
-        ordered, [contents[one] for one in ordered], set(groups[last_place]), reuses_names
-    )
+        place = by_content.get(content, by_fingerprint.get(_fingerprint(content)))
+        if one.version in by_version:
+            places[one] = by_version[one.version]
+        elif record.is_running and content in by_content and sizes[one.series] == 1:
+            # A fingerprint may miss what a step changes, such as a small head on a frozen model.
+            if _rank_of_name(one.path) < newest_rank:
+                places[one] = by_content[content]
+        elif place is not None:
+            places[one] = place
+    return places
 
 
 def _in_order(
-    group: Iterable[FoundCheckpoint], contents: Mapping[FoundCheckpoint, str], is_of_job: bool
+    group: Iterable[FoundCheckpoint], contents: Mapping[FoundCheckpoint, str], by_times: set[str]
 ) -> list[FoundCheckpoint]:
-    """Sort checkpoints by their times, after each series has dealt its times out by the numbers."""
-    times = {}
+    """Sort checkpoints by their times, after each series has dealt its times out by the numbers.
+
+    by_times: the series whose numbers tell no order.
+    """
+    times: dict[FoundCheckpoint, int] = {}
     for series in _by_series(group):
         series.sort(key=lambda one: (one.numbers, one.modified_ns))
-        if is_of_job and _may_be_slots(series):
+        if series[0].series in by_times:
             series.sort(key=lambda one: one.modified_ns)
         times.update(zip(series, sorted(one.modified_ns for one in series), strict=True))
     first_times: dict[str, int] = {}  # a copy is as old as its original
     for one in sorted(times, key=times.__getitem__):
-        first_times.setdefault(contents[one].split()[0], times[one])
+        first_times.setdefault(_fingerprint(contents[one]), times[one])
 
     def age(one: FoundCheckpoint) -> tuple[object, ...]:
-        first_time = first_times[contents[one].split()[0]]
-        return first_time, times[one], _rank_of_name(one), one.numbers, one.path
+        first_time = first_times[_fingerprint(contents[one])]
+        return first_time, times[one], _rank_of_name(one.path), one.numbers, one.path
 
     return sorted(times, key=age)
 
@@ -222,23 +250,29 @@ def _with_numbers(series: Sequence[FoundCheckpoint]) -> Iterator[FoundCheckpoint
         yield one._replace(numbers=tuple(map(int, itertools.compress(row, are_integers))))
 
 
-def _may_be_slots(series: Sequence[FoundCheckpoint]) -> bool:
+def _may_be_slots(series: Sequence[FoundCheckpoint], may_be_many: bool = True) -> bool:
     """Return whether the numbers may name files that take turns, as restart.1 and restart.2."""
+    highest = max(9, len(series)) if may_be_many else 9
     columns = zip(*(one.numbers for one in series), strict=False)
-    return all(len(set(column)) == 1 or max(column) < 10 for column in columns)
+    return all(len(set(column)) == 1 or max(column) <= highest for column in columns)
 
 
-def _rank_of_name(one: FoundCheckpoint) -> int:
-    name = os.path.basename(one.path)
+def _rank_of_name(path: str) -> int:
+    """Return 1 for a name such as last.pt, -1 for one such as best.pt or a backup's, and else 0."""
+    name = os.path.basename(path)
     if _BACKUP.search(name) or "best" in name.lower():
         return -1
     return 1 if _LATEST.search(name) else 0
 
 
+def _fingerprint(content: str) -> str:
+    return content.partition(" ")[0]
+
+
 def matches(pattern: str) -> list[FoundCheckpoint]:
     """Return the checkpoints in no order of age. A link and its target count once."""
     pattern = os.path.expanduser(pattern)
-    paths = {Path(name).absolute() for name in (pattern, *expand(pattern))}
+    paths = {path.absolute() for path in (Path(pattern), *expand(pattern))}
     by_version: dict[str, FoundCheckpoint] = {}
     for path in sorted(paths, key=lambda path: (os.path.realpath(path) != str(path), path)):
         is_kept_copy = KEPT_PREFIX in str(path) and KEPT_PREFIX not in pattern

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import allocation, bash, gpus, launchers
-from hpcai.submit.logs import LogPrinter
-from hpcai.submit.request import BatchJob, HostFacts
+from hpcai.submit import allocation, bash, durations, gpus, launchers
+from hpcai.submit.logs import LogPrinter, status_of
+from hpcai.submit.request import BatchJob, HostFacts, LaunchReport
 
 GPU_VARIABLES = (
     "GRES",
@@ -142,7 +142,8 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
         f"--{name}={_value(name, value)}" for name, value in values.items() if value is not None
     ]
     if requeues:
-        options += ["--requeue", "--open-mode=append", f"--signal=B:USR1@{job.signal_seconds}"]
+        requeue = "--no-requeue" if job.resubmits else "--requeue"
+        options += [requeue, "--open-mode=append", f"--signal=B:USR1@{job.signal_seconds}"]
     if job.tasks:
         limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
         options.append(f"--array=0-{len(job.tasks) - 1}{limit}")
@@ -195,6 +196,44 @@ def choose_launcher(host: HostFacts, variables: Mapping[str, str]) -> str:
     return launchers.for_slurm(host.library, offered, default, bool(host.mpirun))
 
 
+def _field(report: LaunchReport, name: str) -> str:
+    """Return a time from `scontrol show job`, but not from the lines with the user's texts."""
+    lines = r"^ +(?:RunTime|StartTime|PreemptEligibleTime|PreemptTime)=.*"
+    text = " ".join(re.findall(lines, report.account, re.MULTILINE)) or report.account
+    match = re.search(rf"(?:^|\s){name}=([0-9]\S*)", text)
+    return match[1] if match else ""
+
+
+def is_preempted(report: LaunchReport) -> bool:
+    """Return whether a preemption has begun in this allocation. Slurm's times sort as text."""
+    preempted_at = _field(report, "PreemptTime")
+    return bool(preempted_at) and preempted_at >= _field(report, "StartTime")
+
+
+def full_time(report: LaunchReport) -> str:
+    """Return the script's --time, if backfilling has lowered the limit towards --time-min."""
+    asked = re.search(r"--time=([0-9:-]+)$", report.directives, re.MULTILINE)
+    limit = _field(report, "TimeLimit")
+    # Without a log's folder the script is a template, whose time sbatch may have overridden.
+    if not (asked and limit and report.log and _field(report, "TimeMin")):
+        return ""
+    return asked[1] if durations.seconds(limit) < durations.seconds(asked[1]) else ""
+
+
+def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[str]:
+    """Return sbatch's options for the run's next job, which appends to the same log."""
+    folder, name = os.path.split(report.log)
+    flags = ["--parsable", f"--output={bash.log_pattern(folder, name)}"]
+    if task := report.first_job.partition("_")[2]:
+        flags.append(f"--array={task}")
+    # With --export=NONE the new job would not learn of the first.
+    exported = variables.get("SLURM_EXPORT_ENV", "ALL")
+    names = [] if exported == "NONE" else [exported]
+    if exported != "ALL":
+        flags.append(f"--export={','.join([*names, 'HPCAI_FIRST_JOB', 'HPCAI_RESTARTS'])}")
+    return flags
+
+
 def enqueue(path: Path) -> tuple[str, str]:
     """Queue the script; return the job's number and, if sbatch got --clusters, its cluster."""
     process = _sbatch("--parsable", str(path.absolute()))
@@ -233,8 +272,28 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     Returns: the largest exit code of the tasks, where a task without a result counts as 1.
     """
     flags = [f"--clusters={cluster}"] if cluster else []
-    seen: States = {}
     printer = LogPrinter(logs)
+    results = _await_end(job, len(logs), printer, flags)
+    for log in logs:
+        task = log.stem.removeprefix("slurm-")
+        followed = ""
+        newest, code = status_of(log)
+        while code is None and newest != followed:  # the task has submitted itself again
+            followed = newest
+            states = _await_end(newest.partition(";")[0], 1, printer, flags)
+            results.pop(task, None)
+            if states:
+                results[task] = next(iter(states.values()))
+            newest, code = status_of(log)
+        # Slurm calls a job PREEMPTED that was ever preempted, even if it has finished since.
+        if code is not None:
+            results[task] = ("FAILED" if code else "COMPLETED", f"{code}:0")
+    return _report(job, results, len(logs))
+
+
+def _await_end(job: str, tasks: int, printer: LogPrinter, flags: Sequence[str]) -> States:
+    """Print the logs until a job has ended, and return the results that Slurm has."""
+    seen: States = {}
     empty_answers = failed_queries = 0
     while empty_answers < GONE_AFTER and failed_queries < UNREACHABLE_AFTER:
         states = _states(job, *flags)
@@ -251,9 +310,7 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
         printer.print_for_a_while()
     printer.print_new()
     results = _ended(seen)
-    if len(results) < len(logs):
-        results = _ended(_accounted(job, *flags)) | results
-    return _report(job, results, len(logs))
+    return _ended(_accounted(job, *flags)) | results if len(results) < tasks else results
 
 
 def _ended(states: States) -> States:

@@ -62,7 +62,7 @@ def new_job(settings: TrainingSettings, comm: Communicator, sinks: Sequence[Sink
         monitoring=settings.monitoring._replace(sinks=sinks, quiet=False),
         as_command=True,
     )
-    return Job(comm, of_job)
+    return Job(comm, of_job, str(settings.origins.weights or ""))
 
 
 @contextlib.contextmanager

@@ -16,7 +16,6 @@ import itertools
 import json
 import os
 import random
-import shlex
 import shutil
 import signal
 import sys
@@ -222,27 +221,30 @@ class Program:
                     shutil.rmtree(old) if old.is_dir() else old.unlink()
 
     def train(self, index, on_step):
-        from hpcai.submit import restart
+        from hpcai.submit import supervise
+        from hpcai.submit.request import LaunchReport
 
-        def decide(event):
-            words = (os.environ["HPCAI_JOB_FILE"], f"out-{index}/*.chk", "solver", "{checkpoint}")
-            lines = restart.statements(event, *words)
-            print(*lines, sep="\n")
-            if any(line.endswith("exit 2") for line in lines):
-                sys.exit(2)
-            return [shlex.split(line[8:-1])[0] for line in lines if line.startswith("resume=")]
+        def decide(event, **more):
+            facts = {"kind": "checkpoints", "scheduler": "slurm", "job": "7", "max_restarts": "99"}
+            facts |= {"job_file": os.environ["HPCAI_JOB_FILE"], "checkpoints": f"out-{index}/*.chk"}
+            report = LaunchReport(
+                event=event, restarts=os.environ["SLURM_RESTART_COUNT"], **facts, **more
+            )
+            lines = supervise.statements(report, ["{checkpoint}"])
+            print(*(line.value for line in lines), sep="\n")
+            values = {name: value for _, name, value in lines}
+            if "code" in values:
+                sys.exit(int(values["code"]))
+            return values.get("words")
 
-        checkpoints = decide("start") or [None]
-        while checkpoints:
+        checkpoint = decide("begin")
+        while True:
             try:
-                self._work(index, on_step, *checkpoints)
+                self._work(index, on_step, checkpoint)
             except OSError:
-                checkpoints = decide("failure")
+                checkpoint = decide("end", code="1")
             else:
-                decide("preemption")
-                sys.exit(85)
-        decide("error")
-        sys.exit(1)
+                decide("end", code="0", signals="USR1,", was_stopped="1")
 
 
 CLIENTS = {"run": Run, "fit": Fit, "lightning": Lightning, "trainer": Trainer, "program": Program}

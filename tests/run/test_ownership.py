@@ -32,6 +32,7 @@ def start(monkeypatch, tmp_path):
         monkeypatch.setattr(sys, "argv", words.split())
         monkeypatch.setattr(ownership, "_ended", [])
         ownership.this_command.cache_clear()
+        ownership._is_first_command.cache_clear()
 
     yield begin_process
     ownership.this_command.cache_clear()
@@ -80,6 +81,28 @@ def test_who_continues(start, case):
     if ending == "preempted" and not continues:
         start(**first)
         assert train() == 1
+
+
+def test_of_two_commands_in_one_job_each_gets_only_its_own(start):
+    for words, ending in (("a", "finished"), ("b", "preempted")):
+        start(words, **SUBMITTED)
+        train(ending)
+    for words, first in (("a", 0), ("b", 1)):
+        start(words, **REQUEUED)
+        assert train("finished") == first
+
+
+@pytest.mark.parametrize(
+    "first, second, resumes",
+    [("trial_0", "trial_1", 0), ("out/2027-01-04/09-00-00", "out/2027-01-05/13-02-00", 1)],
+)
+def test_another_directory_is_another_training_unless_it_is_named_by_the_time(
+    start, first, second, resumes
+):
+    start(**SUBMITTED)
+    train("preempted", first)
+    start(**REQUEUED)
+    assert train("finished", second) == resumes
 
 
 def test_an_edited_configuration_is_another_experiment_except_in_its_own_job(start):

@@ -33,16 +33,20 @@ def warnings(monkeypatch):
 def allocation(text):
     """Run trainings such as "a:0:5", in directory a from step 0 to 5. The last one is stopped.
 
-    With "!" at the end it is killed instead, and "-" is stopped while it starts.
+    With "!" at the end it is killed instead, and "-" is stopped while it starts. "b:0:5<a" takes
+    its first weights from a.
     """
     requeue._allocation_of.cache_clear()
     guard = requeue.RequeueGuard()
-    for training in text.strip("-!").split():
-        guard.finish()
+    for number, training in enumerate(text.strip("-!").split()):
+        if number:
+            guard.finish()
+        training, _, weights = training.partition("<")
         directory, began, saved = training.split(":")
         guard = requeue.RequeueGuard(directory)
+        guard.weights = weights
         guard.begin(int(began))
-        guard.note_checkpoint(int(saved), "path")
+        guard.note_checkpoint(int(saved), f"{directory}/checkpoint")
     if not text.endswith("!"):
         guard.stop()
 
@@ -55,7 +59,26 @@ HISTORIES = {
     "begins anew after a kill": ("a:0:5!, b:0:5", [2], 1),
     "begins anew after an idle allocation": ("a:0:5, -, b:0:5", [85, 85, 2], 1),
     "folds": ("a:0:9 b:0:5, a:9:9 b:5:9 c:0:2, a:9:9 b:9:9 c:2:3", [85, 85, 85], 0),
-    "repeated warm-up": ("w:0:2 a:0:5, w:0:2 a:5:9", [85, 85], 1),
+    "repeated warm-up": ("w:0:2 a:0:5, w:0:2 a:5:9", [85, 85], 0),
+    "an ensemble that never resumes": (", ".join(["a:0:4 b:0:2"] * 4), [85, 85, 85, 2], 3),
+    "the same, named by the time": (
+        ", ".join(f"2027-01-0{day}/a:0:4 2027-01-0{day}/b:0:2" for day in "1234"),
+        [85, 85, 85, 2],
+        3,
+    ),
+    "an ensemble that stops in different members": (
+        "a:0:4 b:0:2, a:0:3, a:0:4 b:0:2, a:0:3",
+        [85, 85, 85, 2],
+        1,
+    ),
+    "folds that are skipped": ("a:0:9 b:0:5, b:5:9 c:0:5, c:5:7, c:7:9 d:0:1", [85] * 4, 0),
+    "new trials in each allocation": (
+        ", ".join(f"{name}1:0:9 {name}2:0:5" for name in "abcde"),
+        [85] * 5,
+        4,
+    ),
+    "warm starts": ("a:0:5, b:0:5<a, c:0:5<b, d:0:5<c, e:0:5<d", [85] * 5, 0),
+    "the same warm start": ("a:0:5<base, b:0:5<base", [85, 2], 1),
     "sweep of new trials": ("a:0:5, b:0:9 c:0:9 d:0:5", [85, 85], 1),
     "one damaged checkpoint": ("a:0:5, a:5:9, a:5:9, a:9:12", [85, 85, 85, 85], 1),
     "always the same checkpoint": ("a:5:9, a:5:9, a:5:9, a:5:9", [85, 85, 85, 2], 3),

@@ -67,10 +67,10 @@ DIRECTIVES = {
 RECORD = """#!/bin/bash
 printf '%s\\0' "$#" "${{0##*/}}" "$@" >> {bin}/called
 case "$1 $2" in
-"-m hpcai.submit.job") exec cat {root}/hpcai/submit/job.sh ;;
-"-m hpcai.submit.plan") PYTHONPATH={root} exec {python} "$@" ;;
+"-m hpcai.submit.job") exec cat {root}/hpcai/submit/{{schedulers,relay,job}}.sh ;;
+"-m hpcai.submit.plan" | "-m hpcai.submit.supervise") PYTHONPATH={root} exec {python} "$@" ;;
 esac
-case "$*" in *--mpi=list*) echo pmix ;; *Get_library*) echo "{library}" ;; esac
+case "$*" in *--mpi=list*) echo pmix ;; *hpcai.submit.library*) echo "{library}" ;; esac
 case "${{0##*/}} $*" in "squeue "*) echo RUNNING ;; "srun "*hpcai.train*|"mpirun "*hpcai.train*) exit {code} ;; esac
 """
 

@@ -51,7 +51,13 @@ def planned(seen, variables=(), command=(), **facts):
         "library": MPICH,
     } | facts
     lines = plan.statements(plan.HostFacts(**given), command, dict(variables), seen)
-    return dict(line.replace("say ", "say=", 1).partition("=")[::2] for line in lines)
+    answer = {}
+    for verb, name, value in lines:
+        if verb == "add":
+            answer[name] = f"({answer.get(name, '()')[1:-1]} {value})".replace("( ", "(")
+        else:
+            answer[{"set": name, "say": "say"}.get(verb, f"{verb} {name}")] = value
+    return {"device": "()"} | answer
 
 
 def slurm_job(tasks, cpus, **more):

@@ -8,12 +8,12 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
 from hpcai.core import job_record
 from hpcai.submit import script
+from hpcai.submit.job import functions as job_functions
 from tests.support.command import MPIRUN, needs_mpirun
 from tests.support.submit.batch_script import OPEN_MPI, ROOT, script_run
 from tests.support.submit.submit import pretend_slurm, run
@@ -155,7 +155,7 @@ def test_a_refusal_in_the_record_ends_the_job_with_any_exit_code(monkeypatch, tm
 
 
 def test_a_client_that_refuses_a_requeue_is_not_told_to_handle_usr1(monkeypatch, tmp_path):
-    job_record.write("new", job_record.JobRecord(directory='"is_preempted": true'))
+    job_record.write("new", job_record.JobRecord(directory='"is_preempted": true', has_begun=True))
     does = (
         "trap 'mv new $HPCAI_JOB_FILE; exit 2' USR1; touch bin/ready; while :; do sleep 0.1; done"
     )
@@ -275,7 +275,7 @@ exit $code
 
 
 def test_the_exit_code_of_a_launcher_that_ends_just_as_the_job_is_signalled_is_kept():
-    functions = Path(script.__file__).with_name("job.sh").read_text()
+    functions = job_functions()
     for attempt in range(20):
         command = ["bash", "-c", ENDS_ON_A_SIGNAL, "job", functions]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as job:

@@ -14,7 +14,9 @@ from unittest import mock
 import pytest
 
 from hpcai.core.job_record import PatternRecord
-from hpcai.submit import restart, search
+from hpcai.submit import search, supervise
+from hpcai.submit.request import LaunchReport
+from hpcai.submit.writing import being_written
 from tests.support.submit.batch_script import script_run
 from tests.support.submit.submit import run
 
@@ -74,28 +76,37 @@ HISTORIES = {
     "in place": "start a@1 time-limit start=a a@2 time-limit start=a time-limit=ends",
     "a slow clock": "a@9 start=a b@1 time-limit start=b preemption start=b",
     "never saves": "start time-limit=ends",
-    "preempted twice": "start preemption start preemption=ends",
+    "preempted twice": "start preemption start preemption start preemption start time-limit=ends",
     "preempted now and then": "start preemption start a@1 preemption start=a preemption",
-    "requeued by the scheduler": "start a@1 start=a start=a start=ends",
+    "requeued by the scheduler": "start a@1 start=a start=a start=a",
     "old checkpoints": "a@1 start=a time-limit=ends",
     "a passing error": "10@1 20@2 start=20 failure=20 30@3 time-limit start=30",
     "cut": "10@1 20@2 start=20 failure=20 failure=10 preemption start=10 time-limit=ends",
     "cut and rewritten": "10@1 20@2 start=20 failure=20 failure=10 20@3 time-limit start=20",
     "always cut": "10@1 start=10 20@2 start=20 failure=20 failure=10 30@3 start=30 failure=30 "
-    "failure=ends",
+    "failure=10 40@4 time-limit=ends",
     "all fail": "10@1 20@2 30@3 40@4 start=40 failure=40 failure=30 failure=30 failure=20 "
     "failure=20 failure",
     "the only one fails": "a@1 start=a failure=a failure",
     "last and best": "best@3 last@90 start=last failure=last failure",
     "another lies between": "10@1 last@2 20@3 start=20 failure=20 failure",
-    "two take turns": "start 2@1 1@2 time-limit start=1 failure=1 failure 2@3 time-limit start=2",
+    "two take turns": "start 2@1 1@2 time-limit start=1 failure=1 failure submit start=1 2@3 "
+    "time-limit start=2",
     "touched in the queue": "start best@1 last@2 preemption ~best start=last",
     "touched before a kill": "10@1 20@2 start=20 ~10 start=20",
     "touched while it runs": "start 10@1 20@2 ~10 preemption start=20",
     "copied in the queue": "start 10@1 20@2 preemption +10 start=20",
     "copied after a kill": "start 10@1 20@2 +10 start=20",
     "a new job knows the order": "start 2@1 1@2 error ~2 submit start=1",
-    "a new job has its own count": "a@1 start=a start=a submit start=a",
+    "a milestone is brought back": "start 900@2 preemption 100@3 start=900",
+    "the same after a kill": "900@2 start=900 100@3 start=900",
+    "best is rewritten in the queue": "start best@1 last@2 preemption best@3 start=last",
+    "a run by hand gets further": "start last@2 preemption best@3 last@4 start=last",
+    "a fingerprint misses the change": "start last@1 best@2 preemption start=best ~last "
+    "time-limit start=last",
+    "a ring of twelve": "start "
+    + " ".join(f"{step % 12}@{step}" for step in range(23, 35))
+    + " time-limit start=10",
     "fails after saving": "a@1 b@2 start=b c@3 failure",
     "fails at first": "start failure",
     "purged": "a@1 start=a -a start=ends",
@@ -107,8 +118,24 @@ EVENT=FILE must resume from that file.
 """
 
 
+REPORTS = {
+    "start": {"event": "begin"},
+    "failure": {"code": "1"},
+    "error": {"code": "1", "seconds_run": "9999"},
+    "preemption": {"code": "143", "signals": "USR1,", "seconds_left": "9999"},
+    "time-limit": {"code": "143", "signals": "USR1,", "seconds_left": "100"},
+}
+
+
 def decide(event, job="job", command="solver"):
-    return restart.statements(event, f"../logs/{job}", "*", command, "{checkpoint}")
+    """Return the checkpoint of the next launch, or "ends" for exit code 2; and the log."""
+    facts = {"event": "end", "kind": "checkpoints", "scheduler": "slurm", "job": "7"}
+    facts |= {"job_file": f"../logs/{job}", "checkpoints": "*", "command_line": command}
+    report = LaunchReport(restarts="1", max_restarts="9", **facts | REPORTS[event])
+    lines = supervise.statements(report, ["{checkpoint}"])
+    values = {name: value for _, name, value in lines}
+    outcome = "ends" if values.get("code") == "2" else Path(values.get("words", "")).name
+    return outcome, str([line.value for line in lines if line.verb == "say"])
 
 
 @pytest.fixture
@@ -140,10 +167,8 @@ def test_decisions(beside_logs, case):
             job = "next"
         else:
             event, _, expected = word.partition("=")
-            lines = decide(event, job)
-            outcome = [Path(line[:-1]).name for line in lines if line.startswith("resume=")]
-            outcome += ["ends" for line in lines if line.endswith("exit 2")]
-            assert outcome == expected.split(), (word, lines)
+            outcome, log = decide(event, job)
+            assert outcome == expected, (word, log)
 
 
 def test_a_checkpoint_is_copied_before_the_job_goes_back_or_else_it_does_not(beside_logs):
@@ -153,8 +178,8 @@ def test_a_checkpoint_is_copied_before_the_job_goes_back_or_else_it_does_not(bes
     decide("failure")
     assert not kept()
     with mock.patch.object(shutil, "copy2", side_effect=OSError(errno.ENOSPC, "full")):
-        assert decide("failure")[-1].endswith("exit 2")
-    assert decide("failure")[-1] == "tries_again=1"
+        assert decide("failure")[0] == "ends"
+    assert decide("failure")[0] == "10"
     assert kept() == ["20 2"]
 
 
@@ -188,7 +213,7 @@ def test_another_command_is_warned_that_it_continues_an_unfinished_job(beside_lo
     options = ["--dry-run", "--log-dir=../logs", "--checkpoints=*", "--restart-args={checkpoint}"]
     assert not run(capsys, *options, "--", "true", "a")[2]
     assert "another command line" in run(capsys, *options, "--", "true", "b")[2]
-    (record,) = Path("../logs").iterdir()
+    (record,) = Path("../logs").glob(".checkpoints-*")
     record.write_text("{")
     code, _, err = run(capsys, *options, "--", "true", "a")
     assert (code, record.name in err) == (2, True)
@@ -200,13 +225,13 @@ def test_a_job_of_0_7_keeps_its_order_and_its_rejections(beside_logs):
     a, b, c = (one.version for one in sorted(search.matches("*")))
     of_0_7 = {"checkpoint": "b", "seen": [a, b, c], "starts": [b], "rejected": [c], "saved": 0}
     Path("../logs/job.pattern").write_text(json.dumps(of_0_7))
-    assert decide("start")[-1] == f"resume=({Path('b').absolute()})"
+    assert decide("start")[0] == "b"
 
 
 def test_a_directory_that_cannot_be_listed_is_not_taken_for_empty(beside_logs, monkeypatch):
     save("10")
     monkeypatch.setattr(os, "scandir", mock.Mock(side_effect=OSError(errno.ESTALE, "stale")))
-    assert decide("start")[-1].endswith("exit 2")
+    assert decide("start")[0] == "ends"
 
 
 def test_a_program_that_rewrites_its_checkpoints_gets_a_warning(beside_logs):
@@ -220,23 +245,23 @@ def test_a_program_that_rewrites_its_checkpoints_gets_a_warning(beside_logs):
 def test_a_checkpoint_that_grows_or_is_open_is_being_written(monkeypatch):
     save("c/weights")
     monkeypatch.setattr(time, "sleep", lambda _: None)
-    assert not restart.being_written("?", ["/dev/null", str(Path("c/slurm-7.log").absolute())])
-    assert restart.being_written("?", [str(Path("c/weights").resolve())])
+    assert not being_written("?", ["/dev/null", str(Path("c/slurm-7.log").absolute())])
+    assert being_written("?", [str(Path("c/weights").resolve())])
     monkeypatch.setattr(time, "sleep", lambda _: save("c/weights", 101))
-    assert restart.being_written("?", [])
+    assert being_written("?", [])
 
 
 @pytest.fixture
 def allocation(capsys, monkeypatch, tmp_path):
     """Run the script of a program in bash. Returns: the exit code, the log, and the requeues."""
 
-    def start(program, *options, **more):
+    def start(program, *options, arguments=(), **more):
         shutil.rmtree("bin", ignore_errors=True)
         Path("work").write_text(program)
         with monkeypatch.context() as patch:
             patch.setattr("sys.executable", "python")
             common = ["--dry-run", "--log-dir=.", "--checkpoints=*.chk", "--signal-seconds=8"]
-            text = run(capsys, *common, *options, "--", "bash", "work")[1]
+            text = run(capsys, *common, *options, "--", "bash", "work", *arguments)[1]
         return script_run(monkeypatch, tmp_path, 'exec "${@:4}"', text=text, **more)
 
     return start
@@ -269,9 +294,9 @@ STOPS = {
 @pytest.mark.parametrize("case", STOPS)
 def test_a_time_limit(allocation, case):
     program, name, code, is_requeued = STOPS[case]
-    state = f"$([[ $* == *%e ]] && echo {int(time.time()) + 60} || echo RUNNING)"
+    end_time = str(int(time.time()) + 60)
     options = [f"--save-signal={name}"] if name else []
-    outcome = allocation(program, *options, strike=signal.SIGUSR1, state=state)
+    outcome = allocation(program, *options, strike=signal.SIGUSR1, end_time=end_time)
     assert (outcome[0], bool(outcome[2])) == (code, is_requeued), outcome[1]
 
 
@@ -284,12 +309,54 @@ write() { exec 3>1.chk; until grep -q waiting log; do sleep 0.1; done; echo whol
 @pytest.mark.parametrize("start", ["write &", "trap 'write &' USR2;"])
 def test_the_kill_waits_for_a_checkpoint_that_is_open(allocation, start):
     """The file does not change meanwhile, as when a program gathers its state."""
-    state = f"$([[ $* == *%e ]] && echo {int(time.time()) + 300} || echo RUNNING)"
+    options_of_slurm = {"strike": signal.SIGUSR1, "end_time": str(int(time.time()) + 300)}
     options = ["--save-signal=USR2"] if "USR2" in start else []
     Path("site.sh").write_text("exec >log")
     program = f"{WRITES_SLOWLY}{start} {WORKS}"
-    outcome = allocation(program, "--site=site.sh", *options, strike=signal.SIGUSR1, state=state)
+    outcome = allocation(program, "--site=site.sh", *options, **options_of_slurm)
     assert (outcome[2], Path("1.chk").read_text()) == ("requeue 41\n", "whole\n")
+
+
+@pytest.mark.promise
+def test_a_program_that_needs_a_minute_to_save_gets_it(allocation):
+    """It has no file open meanwhile, so only --signal-seconds protects it."""
+    program = f"trap 'read -t 60 <> <(:); touch 1.chk; exit' USR2; {WORKS}"
+    options = ["--save-signal=USR2", "--signal-seconds=120"]
+    assert allocation(program, *options, strike=signal.SIGUSR1)[::2] == (0, "requeue 41\n")
+    assert Path("1.chk").exists()
+
+
+@pytest.mark.promise
+def test_a_task_stops_on_a_file_and_its_value_stays_text(allocation):
+    program = 'touch bin/ready; until [[ -e STOP-$1 ]]; do sleep 0.1; done; touch "$1.chk"'
+    value = "a $(touch canary)"
+    options = [
+        f"--sweep=case={value},b",
+        "--checkpoints={case}*.chk",
+        "--save-command=touch STOP-{case}",
+    ]
+    more = {"strike": signal.SIGUSR1, "SLURM_ARRAY_TASK_ID": "0", "arguments": ["{case}"]}
+    assert allocation(program, *options, **more)[::2] == (0, "requeue 41\n")
+    assert (Path(f"{value}.chk").exists(), Path("canary").exists()) == (True, False)
+
+
+@pytest.mark.promise
+@pytest.mark.parametrize("code", [0, 143])
+def test_a_preemption_that_only_slurm_tells_of_is_no_end_and_no_failure(allocation, code):
+    save("1.chk")
+    save("2.chk")
+    account = (
+        "   StartTime=2027-01-04T10:00:00\n   PreemptEligibleTime=1 PreemptTime=2027-01-04T11:00:00"
+    )
+    outcome = allocation(f"exit {code}", "--restart-args={checkpoint}", job_account=account)
+    assert (outcome[2], outcome[1].count("restarting from")) == ("requeue 41\n", 1)
+
+
+def test_a_search_ends_in_time_and_the_job_is_requeued(beside_logs, monkeypatch):
+    monkeypatch.setattr(supervise, "SEARCH_S", (0.01, 0.01))
+    monkeypatch.setattr(os, "scandir", lambda _: signal.pause())
+    outcome, log = decide("time-limit")
+    assert (outcome, "could not be listed" in log) == ("", True)
 
 
 @pytest.mark.promise

@@ -117,6 +117,24 @@ def test_trainers_take_turns_in_one_directory_and_the_advice_works(starts):
     assert column(starts, "first") == [[0], [0], [7], [4]]
     assert "out/_unfinished-1/checkpoint-7" in starts[1]["files"]
     assert "resume_from_checkpoint='out/_unfinished-2/checkpoint-4'" in starts[2]["said"]
+    # Its state names the best checkpoint by its place in output_dir, which must not be another's.
+    assert "out/_unfinished-2/checkpoint-4" not in starts[3]["files"]
+
+
+@story("aside_and_nothing_newer")
+def test_a_program_that_finds_no_checkpoint_gets_those_that_were_moved_aside(starts):
+    assert column(starts, "first") == [[0], [0], [7]]
+
+
+@story("linked_checkpoint")
+def test_a_checkpoint_that_is_a_link_resumes(starts):
+    assert column(starts, "first") == [[0], [7]]
+
+
+@story("first_weights_in_output_dir")
+def test_a_checkpoint_that_the_command_names_stays_in_its_place(starts):
+    assert column(starts, "first") == [[0], [0], [2]]
+    assert {"out/checkpoint-10", "out/_unfinished-1/checkpoint-10"} <= {*starts[2]["files"]}
 
 
 @story("trainer_milestones")

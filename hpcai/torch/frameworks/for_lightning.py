@@ -238,7 +238,7 @@ class _Fit(WatchedTraining):
         self._signal = _requeue_signal(trainer)
         self._handler: Any = signal.getsignal(self._signal)
         device = trainer.strategy.root_device
-        folder = str(trainer.default_root_dir)
+        folder = str(call.ownership.directory or trainer.default_root_dir)
         super().__init__(trainer.world_size, device, folder, self._step, HOW_TO_RESUME)
         self.answer_signals(replaces_handler=_is_of_lightning(self._handler), number=self._signal)
         fit_loop = trainer.fit_loop

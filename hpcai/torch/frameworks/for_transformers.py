@@ -53,15 +53,17 @@ def _watching(train: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `Trainer.train`, since a callback is given neither the Trainer nor the checkpoint."""
 
     @functools.wraps(train)
-    def watched(self: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def watched(self: Any, resume_from_checkpoint: Any = ..., *args: Any, **kwargs: Any) -> Any:
         folder = TrainerFolder(self.args)
-        checkpoint = folder.choose_whole(resume_from_checkpoint)
+        is_given = resume_from_checkpoint is not ...
+        checkpoint = folder.choose_whole(resume_from_checkpoint if is_given else None, is_given)
         callback = PreemptionCallback(self, folder, checkpoint)
         self.add_callback(callback)
         try:
             return train(self, checkpoint, *args, **kwargs)
         except BaseException as error:
             folder.abandon(error)
+            callback.close(error)
             raise
         finally:
             callback.close()
@@ -129,14 +131,17 @@ class PreemptionCallback(TrainerCallback):
         self._saved_step: int | None = None
         self._random_states: trainer_warnings.GlobalRandomStates | None = None
 
-    def close(self) -> None:
-        """Give the signals and the program's arguments back."""
+    def close(self, error: BaseException | None = None) -> None:
+        """Give the signals and the program's arguments back. Without an error it has finished."""
         self._undo_arguments.close()
-        self._undo.close()
+        if error is None:
+            self._undo.close()
+        else:  # a new error, since the contexts would otherwise act on a preemption once more
+            self._undo.__exit__(InterruptedError, InterruptedError(), None)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Take the signals, and warn of what a resume would change."""
-        self.close()  # auto_find_batch_size begins again after an error
+        self.close(MemoryError())  # auto_find_batch_size begins again after an error
         self._move_last()
         step = state.global_step
         self._folder.begin(step)
@@ -144,6 +149,7 @@ class PreemptionCallback(TrainerCallback):
             WatchedTraining(args.world_size, args.device, str(args.output_dir), step, HOW_TO_RESUME)
         )
         self._training.answer_signals()
+        self._training.note_weights(str(getattr(given["model"], "name_or_path", "")))
         loader = given["train_dataloader"]
         if args.process_index == 0:
             for text in trainer_warnings.of_setup(self._trainer, loader):

@@ -52,6 +52,7 @@ class FitOwnership:
     """The record of one `fit`. Make it before Lightning sets up, which names all directories.
 
     Attributes:
+        directory: the one that the program has named for its checkpoints, if any.
         owner: on rank 0, once the checkpoint is chosen; None if this `fit` can have no record.
         is_trusted: whether a training of this user has written the checkpoint that it resumes.
         is_chosen_by_record: whether that is this training's own, from an earlier start.
@@ -61,7 +62,7 @@ class FitOwnership:
         self._trainer = trainer
         self._asked = ckpt_path
         self._root = str(trainer.default_root_dir)
-        self._directory = getattr(trainer.checkpoint_callback, "dirpath", None)
+        self.directory = getattr(trainer.checkpoint_callback, "dirpath", None)
         self._resumed: dict[str, Any] = {}
         self._is_recording = False
         self.owner: Ownership | None = None
@@ -85,9 +86,9 @@ class FitOwnership:
         problem = ""
         if trainer.is_global_zero:
             try:
-                owner = self.owner = Ownership(Path(self._root), self._directory)
+                owner = self.owner = Ownership(Path(self._root), self.directory)
                 chosen = self._choose(owner, found)
-                is_trusted = owner.vouches_for(chosen or found or "")
+                is_trusted = owner.vouches_for(os.path.realpath(chosen or found or ""))
             except (UsageError, OSError) as error:
                 problem = str(error)
         answer = trainer.strategy.broadcast((chosen, is_trusted, problem))
@@ -100,7 +101,7 @@ class FitOwnership:
     def has_unfinished_training(self) -> bool:
         """Return whether this `fit` will probably resume by its record. Not collective."""
         with contextlib.suppress(UsageError):  # `choose` reports it, on all ranks
-            return bool(Ownership(Path(self._root), self._directory).checkpoint)
+            return bool(Ownership(Path(self._root), self.directory).checkpoint)
         return False
 
     @contextlib.contextmanager
@@ -165,6 +166,11 @@ class FitOwnership:
             self._protect_others(owner, found=None)
             if self._asked not in ("last", "hpc") or not found:
                 announce_resume(own, owner.record.step)
+            if owner.has_other_directory and self._asked is None:
+                backends.say(
+                    f"warning: this fit saves in {self.directory}, but resumes from {own}. If that "
+                    "is another trial's, give each trial a default_root_dir of its own"
+                )
             return own
         if found:
             self._continue_from(owner, found)
@@ -207,7 +213,7 @@ class FitOwnership:
             # Version 0.7 made links without a record.
             links = (link.name for link in owner.folder.glob(LINKS) if link.is_symlink())
             self._resumed["links"] = tuple(name for name in links if name not in claimed)
-            self._resumed["checkpoint"] = owner.relative(found)
+            self._resumed["checkpoint"] = owner.relative(os.path.realpath(found))
 
     def _protect_others(self, owner: Ownership, found: Any) -> None:
         """Keep a second name of each unfinished training's checkpoint that this one may replace."""

@@ -181,9 +181,13 @@ class WatchedTraining(contextlib.ExitStack):
             self.enter_context(
                 signals.recording(site_signals.added_to(names), HANDLED_SIGNAL_NOTICE)
             )
-            self.callback(self._requeue.finish)
+            self.push(lambda kind, *_: self._requeue.finish() if kind is None else None)
             if not self._requeue.may_start():
                 signals.repeat_last()
+
+    def note_weights(self, path: str) -> None:
+        """Note the checkpoint from which the model was loaded, which may be the job's last one."""
+        self._requeue.weights = path
 
     def vote(self) -> None:
         """Set `is_leaving`, at the end of a step. Collective."""

@@ -8,8 +8,10 @@ when their own command starts again. run/ownership.py tells whose they are.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
@@ -47,6 +49,7 @@ class TrainerFolder:
         self._is_root = args.process_index == 0 and not preemption.trains_alone(args.world_size)
         self._owner: Ownership | None = None
         self._is_recording = False
+        self._may_resume = False
 
     def checkpoint(self, step: int) -> Path:
         """Return the path of a step's checkpoint."""
@@ -61,12 +64,15 @@ class TrainerFolder:
             return None
         return self._read_records().checkpoint
 
-    def choose_whole(self, asked: Any) -> Any:
+    def choose_whole(self, asked: Any, is_given: bool = False) -> Any:
         """Return `resume_from_checkpoint`, or the one that takes its place. Collective.
+
+        is_given: whether the program has passed that argument, and so expects to resume at times.
 
         Raises: UsageError on all ranks if it is half-written and nothing replaces it, if a record
             is damaged, or if another training's checkpoints cannot be moved.
         """
+        self._may_resume = is_given
         is_distributed = self._args.world_size > 1 and dist.is_initialized()
         if is_distributed:  # all ranks have listed the folder before rank 0 changes it
             arrived = torch.ones(1, device=self._args.device)  # NCCL's barrier would guess a GPU
@@ -197,7 +203,7 @@ class TrainerFolder:
         if not self._is_root:
             return self._whole(asked)
         owner = self._owner = self._read_records()
-        chosen = self._whole(self._own_instead_of(asked, owner))
+        chosen = self._whole(self._brought_back(self._own_instead_of(asked, owner), owner))
         if chosen is True and not checkpoints_in(self._path):
             return chosen  # Trainer has its own error for that
         resumed = self.checkpoint(max(checkpoints_in(self._path))) if chosen is True else chosen
@@ -206,22 +212,42 @@ class TrainerFolder:
 
     def _own_instead_of(self, asked: Any, owner: Ownership) -> Any:
         """Return this training's own checkpoint if the program means that, or else `asked`."""
-        if not asked or not owner.checkpoint:
+        if not owner.checkpoint:
             return asked
         own = Path(owner.checkpoint)
         newest = next(iter(checkpoints_in(self._path).values()), own)
-        named = owner.relative(newest if asked is True else asked)
-        is_aside = own.parent.name.startswith(ASIDE_PREFIX)
-        # While it was aside, `get_last_checkpoint` has found the other training's.
-        means_own = is_aside and named in (owner.record.checkpoint, owner.relative(newest))
-        if not means_own and (asked is True or not owner.began_at(asked)):
+        named = owner.relative(newest if asked is True else asked) if asked else ""
+        # While it was aside, `get_last_checkpoint` has found the other training's, or none.
+        has_missed = named == owner.relative(newest) or (not asked and self._may_resume)
+        means_own = _is_aside(own) and has_missed
+        if not means_own and not (named and named == owner.record.origin):
             return asked
-        if is_aside and self._move_aside(owner, checkpoints_in(self._path).values()):
-            own = self.checkpoint(owner.record.step)
-            self._move_back(owner)
-        if named != owner.relative(own):
+        if named != owner.record.checkpoint:
             preemption.announce_resume(str(own), owner.record.step)
         return str(own)
+
+    def _brought_back(self, asked: Any, owner: Ownership) -> Any:
+        """Return a checkpoint that lies aside to output_dir, where its state names the best one."""
+        path = Path(asked) if asked and asked is not True else None
+        if not path or not _is_aside(path) or not path.exists():
+            return asked
+        name = owner.relative(path)
+        if name != owner.relative(self._path / path.parent.name / path.name):
+            return asked  # it is another output_dir's
+        if name != owner.record.checkpoint:  # another command continues it
+            owner.start_afresh()
+            for record_path, record in owner.unfinished().items():
+                if record.checkpoint == name:
+                    owner.take_over(record_path)
+            owner.record = owner.record._replace(origin=name)
+        if not self._move_aside(owner, checkpoints_in(self._path).values()):
+            return asked
+        for child in path.parent.iterdir():
+            child.rename(self._path / child.name)
+        step = int(path.name.rpartition("-")[2])
+        owner.note(step, self.checkpoint(step))
+        path.parent.rmdir()
+        return str(self.checkpoint(step))
 
     def _whole(self, asked: Any) -> Any:
         """Return `asked`, or an earlier checkpoint if that one is half-written."""
@@ -276,8 +302,11 @@ class TrainerFolder:
         """Prepare the record, and move aside the unfinished work that this training would harm."""
         checkpoints = checkpoints_in(self._path)
         name = owner.relative(resumed) if resumed else ""
-        step = next((step for step, path in checkpoints.items() if path.name == name), 0)
+        target = resumed and resumed.resolve()
+        step = next((step for step, path in checkpoints.items() if path.resolve() == target), 0)
         endangered = [path for later, path in checkpoints.items() if later > step]
+        if step:  # the first start has copied what the command names
+            endangered = list(itertools.filterfalse(_is_named_by_command, endangered))
         # The record's checkpoint need not exist: it may just have been set aside as half-written.
         is_continued = _lies_here(owner.record.checkpoint) and bool(step)
         if not is_continued or (owner.checkpoint and owner.record.step > step):
@@ -323,8 +352,16 @@ class TrainerFolder:
         aside = files.make_numbered_folder(self._path, ASIDE_PREFIX)
         owner.move(records, aside.joinpath)  # first, or a kill could leave them another's names
         for path in paths.values():
-            for moved in (path, *markers_of(path)):
-                moved.rename(aside / moved.name)
+            if _is_named_by_command(path):  # as the first weights, which each restart loads again
+                shutil.copytree(path, aside / path.name)
+                continue
+            if path.is_symlink():  # a relative one would dangle
+                (aside / path.name).symlink_to(path.resolve())
+                path.unlink()
+            else:
+                path.rename(aside / path.name)
+            for marker in markers_of(path):
+                marker.rename(aside / marker.name)
         furthest = aside / next(iter(paths))
         whose = ownership.describe(owner.others[records[0]]) if records else "another training"
         backends.say(
@@ -334,13 +371,18 @@ class TrainerFolder:
         )
         return True
 
-    def _move_back(self, owner: Ownership) -> None:
-        """Return this training's checkpoints to output_dir, where its state names the best one."""
-        aside = Path(str(owner.checkpoint)).parent
-        for path in aside.iterdir():
-            path.rename(self._path / path.name)
-        owner.note(owner.record.step, self.checkpoint(owner.record.step))
-        aside.rmdir()
+
+def _is_aside(checkpoint: Path) -> bool:
+    return checkpoint.parent.name.startswith(ASIDE_PREFIX) and bool(
+        re.fullmatch(r"checkpoint-\d+", checkpoint.name)
+    )
+
+
+def _is_named_by_command(checkpoint: Path) -> bool:
+    """Return whether an argument of the program is this checkpoint, or a file in it."""
+    command = ownership.this_command()
+    paths = (os.path.join(command.directory, word.rpartition("=")[2]) for word in command.words)
+    return any(Path(os.path.realpath(path)).is_relative_to(checkpoint.resolve()) for path in paths)
 
 
 def _lies_here(checkpoint: str) -> bool:

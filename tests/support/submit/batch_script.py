@@ -24,8 +24,8 @@ esac
 
 PYTHON = """#!/bin/bash
 case "$1 $2" in
-"-m hpcai.submit.job") cat {root}/hpcai/submit/job.sh ;;
-"-m hpcai.submit.plan" | "-m hpcai.submit.restart") PYTHONPATH={root} exec {python} "$@" ;;
+"-m hpcai.submit.job") cat {root}/hpcai/submit/{{schedulers,relay,job}}.sh ;;
+"-m hpcai.submit.plan" | "-m hpcai.submit.supervise" | "-m hpcai.submit.writing") PYTHONPATH={root} exec {python} "$@" ;;
 "-m hpcai.doctor.gpus") cat {folder}/stored 2>/dev/null || exit 3 ;;
 "-m hpcai.stage") {stage} ;;
 *hpcai.submit.finished*) echo "$*" > {folder}/judged; exit {finished} ;;
@@ -34,7 +34,8 @@ esac
 """
 
 ANSWER = """#!/bin/bash
-if [[ $1 == show ]]; then echo "MpiDefault              = $default_plugin"; exit; fi
+if [[ $1 == show ]]; then echo "MpiDefault              = $default_plugin"$'\\n'"$job_account"; exit; fi
+if [[ $* == *%e ]]; then echo "$end_time"; exit; fi
 echo >> {folder}/{name}-asked
 (($(wc -l < {folder}/{name}-asked) > {fails})) || exit 1
 {does}

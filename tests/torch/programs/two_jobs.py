@@ -38,6 +38,7 @@ def start(program, arguments="", job=0, restarts=0, signal_step=0, **options):
         os.environ.update(SLURM_NTASKS=os.environ["WORLD_SIZE"])
     os.environ["SLURM_RESTART_COUNT"] = str(restarts)
     ownership.this_command.cache_clear()
+    ownership._is_first_command.cache_clear()
     ownership._ended.clear()
     requeue._allocation_of.cache_clear()
     lightning_files.finished_folders.clear()
@@ -113,6 +114,8 @@ class Watch(transformers.TrainerCallback):
             Path(f"out/checkpoint-{state.global_step}/average.json").read_text()
 
     def on_step_begin(self, args, state, control, **_):
+        if self.dies_at == -1:
+            raise InterruptedError
         if state.global_step + 1 == starts[-1]["signal_step"]:
             signal.raise_signal(signal.SIGUSR1)
 
@@ -197,6 +200,28 @@ def second_trainer_job():
     start(train, "b", 2, signal_step=4)
     start(train, "a", 1, restarts=1)
     start(train, "c", 3, resume=lambda _: "out/_unfinished-2/checkpoint-4")
+
+
+def aside_and_nothing_newer():
+    def last(_):
+        return transformers.trainer_utils.get_last_checkpoint("out")
+
+    start(train, "a", 1, signal_step=7)
+    start(train, "b", 2, dies_at=-1)
+    start(train, "a", 1, restarts=1, resume=last)
+
+
+def linked_checkpoint():
+    start(train, signal_step=7)
+    on_rank_0(lambda: Path("out/checkpoint-7").rename("elsewhere"))
+    on_rank_0(lambda: Path("out/checkpoint-7").symlink_to("../elsewhere"))
+    start(train, resume=lambda _: True)
+
+
+def first_weights_in_output_dir():
+    start(train, "a", 1, signal_step=10, limit=None)
+    for restarts, signal_step in enumerate((2, 4)):
+        start(train, "--init=out/checkpoint-10", 2, restarts, signal_step, limit=None)
 
 
 def trainer_milestones():

@@ -1,0 +1,44 @@
+"""How Python answers job.sh: lines of a verb, a name and a value, which bash never evaluates.
+
+job.sh's `ask` skips all other lines, such as the banner of a site's wrapper around Python.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+
+class AnswerLine(NamedTuple):
+    """A line for the log, a variable of the script or of the ranks, or a word for an array."""
+
+    verb: Literal["say", "set", "export", "unset", "add"]
+    name: str
+    value: str = ""
+
+
+def say(text: str) -> AnswerLine:
+    """Return a line for the job's log."""
+    return AnswerLine("say", "-", text)
+
+
+def assign(**values: object) -> list[AnswerLine]:
+    """Return the lines that set variables of the script."""
+    return [AnswerLine("set", name, str(value)) for name, value in values.items()]
+
+
+def add(array: str, words: Iterable[str]) -> list[AnswerLine]:
+    """Return the lines that append words to one of the arrays launch, device and words."""
+    return [AnswerLine("add", array, word) for word in words]
+
+
+def send(lines: Iterable[AnswerLine]) -> None:
+    """Print the lines, with each value escaped for printf's %b."""
+    for verb, name, value in lines:
+        text = "".join(
+            chr(byte) if 32 <= byte < 127 and byte != ord("\\") else f"\\x{byte:02x}"
+            for byte in os.fsencode(value)
+        )
+        sys.stdout.write(f"hpcai-{verb}\t{name}\t{text}\n")

@@ -1,0 +1,92 @@
+"""`python -m hpcai.submit.library COMMAND`: prints the version text of the command's MPI library.
+
+That is the library to which an executable is linked, and else Python's. The launcher must fit it:
+under another MPI's, each rank runs alone and the job ends with 0.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from hpcai.comm.launch import library_search
+
+MAX_VERSION_BYTES = 8192
+"""MPI_MAX_LIBRARY_VERSION_STRING of MPICH, which has the largest."""
+
+_LINKED = re.compile(r"^\s*libmpi(?:ch|_cray|_[a-z]+_\d+)?\.so\S* => (/.*) \(0x", re.MULTILINE)
+"""A line of ldd for MPI's C library. Cray's are named by their compiler, as in libmpi_gnu_123."""
+
+
+def is_python(command: Sequence[str]) -> bool:
+    """Return whether a command surely runs in Python."""
+    name = Path(_executable(command)).name
+    return name in ("-m", "hpcai") or name.endswith(".py") or name.startswith("python")
+
+
+def linked(command: Sequence[str]) -> Path | None:
+    """Return the MPI library to which a command's executable is linked, if it is to one."""
+    path = None if is_python(command) else shutil.which(_executable(command))
+    match = _LINKED.search(_output("ldd", path)) if path else None
+    return Path(match[1]) if match else None
+
+
+def mpirun_of(library: Path, version: str) -> Path | None:
+    """Return the mpirun that was installed with a library."""
+    suffix = "openmpi" if "Open MPI" in version else "mpich"  # Debian has both in /usr/bin
+    for prefix in library.resolve().parents[1:3]:
+        for name in (f"mpirun.{suffix}", "mpirun"):
+            if os.access(prefix / "bin" / name, os.X_OK):
+                return prefix / "bin" / name
+    return None
+
+
+def is_of_open_mpi(mpirun: str) -> bool:
+    """Return whether a launcher calls itself Open MPI's."""
+    return bool(re.search("Open MPI|OpenRTE", _output(mpirun, "--version")))
+
+
+def _executable(command: Sequence[str]) -> str:
+    """Return the first word after `env` and its assignments."""
+    is_after_env = bool(command) and Path(command[0]).name == "env"
+    words = [word for word in command[1:] if "=" not in word] if is_after_env else command
+    return words[0] if words else ""
+
+
+def _output(*command: str) -> str:
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        done = subprocess.run(command, input=b"", capture_output=True, timeout=60, check=False)
+        return os.fsdecode(done.stdout)
+    return ""
+
+
+def version(command: Sequence[str]) -> str:
+    """Return the text of MPI_Get_library_version, which needs no MPI_Init. Raises: SystemExit."""
+    if library := linked(command):
+        with contextlib.suppress(OSError, AttributeError):
+            text = ctypes.create_string_buffer(MAX_VERSION_BYTES)
+            ctypes.CDLL(str(library)).MPI_Get_library_version(text, ctypes.byref(ctypes.c_int()))
+            return text.value.decode(errors="replace")
+        # Its own libraries may be found only through the executable's search path.
+        if "cray" in str(library):
+            return "CRAY MPICH"
+        return "Open MPI" if re.search(r"\.so\.[2-9]0\b", library.name) else "MPICH"
+    import mpi4py
+
+    mpi4py.rc.initialize = False
+    try:
+        from mpi4py import MPI
+    except (ImportError, RuntimeError) as error:
+        raise SystemExit(library_search.absent(str(error))) from None
+    return MPI.Get_library_version().strip("\0")
+
+
+if __name__ == "__main__":
+    print(version(sys.argv[1:]))

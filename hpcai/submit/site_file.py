@@ -1,0 +1,35 @@
+"""Checks site.sh. No scheduler sees this file, and bash goes on after its errors."""
+
+from __future__ import annotations
+
+import codecs
+import re
+import subprocess
+from pathlib import Path
+
+
+def problem(path: str) -> str:
+    """Return why bash would misread the file, and the cure; "" if it would not, or is absent."""
+    try:
+        content = Path(path).read_bytes() if Path(path).is_file() else b""
+    except OSError as error:
+        return f"{path} cannot be read: {error.strerror}; correct its permissions"
+    # A carriage return after a comment, or on an empty line, only prints an error.
+    commands = [
+        line
+        for line in content.split(b"\n")
+        if not re.match(rb"\s*(#|$)", line.removeprefix(codecs.BOM_UTF8))
+    ]
+    if b"\0" in content or any(line.startswith(codecs.BOM_UTF8) for line in commands):
+        return f"expected plain text in {path}, got UTF-16 or a BOM; save it as UTF-8 without a BOM"
+    if any(line.endswith(b"\r") and b" #" not in line for line in commands):
+        return (
+            f"expected Unix line ends in {path}, got those of Windows, which bash takes as part of "
+            f"each value; run dos2unix on it"
+        )
+    if not commands:
+        return ""
+    # The file may switch extglob on by itself, which a mere check of the syntax does not see.
+    check = subprocess.run(["bash", "-O", "extglob", "-n", path], capture_output=True, check=False)
+    first_error = check.stderr.decode(errors="replace").partition("\n")[0]
+    return f"expected bash in {path}, got {first_error!r}; correct it" if check.returncode else ""

@@ -1,0 +1,251 @@
+"""`python -m hpcai.submit.supervise FACTS -- RESTART-ARGS`: what job.sh asks around a launch.
+
+It adds the job's record and a program's checkpoints to what job.sh reports, lets decision.py
+decide, and keeps the record. The answer (answer.py) sets `action` to launch, retry, requeue or
+finish. stdin has the environment with which the job began.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from hpcai.core import job_record
+from hpcai.core.arguments import Parser, split_at_dashes
+from hpcai.core.job_record import JobRecord
+from hpcai.errors import UsageError
+from hpcai.submit import allocation, answer, globbing
+from hpcai.submit.allocation import count
+from hpcai.submit.answer import AnswerLine
+from hpcai.submit.decision import Decision, JobEnd, decide
+from hpcai.submit.request import LaunchReport
+from hpcai.submit.restart import Restarts
+from hpcai.submit.schedulers import SCHEDULERS
+
+AT_ONCE_S = 600
+"""A program that fails later than this after its restart has read its checkpoint well."""
+
+RETRY_PAUSE_S = 10
+"""Time for a passing cause to pass, such as a GPU that the job before still holds."""
+
+SIGNAL_JITTER_S = 60
+"""Slurm's signal may come so much earlier than it was asked for."""
+
+DEFAULT_SIGNAL_S = 120
+
+SEARCH_S = (5, 1800)
+"""The least and the most time for a search of checkpoints, which gets half of what is left."""
+
+RAN_IN_VAIN = (
+    "expected the job to get further, got {count} time limits without progress, so it is not "
+    "requeued. Give it more time than its start takes, and check that its checkpoints are written "
+    "and resumed"
+)
+BEGAN_ANEW = (
+    "expected the program to resume, but it began anew and has reached its time limit, so the job "
+    "is not requeued; see the warning above"
+)
+
+
+def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
+    """Prepare an allocation's first launch. Raises: UsageError, OSError."""
+    record = job_record.read(report.job_file) if count(report.restarts) else JobRecord()
+    if record.is_over:
+        yield answer.say("this job had finished when Slurm requeued it, so nothing is started")
+        yield from _finish(report, 0, is_preempted=False)
+        return
+    with contextlib.suppress(OSError):  # the ranks' exit code then tells
+        if report.kind != "server":
+            job_record.write(report.job_file, record.for_new_allocation())
+        if report.log and not report.first_job:
+            _status_file(report).unlink(missing_ok=True)
+    if report.kind == "checkpoints":
+        yield from _restarts(report, arguments).start()
+    yield from answer.assign(action="launch")
+
+
+def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
+    """Decide on the job, and do what Python can do of it. Raises: UsageError, OSError."""
+    has_launched = bool(report.code) and not report.problem
+    record = job_record.read(report.job_file) if has_launched else JobRecord()
+    restarts = None
+    if has_launched and report.kind == "checkpoints":
+        try:
+            restarts = _restarts(report, arguments)
+        except OSError as error:  # no reason to end a job that may have got further
+            yield answer.say(f"warning: the checkpoints could not be listed: {error}")
+    facts = facts_of(report, record, restarts)
+    decision = decide(facts)
+    if decision.action == "retry" and restarts:
+        yield answer.say(decision.reason)
+        yield from restarts.retry()
+        yield from answer.assign(action="retry", pause_s=0 if facts.failures else RETRY_PAUSE_S)
+        return
+    if restarts:
+        yield from restarts.end(is_finished=decision.code == 0)
+    if decision.action == "finish":
+        yield answer.say(decision.reason)
+        yield from _finish(report, decision.code, facts.is_preempted, facts.is_ending)
+        return
+    with contextlib.suppress(OSError):
+        if facts.idle_time_limits > record.idle_allocations:
+            job_record.write(
+                report.job_file, record._replace(idle_allocations=facts.idle_time_limits)
+            )
+        elif has_launched and not record.is_used:
+            Path(report.job_file).unlink()
+    yield from _requeue(report, decision)
+
+
+def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None) -> JobEnd:
+    """Return the facts for `decide`."""
+    scheduler = SCHEDULERS[report.scheduler]
+    code = int(report.code) if report.code else None
+    is_preempted = scheduler.is_preempted(report)
+    is_signaled = bool(report.signals)
+    # The scheduler may signal the ranks too, even before the script.
+    has_obeyed = is_signaled and bool(code or report.save_signal or report.save_command)
+    facts = JobEnd(
+        kind=report.kind,
+        code=code,
+        problem=report.problem,
+        is_signaled=is_signaled,
+        was_stopped=bool(report.was_stopped) or has_obeyed or "TERM" in report.signals,
+        may_hide_loss=_may_hide_loss(report),
+        has_lost_node=bool(report.has_lost_node),
+        is_finished={"0": True, "3": False}.get(report.finished_code),
+        scheduler=scheduler.title if report.job else "",
+        is_preempted=is_preempted,
+        is_ending=bool(report.job) and scheduler.is_ending(report),
+        restarts=count(report.restarts),
+        max_restarts=count(report.max_restarts),
+        client=record.client,
+        can_resume=record.can_resume,
+    )
+    if restarts and code and count(report.seconds_run) < AT_ONCE_S:
+        checkpoint, failures, why_no_fallback = restarts.failure()
+        facts = facts._replace(checkpoint=checkpoint, failures=failures)
+        facts = facts._replace(why_no_fallback=why_no_fallback)
+
+    # Only a training of a client, or a pattern, tells of progress.
+    if restarts is None and not record.is_preempted:
+        return facts
+    has_new_file = restarts is not None and restarts.has_progressed and not record.has_repeated
+    if record.has_progressed or has_new_file:
+        return facts
+    is_time_limit = not is_preempted and _is_time_limit(report, record)
+    idle = record.idle_allocations + is_time_limit
+    if record.has_repeated:
+        no_progress = BEGAN_ANEW
+    else:
+        no_progress = restarts.no_progress() if restarts else RAN_IN_VAIN.format(count=idle)
+    max_idle = 1 if restarts else record.max_idle_allocations
+    return facts._replace(
+        idle_time_limits=idle,
+        max_idle=max_idle if is_time_limit else idle + 1,
+        no_progress=no_progress,
+    )
+
+
+def _is_time_limit(report: LaunchReport, record: JobRecord) -> bool:
+    """Return whether the allocation has had its time, and was not cut short."""
+    if not report.seconds_left:  # the scheduler has not told; steps that repeat then count
+        return record.has_repeated
+    lead = re.search(r"--signal=\S*@(\d+)", report.directives)
+    lead_s = count(report.signal_seconds) or (int(lead[1]) if lead else DEFAULT_SIGNAL_S)
+    # Some sites send a signal of their own, much earlier.
+    return int(report.seconds_left) <= max(lead_s + SIGNAL_JITTER_S, count(report.seconds_used) / 4)
+
+
+def _may_hide_loss(report: LaunchReport) -> bool:
+    """Return whether the exit code could be that of a launch that has lost ranks.
+
+    mpirun ends with 0 also when a node is lost, and with ULFM when all ranks are. If it cannot
+    recover from a loss, it is killed or crashes.
+    """
+    if report.launcher != "mpirun" or not (
+        report.kind == "training" or "Open MPI" in report.library
+    ):
+        return False
+    if report.elastic != "never":
+        return report.code in ("0", "134", "137", "139")
+    return report.code == "0" and report.nodes != "1"
+
+
+def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
+    least_s, most_s = SEARCH_S
+    left_s = int(report.seconds_left) if report.seconds_left else 2 * most_s
+    with globbing.within(min(max(left_s / 2, least_s), most_s)):
+        has_ended = report.event == "end"
+        return Restarts(
+            report.job_file, report.checkpoints, report.command_line, arguments, has_ended
+        )
+
+
+def _status_file(report: LaunchReport) -> Path:
+    return Path(report.log).with_suffix(".status")
+
+
+def _finish(
+    report: LaunchReport, code: int, is_preempted: bool, is_ending: bool = False
+) -> Iterator[AnswerLine]:
+    """End the job. Its record stays only if a later start needs it."""
+    with contextlib.suppress(OSError, UsageError):
+        # From Slurm 24.05 on, a job that was preempted may end as PREEMPTED, or be requeued.
+        may_mislead = is_preempted or count(report.restarts) or report.first_job
+        if report.scheduler == "slurm" and report.log and may_mislead and not is_ending:
+            _status_file(report).write_text(f"{report.job} {code}\n")
+        if code == 0 and is_preempted:
+            job_record.write(report.job_file, JobRecord(is_over=True))
+        elif code == 0 or not job_record.read(report.job_file).is_used:
+            for path in (report.job_file, f"{report.job_file}.pattern"):  # the second is of 0.7
+                Path(path).unlink(missing_ok=True)
+    yield from answer.assign(action="finish", code=code)
+
+
+def _requeue(report: LaunchReport, decision: Decision) -> Iterator[AnswerLine]:
+    scheduler = SCHEDULERS[report.scheduler]
+    if report.first_job:
+        entries = (
+            entry.partition("=") for entry in os.fsdecode(sys.stdin.buffer.read()).split("\0")
+        )
+        # As before site.sh, which would otherwise act twice.
+        began_with = {name: value for name, _, value in entries if name} or dict(os.environ)
+        variables = allocation.variables_for_new_job(began_with) | {
+            "HPCAI_FIRST_JOB": report.first_job,
+            "HPCAI_SWEEP_INDEX": report.task,
+            "HPCAI_RESTARTS": str(count(report.restarts) + 1),
+        }
+        if report.scheduler == "pbs":  # which makes one for each job
+            variables.pop("TMPDIR", None)
+        settings = (f"{name}={value}" for name, value in variables.items())
+        flags = scheduler.resubmit_flags(report, began_with)
+        yield from answer.add("words", ["env", "-i", *settings, report.submitter, *flags])
+    full_time = scheduler.full_time(report)
+    yield from answer.assign(
+        action="requeue", code=decision.code, reason=decision.reason, full_time=full_time
+    )
+
+
+def statements(report: LaunchReport, arguments: Sequence[str] = ()) -> list[AnswerLine]:
+    """Return the answer to a report. `arguments` are those of --restart-args."""
+    lines: list[AnswerLine] = []
+    try:
+        lines.extend((begin if report.event == "begin" else end)(report, arguments))
+        return lines
+    except UsageError as error:
+        problem = str(error)
+    except OSError as error:
+        problem = f"{error}; the checkpoints are untouched. When that is mended, submit again"
+    return [*lines, answer.say(f"error: {problem}"), *answer.assign(action="finish", code=2)]
+
+
+if __name__ == "__main__":
+    facts, words = split_at_dashes(sys.argv[1:])
+    answer.send(
+        statements(Parser("hpcai.submit.supervise", __doc__, LaunchReport).parse(facts), words)
+    )

@@ -1,0 +1,34 @@
+"""`python -m hpcai.submit.writing PATTERN`: prints a checkpoint that is being written, if any.
+
+job.sh asks before it kills a program. stdin lists the files that are open for writing.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+from hpcai.submit import search
+
+SETTLE_S = 2.0
+"""Checkpoints that do not change for so long, and are not open, are not being written."""
+
+
+def being_written(checkpoints: str, open_files: Iterable[str]) -> str:
+    """Return a checkpoint that changes, or has one of these files; "" if there is none."""
+    before = set(search.matches(checkpoints))
+    time.sleep(SETTLE_S)
+    places = {Path(os.path.realpath(one.path)): one.path for one in before}
+    for file in map(Path, open_files):
+        for place in (file, *file.parents):
+            if place in places and not search.is_of_job(file):
+                return places[place]
+    return next((one.path for one in set(search.matches(checkpoints)) ^ before), "")
+
+
+if __name__ == "__main__":
+    if path := being_written(sys.argv[1], os.fsdecode(sys.stdin.buffer.read()).splitlines()):
+        print(ascii(path))
