@@ -181,6 +181,18 @@ def zoo() -> Table:
     return ("package", "command line", "equals", "tested version"), rows
 
 
+def job_ends(name: str) -> Table:
+    """Return the rules or the obstacles by which a batch job is requeued."""
+    from hpcai.submit import decision
+
+    answers = {"requeue": "is requeued", "retry": "starts the program again"}
+    rows = []
+    for rule in getattr(decision, name):
+        code = "the program's exit code" if rule.code is None else f"exit code {rule.code}"
+        rows.append((rule.when, answers.get(rule.action, f"ends with {code}")))
+    return ("when", "the job"), rows
+
+
 TABLES: dict[str, Callable[..., Table]] = {
     "options": options,
     "entries": entries,
@@ -189,6 +201,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "patches": patched_names,
     "tested": tested_with,
     "zoo": zoo,
+    "job-ends": job_ends,
     "costs": costs.table,
     "devices": devices.table,
 }

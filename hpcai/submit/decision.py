@@ -93,7 +93,7 @@ class Decision(NamedTuple):
     reason: str
 
 
-class Rule(NamedTuple):
+class RequeueRule(NamedTuple):
     """A row of the table.
 
     Attributes:
@@ -114,33 +114,33 @@ _DIED = "the program failed soon after its restart from {checkpoint!r}"
 _AGAIN = "the same command goes on from the newest checkpoint"
 
 RULES = (
-    Rule(
+    RequeueRule(
         "the signal to stop comes before the ranks start",
         lambda end: end.is_interrupted and (end.code is None or end.problem),
         "requeue",
         "the signal to stop came before {work} had begun",
     ),
-    Rule("the ranks cannot start", lambda end: end.problem, "finish", "error: {problem}"),
-    Rule(
+    RequeueRule("the ranks cannot start", lambda end: end.problem, "finish", "error: {problem}"),
+    RequeueRule(
         "a training under hpcai 0.7 refuses a requeue",
         lambda end: end.client == "refused",
         "finish",
         "not requeued: {work} gets no further; see the lines above",
         code=2,
     ),
-    Rule(
+    RequeueRule(
         'a training with `resume="never"` was stopped, and the program ends with 0',
         lambda end: end.client == "stopped" and not end.can_resume and end.code == 0,
         "finish",
         f"{_ENDED}; not requeued, since its stopped run does not resume",
     ),
-    Rule(
+    RequeueRule(
         "a training has saved for a signal, whatever the program's exit code",
         lambda end: end.client == "stopped" or (end.kind == "training" and end.code == REQUEUE),
         "requeue",
         "a checkpoint is written",
     ),
-    Rule(
+    RequeueRule(
         "a program with `--checkpoints` was stopped or preempted",
         lambda end: (
             end.kind == "checkpoints" and (end.was_stopped or end.is_preempted or end.is_ending)
@@ -148,43 +148,43 @@ RULES = (
         "requeue",
         "the program was stopped (exit code {code})",
     ),
-    Rule(
+    RequeueRule(
         "a server ends after a signal",
         lambda end: end.kind == "server" and end.is_interrupted,
         "requeue",
         "the server has answered its open requests",
     ),
-    Rule(
+    RequeueRule(
         "a server ends in another way, but not with 1 or 2, with which it would fail again",
         lambda end: end.kind == "server" and end.code not in (1, 2),
         "requeue",
         "a rank or a node was lost",
     ),
-    Rule(
+    RequeueRule(
         "the program ends with 85",
         lambda end: end.code == REQUEUE,
         "requeue",
         "the program ended with 85",
     ),
-    Rule(
+    RequeueRule(
         "the signal kills the trainer while it starts",
         lambda end: end.kind == "training" and end.is_interrupted and (end.code or 0) > 128,
         "requeue",
         "the signal to stop came before training had begun",
     ),
-    Rule(
+    RequeueRule(
         "Slurm is preempting the job, and no training has finished it",
         lambda end: end.is_preempted and (end.code or end.client != "finished"),
         "requeue",
         "the job is being preempted, and {work} ended with exit code {code}",
     ),
-    Rule(
+    RequeueRule(
         "a training fails after the signal",
         lambda end: end.kind == "program" and end.is_signaled and end.code and end.client,
         "finish",
         f"not requeued: the program has not asked for another allocation; see its error. {_ENDED}",
     ),
-    Rule(
+    RequeueRule(
         "the signal kills a program without `--checkpoints`, which would repeat its work for ever",
         lambda end: end.kind == "program" and end.is_signaled and end.code,
         "finish",
@@ -192,20 +192,20 @@ RULES = (
         "checkpoint and exit with 85, or name the program's own checkpoints by --checkpoints. "
         f"{_ENDED}",
     ),
-    Rule(
+    RequeueRule(
         "`mpirun` fails after the trainer's last step",
         lambda end: end.may_hide_loss and end.is_finished,
         "finish",
         "training ended with exit code 0",
         code=0,
     ),
-    Rule(
+    RequeueRule(
         "`mpirun` ends, but the trainer has steps left",
         lambda end: end.may_hide_loss and end.is_finished is False,
         "requeue",
         "ranks or a node were lost",
     ),
-    Rule(
+    RequeueRule(
         "a node is lost, and `mpirun` hides that or a program with `--checkpoints` has failed",
         lambda end: (
             end.has_lost_node and (end.may_hide_loss or (end.kind == "checkpoints" and end.code))
@@ -213,50 +213,50 @@ RULES = (
         "requeue",
         "a node was lost",
     ),
-    Rule(
+    RequeueRule(
         "a restart from `--checkpoints` fails within 10 minutes, before it has saved",
         lambda end: end.checkpoint and not end.failures,
         "retry",
         f"warning: {_DIED}; trying the same again, since the error may pass",
     ),
-    Rule(
+    RequeueRule(
         "it fails again, and may fall back to the checkpoint before",
         lambda end: end.checkpoint and not end.why_no_fallback,
         "retry",
         f"warning: {_DIED} twice, so it may be truncated; trying the one before",
     ),
-    Rule(
+    RequeueRule(
         "it fails again, and may not",
         lambda end: end.checkpoint,
         "finish",
         f"{_DIED}, and {{why_no_fallback}}. {_ENDED}",
     ),
-    Rule("the program ends or fails by itself", lambda end: True, "finish", _ENDED),
+    RequeueRule("the program ends or fails by itself", lambda end: True, "finish", _ENDED),
 )
 
 OBSTACLES = (
-    Rule(
+    RequeueRule(
         "the script runs outside a job",
         lambda end: not end.scheduler,
         "finish",
         f"{{reason}}; not requeued outside Slurm or PBS; {_AGAIN}",
         code=REQUEUE,
     ),
-    Rule(
+    RequeueRule(
         "the scheduler is ending the job, as after `scancel`. A preempted job it requeues itself",
         lambda end: end.is_ending,
         "finish",
         f"{{reason}}; {{scheduler}} is ending the job; {_AGAIN}",
         code=REQUEUE,
     ),
-    Rule(
+    RequeueRule(
         "the job has reached its time limit without getting further",
         lambda end: end.idle_time_limits >= end.max_idle,
         "finish",
         "error: {no_progress}",
         code=2,
     ),
-    Rule(
+    RequeueRule(
         "the job was requeued `--max-restarts` times",
         lambda end: end.restarts >= end.max_restarts,
         "finish",

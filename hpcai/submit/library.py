@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai.comm.launch import library_search
+from hpcai.comm.transport.mpi import library as of_python
 
 MAX_VERSION_BYTES = 8192
 """MPI_MAX_LIBRARY_VERSION_STRING of MPICH, which has the largest."""
@@ -78,14 +79,10 @@ def version(command: Sequence[str]) -> str:
         if "cray" in str(library):
             return "CRAY MPICH"
         return "Open MPI" if re.search(r"\.so\.[2-9]0\b", library.name) else "MPICH"
-    import mpi4py
-
-    mpi4py.rc.initialize = False
     try:
-        from mpi4py import MPI
+        return str(of_python.before_start().Get_library_version()).strip("\0")
     except (ImportError, RuntimeError) as error:
         raise SystemExit(library_search.absent(str(error))) from None
-    return MPI.Get_library_version().strip("\0")
 
 
 if __name__ == "__main__":

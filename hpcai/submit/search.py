@@ -203,11 +203,10 @@ def _known_places(
         place = by_content.get(content, by_fingerprint.get(_fingerprint(content)))
         if one.version in by_version:
             places[one] = by_version[one.version]
-        elif record.is_running and content in by_content and sizes[one.series] == 1:
-            # A fingerprint may miss what a step changes, such as a small head on a frozen model.
-            if _rank_of_name(one.path) < newest_rank:
-                places[one] = by_content[content]
-        elif place is not None:
+            continue
+        # A fingerprint may miss what a step changes, such as a small head on a frozen model.
+        may_be_new = record.is_running and content in by_content and sizes[one.series] == 1
+        if place is not None and not (may_be_new and _rank_of_name(one.path) > newest_rank):
             places[one] = place
     return places
 

@@ -83,7 +83,10 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     if decision.action == "retry" and restarts:
         yield answer.say(decision.reason)
         yield from restarts.retry()
-        yield from answer.assign(action="retry", pause_s=0 if facts.failures else RETRY_PAUSE_S)
+        pause_s = 0 if facts.failures else RETRY_PAUSE_S
+        if report.seconds_left:  # a short allocation has none to spare
+            pause_s = min(pause_s, count(report.seconds_left) // 20)
+        yield from answer.assign(action="retry", pause_s=pause_s)
         return
     if restarts:
         yield from restarts.end(is_finished=decision.code == 0)

@@ -289,10 +289,11 @@ def allocation(client, job, steps, fault, countdown):
         os.environ.update(SLURM_JOB_ID=str(job.number), SLURM_RESTART_COUNT=str(job.restarts))
         os.environ.update(SLURM_NTASKS="1", SLURM_JOB_NAME="train")
         states = []
+        trace_file = os.open(trace, os.O_WRONLY)
 
         def on_step(counts):
             states.append(counts.tolist())
-            trace.write_text(json.dumps(states))
+            os.pwrite(trace_file, json.dumps(states).encode(), 0)  # a thread may be killed
             if len(states) == steps:
                 signal.raise_signal(signal.SIGUSR1)
 

@@ -77,8 +77,8 @@ int MPI_Get_library_version(char *text, int *length) { strcpy(text, "Open MPI v9
 
 @command.needs_mpirun
 def test_a_program_is_started_by_the_mpi_that_it_is_linked_to(monkeypatch, tmp_path):
+    Path("mpi/lib").mkdir(parents=True)
     command.pretend(monkeypatch, tmp_path / "mpi/bin", mpirun="#!/bin/sh\n", wrapper="#!/bin/sh\n")
-    Path("mpi/lib").mkdir()
     Path("mpi.c").write_text(OTHER_MPI)
     Path("solver.c").write_text("int main() {}")
     build = "cc -shared -fPIC mpi.c -o mpi/lib/libmpi.so && cc solver.c -o solver -Lmpi/lib "

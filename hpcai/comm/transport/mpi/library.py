@@ -30,12 +30,17 @@ def name() -> str:
 
 def name_before_start() -> str:
     """As `name`, in a process that is no rank and will not start MPI."""
+    return _name(before_start())
+
+
+def before_start() -> Any:
+    """Return mpi4py.MPI without starting MPI. Raises: ImportError or RuntimeError."""
     import mpi4py
 
     mpi4py.rc.initialize = False
     from mpi4py import MPI
 
-    return _name(MPI)
+    return MPI
 
 
 def _name(MPI: Any) -> str:
