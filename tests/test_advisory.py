@@ -33,7 +33,7 @@ UNREACHED = {
     "_has_unsaved_state",  # a part of about_training
     "report",  # of a straggler, at the exit of `hpcai torch`
     "_note_missing_gpus",  # needs a GPU
-    *("warn_unless_loadable", "about_training"),  # these need Lightning, and the next ones transformers
+    *("warn_unless_loadable", "about_training"),  # need Lightning, and the next ones transformers
     *("_collect", "of_unsaved_tensors", "reshuffles", "random_states", "loader_has_drawn"),
 }
 """The guarded functions that no program here reaches. Most need a launcher, accelerate or a scan."""

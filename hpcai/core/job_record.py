@@ -48,7 +48,8 @@ class JobRecord(NamedTuple):
     Of the job:
         finished: digests of the directories in which trainings have finished.
         idle_allocations: how many have reached their time limit since the last progress.
-        is_over: whether it has ended with 0 while Slurm was preempting it.
+        was_preempted: whether Slurm has ever preempted it.
+        final_code: its exit code, if it has ended since; else -1.
     """
 
     directory: str = ""
@@ -66,7 +67,8 @@ class JobRecord(NamedTuple):
     has_repeated: bool = False
     finished: tuple[str, ...] = ()
     idle_allocations: int = 0
-    is_over: bool = False
+    was_preempted: bool = False
+    final_code: int = -1
 
     @property
     def client(self) -> str:
@@ -81,8 +83,8 @@ class JobRecord(NamedTuple):
 
     @property
     def is_used(self) -> bool:
-        """Whether any training has written to it."""
-        return bool(self.client or self.directory)
+        """Whether a later allocation could learn anything from it."""
+        return bool(self.client or self.directory or self.was_preempted)
 
     @property
     def max_idle_allocations(self) -> int:
@@ -93,7 +95,7 @@ class JobRecord(NamedTuple):
         """Return the record with which job.sh begins an allocation."""
         flags = ("is_preempted", "is_refused", "has_begun", "has_finished", "has_progressed")
         cleared: dict[str, Any] = dict.fromkeys((*flags, "has_repeated"), False)
-        return self._replace(is_supervised=True, can_resume=True, **cleared)
+        return self._replace(is_supervised=True, can_resume=True, final_code=-1, **cleared)
 
 
 class TrainingRecord(NamedTuple):

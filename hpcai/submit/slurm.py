@@ -273,14 +273,14 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     """
     flags = [f"--clusters={cluster}"] if cluster else []
     printer = LogPrinter(logs)
-    results = _await_end(job, len(logs), printer, flags)
+    results = _await_end(job, logs, printer, flags)
     for log in logs:
         task = log.stem.removeprefix("slurm-")
         followed = ""
         newest, code = status_of(log)
         while code is None and newest != followed:  # the task has submitted itself again
             followed = newest
-            states = _await_end(newest.partition(";")[0], 1, printer, flags)
+            states = _await_end(newest.partition(";")[0], [log], printer, flags)
             results.pop(task, None)
             if states:
                 results[task] = next(iter(states.values()))
@@ -291,7 +291,7 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     return _report(job, results, len(logs))
 
 
-def _await_end(job: str, tasks: int, printer: LogPrinter, flags: Sequence[str]) -> States:
+def _await_end(job: str, logs: Sequence[Path], printer: LogPrinter, flags: Sequence[str]) -> States:
     """Print the logs until a job has ended, and return the results that Slurm has."""
     seen: States = {}
     empty_answers = failed_queries = 0
@@ -307,10 +307,14 @@ def _await_end(job: str, tasks: int, printer: LogPrinter, flags: Sequence[str]) 
             seen |= states  # the controller forgets a task MinJobAge seconds after its end
             if _ended(states) == states and not may_requeue:
                 break
+            # Slurm may requeue a job that has ended, which then starts nothing.
+            is_idle = all(state in ENDED | {"PENDING"} for state, _ in states.values())
+            if is_idle and all(status_of(log)[1] is not None for log in logs):
+                break
         printer.print_for_a_while()
     printer.print_new()
     results = _ended(seen)
-    return _ended(_accounted(job, *flags)) | results if len(results) < tasks else results
+    return _ended(_accounted(job, *flags)) | results if len(results) < len(logs) else results
 
 
 def _ended(states: States) -> States:

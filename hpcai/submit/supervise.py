@@ -54,9 +54,12 @@ BEGAN_ANEW = (
 def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     """Prepare an allocation's first launch. Raises: UsageError, OSError."""
     record = job_record.read(report.job_file) if count(report.restarts) else JobRecord()
-    if record.is_over:
-        yield answer.say("this job had finished when Slurm requeued it, so nothing is started")
-        yield from _finish(report, 0, is_preempted=False)
+    if record.final_code >= 0:
+        yield answer.say(
+            f"this job had ended with exit code {record.final_code} when Slurm requeued it, so "
+            "nothing is started. To run it again, submit it again"
+        )
+        yield from _finish(report, record._replace(was_preempted=False), record.final_code)
         return
     with contextlib.suppress(OSError):  # the ranks' exit code then tells
         if report.kind != "server":
@@ -71,7 +74,9 @@ def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine
 def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     """Decide on the job, and do what Python can do of it. Raises: UsageError, OSError."""
     has_launched = bool(report.code) and not report.problem
-    record = job_record.read(report.job_file) if has_launched else JobRecord()
+    record = job_record.read(report.job_file)
+    if not has_launched:  # it may still tell of the last allocation
+        record = record.for_new_allocation()
     restarts = None
     if has_launched and report.kind == "checkpoints":
         try:
@@ -90,16 +95,19 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
         return
     if restarts:
         yield from restarts.end(is_finished=decision.code == 0)
+    if facts.is_preempted:
+        record = record._replace(was_preempted=True)
     if decision.action == "finish":
         yield answer.say(decision.reason)
-        yield from _finish(report, decision.code, facts.is_preempted, facts.is_ending)
+        yield from _finish(report, record, decision.code, facts.is_ending)
         return
     with contextlib.suppress(OSError):
-        if facts.idle_time_limits > record.idle_allocations:
-            job_record.write(
-                report.job_file, record._replace(idle_allocations=facts.idle_time_limits)
-            )
-        elif has_launched and not record.is_used:
+        record = record._replace(
+            idle_allocations=max(record.idle_allocations, facts.idle_time_limits)
+        )
+        if record.is_used:
+            job_record.write(report.job_file, record)
+        else:
             Path(report.job_file).unlink()
     yield from _requeue(report, decision)
 
@@ -194,17 +202,18 @@ def _status_file(report: LaunchReport) -> Path:
 
 
 def _finish(
-    report: LaunchReport, code: int, is_preempted: bool, is_ending: bool = False
+    report: LaunchReport, record: JobRecord, code: int, is_ending: bool = False
 ) -> Iterator[AnswerLine]:
     """End the job. Its record stays only if a later start needs it."""
-    with contextlib.suppress(OSError, UsageError):
-        # From Slurm 24.05 on, a job that was preempted may end as PREEMPTED, or be requeued.
-        may_mislead = is_preempted or count(report.restarts) or report.first_job
-        if report.scheduler == "slurm" and report.log and may_mislead and not is_ending:
+    # From Slurm 24.05 on, a job keeps the mark of a preemption through its own requeue. At its end
+    # Slurm then calls it PREEMPTED, or requeues it once more.
+    may_mislead = record.was_preempted and not is_ending
+    with contextlib.suppress(OSError):
+        if report.scheduler == "slurm" and report.log and (may_mislead or report.first_job):
             _status_file(report).write_text(f"{report.job} {code}\n")
-        if code == 0 and is_preempted:
-            job_record.write(report.job_file, JobRecord(is_over=True))
-        elif code == 0 or not job_record.read(report.job_file).is_used:
+        if may_mislead:
+            job_record.write(report.job_file, record._replace(final_code=code))
+        elif code == 0 or not record.is_used:
             for path in (report.job_file, f"{report.job_file}.pattern"):  # the second is of 0.7
                 Path(path).unlink(missing_ok=True)
     yield from answer.assign(action="finish", code=code)

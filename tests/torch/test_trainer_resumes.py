@@ -302,6 +302,7 @@ def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monke
     assert folder.own_checkpoint() == str(tmp_path / "checkpoint-3")
     (tmp_path / "checkpoint-5/trainer_state.json").write_text("{}")
     assert folder.own_checkpoint() == str(tmp_path / "checkpoint-5")
+    folder.finish()
 
 
 def test_a_job_of_0_7_is_given_its_checkpoint(tmp_path, monkeypatch):
@@ -314,6 +315,7 @@ def test_a_job_of_0_7_is_given_its_checkpoint(tmp_path, monkeypatch):
     folder.begin(5)
     assert not (tmp_path / "_hpcai-job.json").exists()
     assert folder.own_checkpoint() == str(tmp_path / "checkpoint-5")
+    folder.finish()
 
 
 @pytest.mark.parametrize("max_steps, stays", [(9, False), (5, True)])

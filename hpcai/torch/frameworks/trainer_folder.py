@@ -311,8 +311,12 @@ class TrainerFolder:
         is_continued = _lies_here(owner.record.checkpoint) and bool(step)
         if not is_continued or (owner.checkpoint and owner.record.step > step):
             owner.start_afresh()
-            for path, record in owner.unfinished().items():
-                if step and not endangered and _lies_here(record.checkpoint):
+            # A start that has left in its first `on_save` has only marked its checkpoint.
+            markers = markers_of(self.checkpoint(step))
+            writers = {marker.read_text() for marker in markers}
+            marked = {path: one for path, one in owner.others.items() if path.name in writers}
+            for path, record in (marked | owner.unfinished()).items():
+                if step and not endangered and (path in marked or _lies_here(record.checkpoint)):
                     preemption.warn_of_takeover(resumed, owner.take_over(path))
                     break
             owner.record = owner.record._replace(origin=name)
