@@ -205,7 +205,7 @@ OTHERS = {
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
         "cpus-per-rank gpus-per-rank max-parallel scheduler sbatch qsub select queue partition "
-        "checkpoints restart-args save-signal restart pt"
+        "checkpoints restart-args save-signal save-command resubmit log-dir restart pt"
     ),
     "hpcai bench": (
         "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms "
@@ -224,12 +224,13 @@ OTHERS = {
     "hpcai torch": "compare threads symmetric cuda-as-cpu backend pass-local-rank local "
     "private-buckets fsdp-prefetch mpi-world no-python no-local-rank",
     "examples/burgers": "group-size",
+    "chemprop": "devices",
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to map-by",
     "Slurm": "cpu-bind gpus-per-task multi-prog mpi ntasks-per-node exclude pty qos signal",
     "srun": "cpus-per-task distribution gpu-bind gpus gpus-per-node",
-    "sbatch": "requeue",
+    "sbatch": "requeue export time-min dependency",
 }
 """The options that the pages name besides those of training, by program."""
 

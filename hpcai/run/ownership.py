@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import fnmatch
 import functools
 import hashlib
 import os
@@ -85,8 +86,12 @@ def _is_first_command(job_file: str) -> bool:
 
 
 def records_in(folder: Path) -> dict[Path, TrainingRecord]:
-    """Return a folder's records by their paths, the furthest first. Raises: UsageError."""
-    paths = sorted(folder.glob(RECORD_NAME.format("*")))
+    """Return a folder's records by their paths, the furthest first. Raises: UsageError, OSError."""
+    try:
+        names = os.listdir(folder)  # `glob` would take an I/O error for an empty folder
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return {}
+    paths = [folder / name for name in sorted(fnmatch.filter(names, RECORD_NAME.format("*")))]
     records = [(path, job_record.read_part(path, TrainingRecord())) for path in paths]
     return dict(sorted(records, key=lambda pair: -pair[1].step))
 
@@ -184,6 +189,12 @@ class Ownership:
         status = os.stat(checkpoint)
         known = {(one.checkpoint, one.inode) for one in (self.record, *self.others.values())}
         return status.st_uid == os.getuid() and (self.relative(checkpoint), status.st_ino) in known
+
+    def is_of_another(self, record: TrainingRecord) -> bool:
+        """Return whether a record is another batch job's, or outside jobs another command's."""
+        if record.job:
+            return record.job != self._fresh.job
+        return record.command != self._fresh.command
 
     def unfinished(self) -> dict[Path, TrainingRecord]:
         """Return the other records whose checkpoint exists, and whose training is not running."""

@@ -89,7 +89,8 @@ def test_a_job_gets_through_the_signals_of_sites(start, client):
         assert (code, record.is_preempted, record.began) == (85, True, saved)
         assert "repeats" not in log
         saved = record.saved
-    assert start(client, signal="")[:2] == (0, job_record.JobRecord())
+    code, record, _ = start(client, signal="")
+    assert (code, record.client) == (0, "finished")
 
 
 @pytest.mark.parametrize("client", ["run", "fit"])

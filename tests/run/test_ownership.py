@@ -1,5 +1,7 @@
 """Which start continues an unfinished training. tests/torch/test_ownership.py has the frameworks."""
 
+import errno
+import os
 import shutil
 import subprocess
 import sys
@@ -167,3 +169,14 @@ def test_a_damaged_record_is_named_and_holds_no_argument(start):
     path.write_text("")
     with pytest.raises(UsageError, match=path.name):
         train()
+
+
+def test_a_folder_that_cannot_be_read_is_not_taken_for_one_without_records(start, monkeypatch):
+    def fail(path):
+        raise OSError(errno.EIO, "Input/output error", str(path))
+
+    start(**SUBMITTED)
+    train()
+    monkeypatch.setattr(os, "listdir", fail)
+    with pytest.raises(OSError, match="Input/output error"):
+        Ownership(Path("root"))

@@ -75,6 +75,13 @@ def test_a_checkpoint_that_another_fit_overwrites_is_kept(starts):
     assert column(starts, "first") == [[0], [0], [5]]
 
 
+@story("other_arguments_ask_for_the_last")
+def test_a_program_that_asks_for_the_checkpoint_of_another_command_is_warned(starts):
+    assert column(starts, "first") == [[0], [2], [4], [0], [4]]
+    is_warned = ["If this is another experiment" in said for said in column(starts, "said")]
+    assert is_warned == [False, False, True, False, True]
+
+
 @story("ensemble")
 def test_only_the_stopped_member_of_an_ensemble_resumes(starts):
     assert column(starts, "first") == [[0, 0], [0, 3]]

@@ -61,6 +61,8 @@ def own_result(framework, folder, steps, epochs):
 class PbsJob:
     """The script of hpcai submit, with the real mpirun and stand-ins for PBS."""
 
+    OPTIONS = ()
+
     def __init__(self, folder, monkeypatch, words, epochs):
         self.folder = folder
         qstat = "#!/bin/sh\nprintf 'Job Id: 1.s\\n    job_state = R\\n    run_count = 1\\n'"
@@ -75,7 +77,7 @@ class PbsJob:
             **VARIABLES,
         )
         options = ["--dry-run", "--scheduler=pbs", "--ranks-per-node=2", f"--log-dir={folder}"]
-        submit = [sys.executable, "-m", "hpcai.submit", *options, "--", *words]
+        submit = [sys.executable, "-m", "hpcai.submit", *options, *self.OPTIONS, "--", *words]
         (folder / "job").write_bytes(subprocess.check_output(submit, env=self.variables))
         self.restarts = 0
         self.start()
@@ -102,6 +104,12 @@ class PbsJob:
 
     def close(self):
         command.end(self.process)
+
+
+class ExpiringPbsJob(PbsJob):
+    """Its time limit is so near that any signal counts as the warning of it."""
+
+    OPTIONS = ("--time=30:00", "--signal-seconds=1742")
 
 
 class SlurmJob:
@@ -183,11 +191,18 @@ def test_a_signal_to_one_rank_over_another_backend_loses_no_validation(
     assert (tmp_path / "validated").read_text().split() == list("0123")
 
 
-@pytest.mark.parametrize("framework", ["lightning", "trainer"])
-def test_a_program_that_does_not_resume_is_requeued_only_once(tmp_path, submit, framework):
+def test_under_pbs_lightning_needs_no_line_to_resume(tmp_path, submit):
+    (tmp_path / "signal-3").touch()
+    job = submit(PbsJob, program_of("lightning"), tmp_path, "nothing")
+    job.start_again()
+    assert job.has_succeeded(), job.log()
+    assert (tmp_path / "validated").read_text().split() == list("0123")
+
+
+def test_a_program_that_does_not_resume_is_requeued_only_once(tmp_path, submit):
     (tmp_path / "signal-1").touch()
     (tmp_path / "signal-2").touch()
-    job = submit(PbsJob, program_of(framework), tmp_path, "nothing")
+    job = submit(ExpiringPbsJob, program_of("trainer"), tmp_path, "nothing")
     job.start_again()
     assert job.process.wait(150) == 2
     assert job.log().count("requeued as job") == 1

@@ -203,7 +203,7 @@ class FitOwnership:
                 self._resumed["origin"] = owner.relative(found)
             for record_path, record in owner.unfinished().items():
                 if owner.relative(found) == record.checkpoint or Path(found).name in record.links:
-                    warn_of_takeover(found, record)
+                    warn_of_takeover(found, record, owner)
                     # In another directory this training branches off, and the other one remains.
                     if self._keeper_of(Path(found)):
                         owner.take_over(record_path)

@@ -24,7 +24,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment, handlers
-from hpcai.core.batch_job import batch_job
 from hpcai.core.job_record import TrainingRecord
 from hpcai.core.log import advisory
 from hpcai.core.text import name_list
@@ -99,9 +98,9 @@ def announce_resume(checkpoint: str, step: int) -> None:
     )
 
 
-def warn_of_takeover(checkpoint: Any, record: TrainingRecord) -> None:
-    """Warn if the program asks for the checkpoint of another batch job's unfinished training."""
-    if record.job and record.job != batch_job().name:
+def warn_of_takeover(checkpoint: Any, record: TrainingRecord, owner: ownership.Ownership) -> None:
+    """Warn if the program asks for the checkpoint of another's unfinished training."""
+    if owner.is_of_another(record):
         backends.say(
             f"warning: the program asks for {checkpoint}, which belongs to "
             f"{ownership.describe(record)}, and continues it. If this is another experiment, "

@@ -317,7 +317,7 @@ class TrainerFolder:
             marked = {path: one for path, one in owner.others.items() if path.name in writers}
             for path, record in (marked | owner.unfinished()).items():
                 if step and not endangered and (path in marked or _lies_here(record.checkpoint)):
-                    preemption.warn_of_takeover(resumed, owner.take_over(path))
+                    preemption.warn_of_takeover(resumed, owner.take_over(path), owner)
                     break
             owner.record = owner.record._replace(origin=name)
         saves = self._args.save_strategy != "no" or self._args.save_total_limit
@@ -367,10 +367,11 @@ class TrainerFolder:
             for marker in markers_of(path):
                 marker.rename(aside / marker.name)
         furthest = aside / next(iter(paths))
-        whose = ownership.describe(owner.others[records[0]]) if records else "another training"
+        whose = ownership.describe(owner.others[records[0]]) if records else "an earlier training"
+        by_command = "start its command again, or " if records else ""
         backends.say(
             f"warning: this training would overwrite or delete {counted(len(paths), 'checkpoint')} "
-            f"of {whose}, now kept in {aside}. To continue that training, pass "
+            f"of {whose}, now kept in {aside}. To continue that training, {by_command}pass "
             f"resume_from_checkpoint={str(furthest)!r}. Otherwise delete that directory"
         )
         return True

@@ -157,6 +157,13 @@ def fit_over_another():
     start(fit, "a", 3, saving=saving)
 
 
+def other_arguments_ask_for_the_last():
+    for arguments, signal_step in (("a", 2), ("a", 4), ("b", 0)):
+        start(fit, arguments, signal_step=signal_step, saving={"save_last": True}, ckpt_path="last")
+    start(train, "a", signal_step=4)
+    start(train, "b", resume=lambda _: True)
+
+
 def ensemble():
     for restarts, signal_step in enumerate((3, 0)):
         start(fit, "", 1, restarts, signal_step, directories=["a", "b"])
