@@ -60,7 +60,7 @@ deadline.rename("noted")
 def test_slurm_tells_the_time_limit_or_the_grace_time(tmp_path, request, is_preempted):
     if why := refused():
         pytest.skip(why)
-    slurm = Cluster()
+    slurm = Cluster(preempt_send_user_signal=True)
     request.addfinalizer(slurm.close)
     (tmp_path / "train.py").write_text(COPIES_THE_DEADLINE)
     words = "--time=30:00 -- hpcai torch train.py"

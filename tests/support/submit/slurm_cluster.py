@@ -22,43 +22,42 @@ from tests.support.ports import free_ports
 
 PROGRAMS = ("slurmctld", "slurmd", "munged", "sbatch", "unshare", "setpriv")
 
-CONFIGURATION = """\
-ClusterName=hpcai
-SlurmctldHost=localhost(127.0.0.1)
-SlurmctldPort={controller}
-SlurmUser=root
-SlurmdUser=root
-AuthType=auth/munge
-AuthInfo=socket={folder}/munge/sock
-CredType=cred/munge
-StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool-%n
-SlurmctldPidFile={folder}/slurmctld.pid
-SlurmdPidFile={folder}/slurmd-%n.pid
-SlurmctldLogFile={folder}/slurmctld.log
-SlurmdLogFile={folder}/slurmd-%n.log
-ProctrackType=proctrack/linuxproc
-TaskPlugin=task/{tasks}
-JobAcctGatherType=jobacct_gather/none
-AccountingStorageType=accounting_storage/none
-JobCompType=jobcomp/none
-SwitchType=switch/none
-MpiDefault=none
-SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
-SchedulerType=sched/backfill
-SchedulerParameters=sched_interval=1,bf_interval=1,batch_sched_delay=0,sched_min_interval=100000
-SlurmctldParameters=preempt_send_user_signal
-SlurmdParameters=config_overrides
-ReturnToService=2
-KillWait=5
-SlurmdTimeout={dead_s}
-SlurmctldTimeout=10
-InactiveLimit=0
-MinJobAge=300
-PreemptType=preempt/partition_prio
-PreemptMode=REQUEUE
-JobRequeue=1
+SETTINGS = {
+    "Slurm has no default for these": (
+        "ClusterName=hpcai",
+        "SlurmctldHost=localhost(127.0.0.1)",
+    ),
+    "several clusters run side by side, each with its own port and directory": (
+        "SlurmctldPort={port}",
+        "AuthInfo=socket={folder}/munge/sock",
+        "StateSaveLocation={folder}/state",
+        "SlurmdSpoolDir={folder}/spool-%n",
+        "SlurmctldPidFile={folder}/slurmctld.pid",
+        "SlurmdPidFile={folder}/slurmd-%n.pid",
+    ),
+    "a failed test prints the logs, which would go to syslog": (
+        "SlurmctldLogFile={folder}/slurmctld.log",
+        "SlurmdLogFile={folder}/slurmd-%n.log",
+    ),
+    "a container may not create cgroups": ("ProctrackType=proctrack/linuxproc",),
+    "the nodes claim more CPUs than the machine has": ("SlurmdParameters=config_overrides",),
+    "jobs share nodes, as by default from Slurm 23.11 on, so that tests run side by side": (
+        "SelectType=select/cons_tres",
+        "SelectTypeParameters=CR_CPU",
+    ),
+    "a job starts within a second, not within a minute": (
+        "SchedulerParameters=sched_interval=1,bf_interval=1,batch_sched_delay=0",
+    ),
+    "by default nothing is preempted; here jobs of the partition high preempt those of main": (
+        "PreemptType=preempt/partition_prio",
+        "PreemptMode={preempt_mode}",
+        "PartitionName=main Nodes=ALL Default=YES PriorityTier=1 GraceTime={grace_s}",
+        "PartitionName=high Nodes=ALL PriorityTier=10 PreemptMode=OFF",
+    ),
+}
+"""All that differs from Slurm's defaults on each cluster, by its reason.
+
+A setting that eases hpcai's work hides what users meet, so it must be an option of Cluster instead.
 """
 
 
@@ -74,10 +73,39 @@ def refused():
     return "" if done.returncode == 0 else "namespaces are not allowed here"
 
 
-class Cluster:
-    """A started Slurm; `environment` makes sbatch and its like talk to it."""
+def version():
+    """Return Slurm's release, such as (22, 5)."""
+    printed = subprocess.check_output(["slurmd", "-V"], text=True)
+    return tuple(map(int, re.search(r"(\d+)\.(\d+)", printed).groups()))
 
-    def __init__(self, nodes=3, cpus=4, dead_s=10, binds=False, gpus=0):
+
+class Cluster:
+    """A started Slurm; `environment` makes sbatch and its like talk to it.
+
+    Args:
+        dead_s: after so many seconds of silence a node is down, until it is started again.
+        binds: whether srun binds tasks to cores.
+        gpus: how many each node claims to have.
+        preempt_mode: REQUEUE or CANCEL.
+        grace_s: the time between a preemption and the kill.
+        preempt_send_user_signal: whether a preemption sends the signal of `sbatch --signal`. By
+            default it sends SIGTERM to the tasks, and nothing to the batch script.
+        job_requeue: False for a site whose jobs are not requeued unless they ask for it.
+    """
+
+    def __init__(
+        self,
+        nodes=3,
+        cpus=4,
+        *,
+        dead_s=None,
+        binds=False,
+        gpus=0,
+        preempt_mode="REQUEUE",
+        grace_s=20,
+        preempt_send_user_signal=False,
+        job_requeue=True,
+    ):
         # Sockets need short paths; on /tmp also when TMPDIR is elsewhere.
         self.folder = owned.folder("slurm", "/tmp")
         self.environment = {"SLURM_CONF": str(self.folder / "slurm.conf")}
@@ -85,15 +113,25 @@ class Cluster:
         self.others = []
         self.cpus = cpus
         self.gpus = gpus
-        self.binds = binds
+        self.preempt_mode = preempt_mode
+        self.grace_s = grace_s
+        options = []
+        if dead_s:
+            options += [f"SlurmdTimeout={dead_s}", "ReturnToService=2"]
+        if binds:
+            options.append("TaskPlugin=task/affinity")
+        if preempt_send_user_signal:
+            options.append("SlurmctldParameters=preempt_send_user_signal")
+        if not job_requeue:
+            options.append("JobRequeue=0")
         try:
-            self._configure(dead_s)
+            self._configure(options)
             self._start()
         except BaseException:
             self.close()
             raise
 
-    def _configure(self, dead_s):
+    def _configure(self, options):
         for name in (
             "munge",
             "state",
@@ -111,31 +149,25 @@ class Cluster:
         )
         (self.folder / "hosts").write_text(hosts)
         (self.folder / "mpi.conf").write_text(f"PMIxCliTmpDirBase={self.folder}/pmix\n")
+        if version() >= (23, 2):  # slurmd loads this plugin even if nothing uses it
+            (self.folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
         controller, *ports = free_ports(1 + len(self.nodes))
-        text = CONFIGURATION.format(
-            controller=controller,
-            folder=self.folder,
-            dead_s=dead_s,
-            tasks="affinity" if self.binds else "none",
-        )
+        values = {
+            "port": controller,
+            "folder": self.folder,
+            "preempt_mode": self.preempt_mode,
+            "grace_s": self.grace_s,
+        }
+        lines = [line.format(**values) for group in SETTINGS.values() for line in group] + options
         if self.gpus:
-            text += f"GresTypes=gpu\nNodeName=DEFAULT Gres=gpu:{self.gpus}\n"
+            lines += ["GresTypes=gpu", f"NodeName=DEFAULT Gres=gpu:{self.gpus}"]
             for gpu in range(self.gpus):  # Slurm wants a device file for each
                 (self.folder / f"gpu{gpu}").symlink_to(os.devnull)
             files = f"{self.folder}/gpu[0-{self.gpus - 1}]"
             (self.folder / "gres.conf").write_text(f"Name=gpu File={files}\n")
         for name, port in zip(self.nodes, ports, strict=True):
-            text += (
-                f"NodeName={name} NodeHostname={name} NodeAddr=127.0.0.1 Port={port} "
-                f"CPUs={self.cpus} State=UNKNOWN\n"
-            )
-        common = f"Nodes={','.join(self.nodes)} MaxTime=60 State=UP"
-        text += (
-            f"PartitionName=main {common} Default=YES OverSubscribe=NO PriorityTier=1 "
-            "GraceTime=20\n"
-        )
-        text += f"PartitionName=high {common} Default=NO PriorityTier=10 PreemptMode=OFF\n"
-        (self.folder / "slurm.conf").write_text(text)
+            lines.append(f"NodeName={name} NodeAddr=127.0.0.1 Port={port} CPUs={self.cpus}")
+        (self.folder / "slurm.conf").write_text("\n".join(lines) + "\n")
 
     def _start(self):
         # Debian's plugin opens a name that its package lacks
@@ -209,6 +241,16 @@ class Cluster:
             r"^ +JobState=(\w+)", self.say("scontrol", "show", "job", str(job)), re.MULTILINE
         )  # names may say so too
         return match[1] if match else ""
+
+    def field(self, job, name):
+        """Return a value of `scontrol show job`, such as that of Restarts; empty if there is none."""
+        match = re.search(rf"\s{name}=(\S*)", self.say("scontrol", "show", "job", job))
+        return match[1] if match else ""
+
+    def preempt(self):
+        """Submit a job of higher priority that needs all nodes for a moment; return its number."""
+        everything = ("--partition=high", f"--nodes={len(self.nodes)}", "--exclusive")
+        return self.say("sbatch", "--parsable", *everything, "--output=/dev/null", "--wrap=true")
 
     def ends(self, job, limit=120):
         """Wait until a job has ended; returns its state."""
