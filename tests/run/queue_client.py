@@ -47,6 +47,7 @@ def run(directory, on_step):
         for _ in loop.steps(STEPS):
             weights += loop.comm.allreduce(1.0)
             on_step()
+    return weights
 
 
 def lightning(directory, on_step):
@@ -67,6 +68,7 @@ def lightning(directory, on_step):
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     loop = pl.Trainer(max_steps=STEPS, default_root_dir=directory, callbacks=[saving], **quiet)
     loop.fit(model, torch.utils.data.DataLoader(torch.ones(2, 2)), ckpt_path="last")
+    return model.net.weight
 
 
 def transformers(directory, on_step):
@@ -82,6 +84,7 @@ def transformers(directory, on_step):
     arguments = TrainingArguments(directory, max_steps=STEPS, disable_tqdm=True, report_to=[])
     loop = Trainer(Model(2, 1), arguments, train_dataset=[{"x": torch.ones(2)}] * 64)
     loop.train(resume_from_checkpoint=trainer_utils.get_last_checkpoint(directory))
+    return loop.model.weight
 
 
 def train(client, directory, name):

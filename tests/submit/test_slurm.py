@@ -44,7 +44,7 @@ pytestmark = [
 def slurm():
     if why := refused():
         pytest.skip(why)
-    cluster = Cluster()
+    cluster = Cluster(dead_s=10)
     yield cluster
     cluster.close()
 
@@ -254,19 +254,7 @@ def test_a_job_of_higher_priority_preempts_the_run(slurm, tmp_path):
         training=("--checkpoint-steps", "0"),
     )
     run.wait_for_training()
-    first = slurm.say(
-        "sbatch",
-        "--parsable",
-        "-p",
-        "high",
-        "-N",
-        "3",
-        "-c",
-        "4",
-        "--output=/dev/null",
-        "--wrap=true",
-    )
-    assert slurm.ends(first) == "COMPLETED"
+    assert slurm.ends(slurm.preempt()) == "COMPLETED"
     assert "a checkpoint is written; requeued" in run.log()
     run.finish()
     assert "restarts: 1" in run.log()
@@ -529,15 +517,6 @@ def test_a_c_program_is_requeued_and_survives_a_truncated_checkpoint(slurm, tmp_
     assert re.search(f"(?s)the one before.*2 ranks begin at step [1-9].*{solver.RESULT}", log), log
     assert "stopped (exit code 0)" in log
     assert not (tmp_path / "canary").exists()
-
-
-def test_a_preempted_c_program_saves_and_goes_on(slurm, tmp_path):
-    words = ["--nodes=3", *solver.build(tmp_path, slow_allocations=1)]
-    job = QueuedProgram(slurm, sys.executable, words, tmp_path, environment())
-    job.wait_for("ranks begin")
-    slurm.run("sbatch", "--partition=high", "--exclusive", "--wrap=true", cwd=tmp_path)
-    job.restart(1)
-    assert re.search(f"(?s)begin at step [1-9].*{solver.RESULT}", job.completes())
 
 
 def test_killed_ranks_start_again_on_the_node_that_has_their_shared_memory(slurm, tmp_path):

@@ -15,7 +15,7 @@ RELEASES ?= 6dc55cda $(LAST_RELEASES)
 # Each is a row of tests/record.tsv.
 PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test \
     compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
-    older-frameworks stock-programs fsdp-packages zoo requeued-programs torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
+    older-frameworks stock-programs fsdp-packages zoo requeued-programs slurm-24 torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
     with-openmpi-launches with-openmpi-many-hosts with-openmpi-serve-torture \
     with-openmpi-torture-kills with-openmpi-torture-freezes with-openmpi-torture-strategies with-openmpi-torture-histories
 
@@ -202,11 +202,16 @@ zoo-install: $(VENV)/frameworks
 	test -x $(VENV)/bin/uv || $(INSTALL) uv
 	python -m tests.zoo.install $(ZOO)
 
-# Unedited chemprop and GROMACS, each through three requeues of a real Slurm.
+# Unedited chemprop, GROMACS and LAMMPS, each through three requeues of a real Slurm.
 requeued-programs: $(VENV)/frameworks
 	$(MAKE) zoo-install ZOO=chemprop
 	test -x build/gromacs/bin/gmx || micromamba create -qy -p $(abspath build/gromacs) -c conda-forge 'gromacs=2026.3=nompi_h*'
+	test -x build/lammps/bin/lmp || micromamba create -qy -p $(abspath build/lammps) -c conda-forge 'lammps=2025.07.22=cpu_*_mpi_openmpi_*'
 	REQUEUED_PROGRAMS=1 pytest -q -rfEP tests/zoo/test_unedited.py
+
+# Preemptions and requeues on Slurm 24.11, which is unpacked into build/.
+slurm-24: $(VENV)/frameworks
+	tests/support/submit/slurm_24.sh build/slurm-24 pytest -q tests/submit/test_preemption.py
 
 # PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch).
 torch-suite: $(VENV)/dev-$(MPI)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
@@ -28,6 +29,7 @@ pytestmark = [
 
 REQUEUES = 3
 GMX = ROOT / "build/gromacs/bin/gmx"
+LMP = ROOT / "build/lammps/bin/lmp"
 
 TOPOLOGY = """\
 #include "oplsaa.ff/forcefield.itp"
@@ -44,6 +46,21 @@ rcoulomb = 0.8
 rvdw = 0.8
 gen-vel = yes
 gen-seed = 1
+"""
+
+# A restart has equal bits if the atoms keep their order, and neighbors are listed at the same steps.
+MELT = """\
+atom_modify sort 0 0
+if "!$(is_defined(variable,checkpoint))" then &
+    "lattice fcc 0.8442" "region box block 0 6 0 6 0 6" "create_box 1 box" "create_atoms 1 box" &
+    "mass 1 1" "velocity all create 3 1 loop geom" "pair_style lj/cut 2.5" "pair_coeff 1 1 1 1" &
+else "read_restart ${checkpoint}"
+neigh_modify every 20 delay 0 check no
+fix 1 all nve
+restart 20 melt.*.restart
+print "begins at step $(step)"
+run 2000 upto post no every 20 "shell test -e slow && sleep 5"
+write_dump all custom final.dump id x y z vx vy vz modify sort id format float %.17g
 """
 
 
@@ -106,3 +123,42 @@ def test_gromacs(slurm, tmp_path: Path) -> None:
     print("resumed after the steps", steps)
     assert len(set(steps)) == REQUEUES
     assert (tmp_path / "confout.gro").read_text() == (tmp_path / "whole.gro").read_text()
+
+
+def nodes_of_lammps(folder: Path) -> list[str]:
+    """Return the node of each rank that runs in this directory, as its namespace of hostnames."""
+    nodes = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (process / "exe").samefile(LMP) and (process / "cwd").samefile(folder):
+                nodes.append(os.readlink(process / "ns/uts"))
+    return nodes
+
+
+@pytest.mark.skipif(command.OPEN_MPI, reason="Python must have another MPI than LAMMPS")
+@pytest.mark.parametrize("launcher", ["auto", "mpirun"])
+def test_lammps_on_another_mpi_than_pythons(slurm, tmp_path: Path, launcher: str) -> None:
+    whole = tmp_path / "whole"
+    whole.mkdir()
+    (tmp_path / "melt.in").write_text(MELT)
+    lammps = [LMP, "-in", tmp_path / "melt.in", "-log", "none", "-nonbuf"]
+    by_hand = [LMP.with_name("mpirun"), "-n", "2", *lammps]
+    # Our nodes share one network address, to which this Open MPI finds no route.
+    variables = command.environment(OMPI_MCA_btl_tcp_if_include="lo")
+    subprocess.run(by_hand, cwd=whole, env=variables, check=True, capture_output=True)
+
+    (tmp_path / "slow").touch()
+    options = ["--checkpoints=melt.*.restart", "--restart-args=-var checkpoint {checkpoint}"]
+    words = ["--nodes=2", f"--launcher={launcher}", *options, "--", *lammps]
+    job = QueuedProgram(slurm, sys.executable, words, tmp_path, variables)
+    for times in range(1, REQUEUES + 1):
+        job.wait_for("begins at step", times)
+        assert job.log().count("1 by 1 by 2 MPI processor grid") == times, job.log()
+        assert len(set(nodes_of_lammps(tmp_path))) == 2
+        began = int(re.findall(r"begins at step (\d+)", job.log())[-1])
+        requeue(job, times, (tmp_path / f"melt.{began + 20}.restart").exists)
+    (tmp_path / "slow").unlink()
+    steps = re.findall(r"begins at step (\d+)", job.completes())
+    print("began at the steps", steps)
+    assert len(steps) == len(set(steps)) == REQUEUES + 1
+    assert (tmp_path / "final.dump").read_text() == (whole / "final.dump").read_text()

@@ -3,9 +3,11 @@
 import ast
 import os
 import re
+import subprocess
 from pathlib import Path
 
 from tests.support.submit.slurm_cluster import wait_for
+from tests.support.tied import tied
 
 
 class QueuedProgram:
@@ -39,3 +41,37 @@ class QueuedProgram:
         """Return the log."""
         assert self.slurm.ends(self.job, limit=200) == "COMPLETED", self.log()
         return self.log()
+
+
+class FollowedProgram(QueuedProgram):
+    """A job of `hpcai submit --follow`. Its log is what that command prints."""
+
+    def __init__(self, slurm, python, words, folder, variables):
+        self.slurm = slurm
+        self.folder = folder
+        self._log = folder / "followed.txt"
+        with self._log.open("w") as output:
+            self.follower = subprocess.Popen(
+                tied([python, "-m", "hpcai.submit", "--follow", *words]),
+                env=variables | slurm.environment,
+                cwd=folder,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        slurm.others.append(self.follower)  # ends with the cluster
+
+    @property
+    def job(self):
+        def number():
+            has_ended = self.follower.poll() is not None
+            match = re.search(r"^job (\d+)", self.log(), re.MULTILINE)
+            assert match or not has_ended, self.log()
+            return match and match[1]
+
+        return wait_for(number, self.log)
+
+    def exit_code(self):
+        """Wait for the end of `hpcai submit --follow`."""
+        wait_for(lambda: self.follower.poll() is not None, self.log, limit=300)
+        return self.follower.returncode

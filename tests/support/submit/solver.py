@@ -1,5 +1,7 @@
 """A program in C with its own checkpoints, which knows nothing of hpcai."""
 
+import os
+import struct
 import subprocess
 
 from tests.support.command import MPIRUN
@@ -14,12 +16,12 @@ SOURCE = r"""
 static volatile sig_atomic_t asked;
 static void note(int number) { asked = 1; }
 
-// solver PREFIX SLOW-ALLOCATIONS [--restart FILE]: sums 1 to 10000; on USR2 it saves and exits.
+// solver PREFIX SLOW-ALLOCATIONS [--restart FILE]: sums 1 to 10000; on SAVE_SIGNAL it saves and exits.
 int main(int argc, char **argv) {
     int rank, ranks;
     long state[2] = {0, 0};  // step, sum
     const char *restarts = getenv("SLURM_RESTART_COUNT");
-    signal(SIGUSR2, note);
+    signal(SAVE_SIGNAL, note);
     MPI_Init(&argc, &argv);
     MPI_Comm_rank(MPI_COMM_WORLD, &rank);
     MPI_Comm_size(MPI_COMM_WORLD, &ranks);
@@ -33,7 +35,7 @@ int main(int argc, char **argv) {
         usleep(200000);
         leaves = asked;
         MPI_Allreduce(MPI_IN_PLACE, &leaves, 1, MPI_INT, MPI_MIN, MPI_COMM_WORLD);
-        if (rank == 0 && (leaves || state[0] % 50 == 1)) {
+        if (rank == 0 && (leaves || state[0] % SAVE_EVERY == 1)) {
             char name[4096];
             snprintf(name, sizeof name, "%s%ld.chk", argv[1], state[0]);
             FILE *file = fopen(name, "wb");
@@ -50,9 +52,24 @@ PREFIX = """it's "$HOME" $(touch canary) """
 RESULT = "the sum is 50005000"
 
 
-def build(folder, slow_allocations):
+def build(folder, slow_allocations, save_signal="USR2", save_every=50):
     """Compile it, and return the words of hpcai submit. It runs slowly in its first allocations."""
     (folder / "solver.c").write_text(SOURCE)
-    subprocess.run([MPIRUN.with_name("mpicc"), "solver.c", "-o", "solver"], cwd=folder, check=True)
+    macros = [f"-DSAVE_SIGNAL=SIG{save_signal or 'USR2'}", f"-DSAVE_EVERY={save_every}"]
+    compiler = MPIRUN.with_name("mpicc")
+    subprocess.run([compiler, *macros, "solver.c", "-o", "solver"], cwd=folder, check=True)
     options = [f"--checkpoints={PREFIX}*.chk", "--restart-args=--restart {checkpoint}"]
-    return [*options, "--save-signal=USR2", "--", "./solver", PREFIX, str(slow_allocations)]
+    if save_signal:
+        options.append(f"--save-signal={save_signal}")
+    return [*options, "--", "./solver", PREFIX, str(slow_allocations)]
+
+
+def write_checkpoint(folder, step):
+    """Leave the checkpoint of an earlier job. A later step has a later time."""
+    path = folder / f"{PREFIX}{step}.chk"
+    path.write_bytes(struct.pack("ll", step, sum(range(step + 1))))
+    os.utime(path, (step, step))
+
+
+def saved_steps(folder):
+    return sorted(int(path.stem.removeprefix(PREFIX)) for path in folder.glob("*.chk"))
