@@ -224,7 +224,7 @@ OTHERS = {
     "hpcai torch": "compare threads symmetric cuda-as-cpu backend pass-local-rank local "
     "private-buckets fsdp-prefetch mpi-world no-python no-local-rank",
     "examples/burgers": "group-size",
-    "chemprop": "devices",
+    "users' programs": "devices out",
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to map-by",
