@@ -16,8 +16,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpcai.comm import library as of_python
 from hpcai.comm.launch import library_search
-from hpcai.comm.transport.mpi import library as of_python
 
 MAX_VERSION_BYTES = 8192
 """MPI_MAX_LIBRARY_VERSION_STRING of MPICH, which has the largest."""
