@@ -104,7 +104,8 @@ class SubmitOptions:
     )
     save_command: str = option(
         "",
-        "a line of bash that makes your program save, as in 'touch STOP' (default: none)",
+        "a line of bash that makes your program save, as in 'touch STOP'; the program must delete "
+        "such a file (default: none)",
         metavar="COMMAND",
     )
     resubmit: bool = option(

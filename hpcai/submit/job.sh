@@ -11,7 +11,17 @@
 # log_dir and resubmits. Bash runs the commands in a text that it evaluates as a number, so numbers
 # from the environment are checked first.
 
-set +eu # site.sh may have set them
+set +Cefu # site.sh may have set them
+unset IFS
+
+# The user's variables in lower case, since this file may use the same names.
+of_user=()
+while read -r -d ''; do of_user+=("$REPLY"); done < <(env -0 | grep -z '^[[:lower:]][[:lower:]0-9_]*=')
+
+become() { # COMMAND, with the user's variables
+    if ((${#of_user[@]})); then local -x "${of_user[@]}"; fi
+    exec "$@"
+}
 
 # Some sites announce the end by these. Scripts of version 0.6 do not trap them.
 trap 'signals+=USR2,' USR2
@@ -64,7 +74,7 @@ decide() { # EVENT: do what supervise.py answers. Return only to launch, with th
     if ! ask supervise "event kind scheduler job first_job task log job_file restarts max_restarts
         submitter directives state account signals seconds_left seconds_used problem code launcher
         elastic library nodes has_lost_node finished_code seconds_run was_stopped checkpoints
-        command_line save_signal save_command signal_seconds" -- "${restart_args[@]}" </proc/$$/environ; then
+        command_digest save_signal save_command signal_seconds" -- "${restart_args[@]}" </proc/$$/environ; then
         say "error: ${python[*]} could not decide on a requeue; the same command goes on"
         exit $((code ? code : 1))
     fi
@@ -110,7 +120,7 @@ prepare() { # KIND COMMAND: set launch, the launcher with its options, and what 
     if [[ $kind != checkpoints ]]; then unset save_signal save_command; fi
     launch=() device=()
     restarts=0
-    command_line="$*"
+    command_digest=$(printf %s "$*" | sha256sum | cut -c -16) # as search.digest_of makes it
     directives=$(grep -as '^#SBATCH --\(time\|signal\)=' "$0")
     if is_count "$HPCAI_RESTARTS" && [[ $scheduler == pbs || -n $resubmits ]]; then restarts=$HPCAI_RESTARTS; fi
     if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # others end all ranks when one fails
@@ -259,7 +269,7 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
     logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
     trap 'signals+=USR1,' USR1                      # site.sh may have replaced the script's traps
     trap 'signals+=TERM,' TERM
-    "${shield[@]}" "${launch[@]}" "$@" &
+    become "${shield[@]}" "${launch[@]}" "$@" &
     child=$!
     await_child
     seconds_run=$((SECONDS - began))
@@ -322,5 +332,5 @@ run_benchmark() { # OPTIONS of hpcai.bench, or of bench.allreduce in a checkout
     prepare benchmark -m "$module" "$@"
     set -- "${launch[@]}" "${rank_python[@]}" -m "$module" "$@" "${device[@]}"
     say "$*"
-    exec "$@"
+    become "$@"
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import re
 import shlex
+import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -32,13 +33,24 @@ def split_arguments(text: str) -> list[str]:
 
 
 def of_task(job: BatchJob, task: int) -> BatchJob:
-    """Return a program's job with a task's values for {task} and {OPTION}, wherever they stand."""
+    """Return a program's job with a task's values for {task} and {OPTION}, wherever they stand.
+
+    Raises: UsageError if a value would not stay text in --save-command.
+    """
     values = {"{task}": str(task)}
     for flag in job.tasks[task]:
         name, _, value = flag.removeprefix("--").partition("=")
         values[f"{{{name}}}"] = value
     values.pop(PLACEHOLDER, None)
     names = re.compile(f"(?<![$])(?:{'|'.join(map(re.escape, values))})")  # ${NAME} is the shell's
+
+    for name in names.finditer(job.save_command):
+        value = values[name[0]]
+        if shlex.quote(value) != value and _ends_in_quotes(job.save_command[: name.start()]):
+            raise UsageError(
+                f"--save-command: expected {name[0]} outside quotes, got it within them, where "
+                f"{value!r} would not stay text; hpcai quotes it itself"
+            )
 
     def filled(text: str, escape: Callable[[str], str] = str) -> str:
         return names.sub(lambda name: escape(values[name[0]]), text)
@@ -51,6 +63,23 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
     )
 
 
+def _ends_in_quotes(line: str) -> bool:
+    try:
+        shlex.split(line)
+    except ValueError:
+        return True
+    return False
+
+
+def _check_save_command(line: str) -> None:
+    """Refuse a line whose fault would only show at the time limit. Raises: UsageError."""
+    if PLACEHOLDER in line:
+        raise UsageError(f"expected {PLACEHOLDER} in --restart-args, got it in --save-command")
+    syntax = subprocess.run(["bash", "-n", "-c", line], capture_output=True, check=False)
+    if syntax.returncode or not line.strip():
+        raise UsageError(f"--save-command: expected a line of bash, got {line!r}; correct it")
+
+
 def check(job: BatchJob) -> list[str]:
     """Return notes on how the job will resume. Raises: UsageError if it could not."""
     if any(PLACEHOLDER in word for word in job.arguments):
@@ -58,6 +87,8 @@ def check(job: BatchJob) -> list[str]:
             f"expected {PLACEHOLDER} in --restart-args, got it after --; the first start has no "
             f"checkpoint, so move that option, as in --restart-args='--resume {PLACEHOLDER}'"
         )
+    if job.save_command:
+        _check_save_command(job.save_command)
     patterns = [of_task(job, task).checkpoints for task in range(len(job.tasks))]
     if len(set(patterns)) < len(patterns):
         raise UsageError(

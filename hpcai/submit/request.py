@@ -105,6 +105,6 @@ class LaunchReport:
     finished_code: str = option("", "the exit code of finished.py")
     was_stopped: str = option("", "not empty if the script has stopped the program")
     checkpoints: str = option("", "the pattern of the program's own checkpoints")
-    command_line: str = option("", "the program's")
+    command_digest: str = option("", "of the program's command line")
     save_signal: str = option("", "as the option of hpcai.submit")
     save_command: str = option("", "as the option of hpcai.submit")

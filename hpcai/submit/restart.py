@@ -26,14 +26,14 @@ class Restarts:
         self,
         job_file: str,
         checkpoints: str,
-        command: str,
+        command_digest: str,
         arguments: Sequence[str],
         has_ended: bool,
     ) -> None:
         self._log_dir = os.path.dirname(job_file)
         self._pattern = checkpoints
         self._arguments = arguments
-        self._command = search.digest_of(command)
+        self._command = command_digest
         record = search.read_record(self._log_dir, checkpoints)
         if record.job != job_file:
             of_0_7 = job_record.read_part(f"{job_file}.pattern", PatternRecord())

@@ -75,12 +75,14 @@ pbs_begin() {
     fi
 }
 
-pbs_account() { # `record` stays as it is if PBS does not answer
+pbs_account() { # if PBS does not answer, this fails, and `record` stays as it is
     local answer
     submitter=$(command -v qsub)
-    if answer=$(retry qstat -f "$job"); then record=${answer//$'\n\t'/}; fi # qstat breaks long lines
+    answer=$(retry qstat -f "$job") && record=${answer//$'\n\t'/} # qstat breaks long lines
+    local status=$?
     state=$(pbs_attribute job_state)
     account=$(grep -aE '^ +(Resource_List|Account_Name|Job_Name)' <<<"$record")
+    return "$status"
 }
 
 pbs_attribute() { # NAME: print its value
@@ -98,7 +100,7 @@ pbs_seconds() { # NAME DEFAULT: print an attribute of the form H:M:S in seconds
 
 pbs_find_end() { # set limit, and ends_at by the walltime that was really used
     local used
-    pbs_account
+    if ! pbs_account && [[ -n $ends_at ]]; then return; fi # an old figure would look like a suspension
     limit=$(pbs_seconds Resource_List.walltime "$walltime_s") # qsub -l and qalter override the script
     used=$(pbs_seconds resources_used.walltime "$SECONDS")
     # PBS's figure may be two minutes old. If it is much further behind, the job was suspended.

@@ -37,6 +37,9 @@ SIGNAL_JITTER_S = 60
 
 DEFAULT_SIGNAL_S = 120
 
+MAX_SITE_LEAD_S = 3600
+"""Some sites send a signal of their own, up to so long before the time limit."""
+
 SEARCH_S = (5, 1800)
 """The least and the most time for a search of checkpoints, which gets half of what is left."""
 
@@ -48,6 +51,10 @@ RAN_IN_VAIN = (
 BEGAN_ANEW = (
     "expected the program to resume, but it began anew and has reached its time limit, so the job "
     "is not requeued; see the warning above"
+)
+MAY_BE_LEFT = (
+    "warning: the program ended with 0 soon after its restart. If --save-command has left a file "
+    "that stops it, the run is not complete: delete that file before each start, and submit again"
 )
 
 
@@ -98,6 +105,9 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     if facts.is_preempted:
         record = record._replace(was_preempted=True)
     if decision.action == "finish":
+        is_soon = count(report.restarts) and count(report.seconds_run) < AT_ONCE_S
+        if report.save_command and is_soon and decision.code == 0:
+            yield answer.say(MAY_BE_LEFT)
         yield answer.say(decision.reason)
         yield from _finish(report, record, decision.code, facts.is_ending)
         return
@@ -168,8 +178,8 @@ def _is_time_limit(report: LaunchReport, record: JobRecord) -> bool:
         return record.has_repeated
     lead = re.search(r"--signal=\S*@(\d+)", report.directives)
     lead_s = count(report.signal_seconds) or (int(lead[1]) if lead else DEFAULT_SIGNAL_S)
-    # Some sites send a signal of their own, much earlier.
-    return int(report.seconds_left) <= max(lead_s + SIGNAL_JITTER_S, count(report.seconds_used) / 4)
+    site_lead_s = min(count(report.seconds_used) / 4, MAX_SITE_LEAD_S)
+    return int(report.seconds_left) <= max(lead_s + SIGNAL_JITTER_S, site_lead_s)
 
 
 def _may_hide_loss(report: LaunchReport) -> bool:
@@ -193,7 +203,7 @@ def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
     with globbing.within(min(max(left_s / 2, least_s), most_s)):
         has_ended = report.event == "end"
         return Restarts(
-            report.job_file, report.checkpoints, report.command_line, arguments, has_ended
+            report.job_file, report.checkpoints, report.command_digest, arguments, has_ended
         )
 
 

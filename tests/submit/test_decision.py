@@ -122,6 +122,11 @@ STOPS = {
     "repeated steps": (TIME_LIMIT, True, 1),
     "repeated steps, and no word of the time": ({}, True, 1),
     "signals by hand": (TIME_LIMIT | {"seconds_left": "3000"}, True, None),
+    "signals by hand, late in a long allocation": (
+        TIME_LIMIT | {"seconds_left": "14400", "seconds_used": "72000"},
+        True,
+        None,
+    ),
     "preemptions": (TIME_LIMIT | {"account": account("2027-01-04T10:59:00")}, True, None),
     "an earlier allocation's preemption": (
         TIME_LIMIT | {"account": account("2027-01-03T10:00:00")},
@@ -189,3 +194,11 @@ def test_following_takes_the_result_of_the_run_before_slurms(monkeypatch, tmp_pa
     monkeypatch.setattr(slurm, "_await_end", lambda *_: {"7": ("PREEMPTED", "0:0")})
     Path(tmp_path, "slurm-7.status").write_text(status)
     assert slurm.follow("7", [tmp_path / "slurm-7.log"]) == code
+
+
+@pytest.mark.parametrize("restarts, is_warned", [("0", False), ("1", True)])
+def test_a_stop_file_that_may_have_ended_a_restart_is_named(tmp_path, restarts, is_warned):
+    facts = {"kind": "checkpoints", "checkpoints": f"{tmp_path}/*.chk", "save_command": "touch X"}
+    facts |= {"code": "0", "seconds_run": "2", "restarts": restarts, "scheduler": "slurm"}
+    lines = supervise.statements(LaunchReport(event="end", job_file=f"{tmp_path}/job", **facts))
+    assert (supervise.MAY_BE_LEFT in str(lines)) == is_warned

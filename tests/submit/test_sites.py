@@ -47,6 +47,39 @@ def test_the_ranks_get_the_environment_after_export_none(monkeypatch, tmp_path):
     assert Path("export").read_text() == "ALL\n"
 
 
+def test_the_ranks_get_the_variables_of_a_strict_site_file(monkeypatch, tmp_path):
+    names = ("kind", "code", "log", "words", "tasks", "launch", "child")
+    exports = "".join(f"export {name}='(my {name})'\n" for name in names)
+    Path("site.sh").write_text(f"set -Cefuo pipefail\nIFS=$'\\n\\t'\n{exports}")
+    script_run(monkeypatch, tmp_path, f"printenv {' '.join(names)} > seen", HPCAI_SITE="site.sh")
+    assert Path("seen").read_text().splitlines() == [f"(my {name})" for name in names]
+
+
+def test_a_command_may_name_thousands_of_files(capsys, monkeypatch, tmp_path):
+    monkeypatch.setattr("sys.executable", "python")
+    files = [f"data/{number:060}.h5" for number in range(3000)]
+    text = run(capsys, "--dry-run", "--", "true", *files)[1]
+    script_run(monkeypatch, tmp_path, 'echo "${@: -1}" > last', text=text)
+    assert Path("last").read_text() == f"{files[-1]}\n"
+
+
+SAVE_COMMANDS = {
+    "touch {tag}/STOP": "",
+    "echo 'stop' > \"out\"/{tag}": "",
+    'touch "{tag}/STOP"': "outside quotes",
+    "touch 'STOP": "a line of bash",
+    " ": "a line of bash",
+    "cp {checkpoint} copy": "in --restart-args",
+}
+
+
+@pytest.mark.parametrize("line", SAVE_COMMANDS)
+def test_a_save_command_that_would_fail_or_run_a_value_is_refused(capsys, line):
+    options = ("--sweep=tag=a,$(b)", "--checkpoints={tag}/*", f"--save-command={line}")
+    code, _, err = run(capsys, "--dry-run", *options, "--", "true")
+    assert (code, SAVE_COMMANDS[line] in err) == (2 * bool(SAVE_COMMANDS[line]), True)
+
+
 def test_what_python_prints_besides_its_answer_is_not_run(monkeypatch, tmp_path):
     Path("site.sh").write_text(
         "banner() { [[ $2 == *.job ]] || echo 'touch canary'; python \"$@\"; }; python=(banner)"
@@ -125,3 +158,19 @@ def test_a_suspension_does_not_use_up_the_walltime_of_pbs(monkeypatch, tmp_path)
             wait_for(Path("jumped").exists, "the jump", pause=0.3)
         Path("go").touch()
     assert (process.returncode, "arrived" in Path("pbs-1.log").read_text()) == (7, False)
+
+
+def test_pbs_warns_by_the_scripts_clock_while_its_server_is_down(monkeypatch, tmp_path):
+    command.pretend(monkeypatch, tmp_path / "bin", qstat=QSTAT + "[ ! -e down ]\n")
+    Path("used").write_text("00:00:01")
+    functions = Path(script.__file__).with_name("schedulers.sh").read_text()
+    program = f"""{functions}
+        retry() {{ "$@"; }}
+        job=1.s walltime_s=86400 signal_seconds=120
+        pbs_find_end
+        touch down
+        SECONDS=86300
+        pbs_warn_of_end
+        echo "$signals"
+    """
+    assert subprocess.check_output(["bash", "-c", program], text=True) == "USR1,\n"
