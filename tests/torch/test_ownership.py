@@ -76,10 +76,10 @@ def test_a_checkpoint_that_another_fit_overwrites_is_kept(starts):
 
 
 @story("other_arguments_ask_for_the_last")
-def test_a_program_that_asks_for_the_checkpoint_of_another_command_is_warned(starts):
+def test_a_program_that_asks_for_the_checkpoint_of_another_command_is_told(starts):
     assert column(starts, "first") == [[0], [2], [4], [0], [4]]
-    is_warned = ["If this is another experiment" in said for said in column(starts, "said")]
-    assert is_warned == [False, False, True, False, True]
+    is_told = ["If this is another experiment" in said for said in column(starts, "said")]
+    assert is_told == [False, False, True, False, True]
 
 
 @story("ensemble")

@@ -82,7 +82,8 @@ def _flags() -> list[str]:
     """Return the answer to the question that waiting ranks ask each second. It reads no stack."""
     flags = [name for name, value in vars(state).copy().items() if value is True]
     family = list(getattr(state.world, "family", ()))  # the job's end takes the world away
-    if any(comm.guard.inside == "leave" for comm in family):
+    guards = [comm.guard for comm in family if hasattr(comm, "guard")]  # one may be connecting
+    if any(guard.inside == "leave" for guard in guards):
         flags.append("is_leaving")
     return sorted(flags)
 

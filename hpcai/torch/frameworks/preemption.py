@@ -101,8 +101,9 @@ def announce_resume(checkpoint: str, step: int) -> None:
 def warn_of_takeover(checkpoint: Any, record: TrainingRecord, owner: ownership.Ownership) -> None:
     """Warn if the program asks for the checkpoint of another's unfinished training."""
     if owner.is_of_another(record):
+        prefix = "warning: " if record.job else ""  # by hand, people add a flag such as --resume
         backends.say(
-            f"warning: the program asks for {checkpoint}, which belongs to "
+            f"{prefix}the program asks for {checkpoint}, which belongs to "
             f"{ownership.describe(record)}, and continues it. If this is another experiment, "
             "give it a directory of its own"
         )

@@ -8,6 +8,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.base.layout import NodeLayout
+from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.watchdog import ended_peers, stacks, watch
 from tests.support.command import wait_for
 
@@ -93,6 +94,23 @@ def test_the_question_of_each_second_reads_no_stack(monkeypatch, nodes, is_leavi
     assert answers[0][2].snapshot is not None
     assert not reads.called
     assert ended_peers.awaited_rank(comm) == (2 if is_leaving else None)
+
+
+def test_a_rank_answers_while_it_makes_a_communicator(monkeypatch):
+    connect = Dispatch.connect
+
+    def connect_and_answer(dispatch, *arguments):
+        if ended_peers.state.world is not None:
+            assert "is_leaving" not in ended_peers._flags()
+        connect(dispatch, *arguments)
+
+    def program(world):
+        monkeypatch.setattr(ended_peers.state, "world", world)
+        world.split(0)
+
+    monkeypatch.setattr(ended_peers.state, "world", None)
+    monkeypatch.setattr(Dispatch, "connect", connect_and_answer)
+    threads.run(1, program)
 
 
 def test_a_rank_in_leave_says_so(monkeypatch):
