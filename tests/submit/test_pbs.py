@@ -369,10 +369,10 @@ def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(
 
 SAVES_BY_ITSELF = """#!/bin/bash
 step=$(cat "${1:-/dev/null}")
-[[ $step == cut ]] && exit 3
+[[ $step == cut* ]] && exit 3
 ((step == 2)) && exit 0
 echo $((++step)) > "$step.chk"
-echo cut > "$((step + 1)).chk"
+echo "cut after $step" > "$((step + 1)).chk"
 echo working
 exec sleep 100
 """
