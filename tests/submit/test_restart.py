@@ -130,7 +130,8 @@ REPORTS = {
 def decide(event, job="job", command="solver"):
     """Return the checkpoint of the next launch, or "ends" for exit code 2; and the log."""
     facts = {"event": "end", "kind": "checkpoints", "scheduler": "slurm", "job": "7"}
-    facts |= {"job_file": f"../logs/{job}", "checkpoints": "*", "command_line": command}
+    facts |= {"job_file": f"../logs/{job}", "checkpoints": "*"}
+    facts["command_digest"] = search.digest_of(command)
     report = LaunchReport(restarts="1", max_restarts="9", **facts | REPORTS[event])
     lines = supervise.statements(report, ["{checkpoint}"])
     values = {name: value for _, name, value in lines}
