@@ -44,11 +44,11 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
     values.pop(PLACEHOLDER, None)
     names = re.compile(f"(?<![$])(?:{'|'.join(map(re.escape, values))})")  # ${NAME} is the shell's
 
-    for name in names.finditer(job.save_command):
-        value = values[name[0]]
-        if shlex.quote(value) != value and _ends_in_quotes(job.save_command[: name.start()]):
+    for match in names.finditer(job.save_command):
+        value = values[match[0]]
+        if shlex.quote(value) != value and _ends_in_quotes(job.save_command[: match.start()]):
             raise UsageError(
-                f"--save-command: expected {name[0]} outside quotes, got it within them, where "
+                f"--save-command: expected {match[0]} outside quotes, got it within them, where "
                 f"{value!r} would not stay text; hpcai quotes it itself"
             )
 
