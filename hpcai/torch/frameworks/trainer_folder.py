@@ -216,11 +216,13 @@ class TrainerFolder:
             return asked
         own = Path(owner.checkpoint)
         newest = next(iter(checkpoints_in(self._path).values()), own)
-        named = owner.relative(newest if asked is True else asked) if asked else ""
+        wanted = newest if asked is True else asked  # to Trainer, True means the newest
+        named = owner.relative(wanted) if wanted else ""
         # While it was aside, `get_last_checkpoint` has found the other training's, or none.
         has_missed = named == owner.relative(newest) or (not asked and self._may_resume)
         means_own = _is_aside(own) and has_missed
-        if not means_own and not (named and named == owner.record.origin):
+        names_first_start = bool(named) and named == owner.record.origin
+        if not (means_own or names_first_start):
             return asked
         if named != owner.record.checkpoint:
             preemption.announce_resume(str(own), owner.record.step)
