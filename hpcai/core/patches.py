@@ -254,6 +254,17 @@ PATCHES = {
         written_for=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
     ),
+    "files of the resume check": Patch(
+        targets=("torch.serialization:_open_zipfile_writer",),
+        optional=("safetensors.torch:serialize_file",),
+        when="`hpcai torch --check-resume`",
+        reason="`torch.save` and safetensors open their files in native code, which Python's audit "
+        "hook does not report",
+        noticed="What you ask for: the check ends before it overwrites a file that is not its own",
+        written_for=TORCH,
+        without="--check-resume could overwrite a real run's checkpoint",
+        refuses=True,
+    ),
     'backend "mpi"': Patch(
         targets=(f"{C10D}:_MPI_AVAILABLE", "torch.distributed:Backend.default_device_backend_map"),
         when=f"{BRIDGE} under a launcher",

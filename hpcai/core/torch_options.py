@@ -3,15 +3,44 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from hpcai.core import program_files
 from hpcai.core.arguments import Parser, integer
-from hpcai.core.options import option, positional
+from hpcai.core.options import flag, option, positional
+from hpcai.errors import UsageError
 
 MAX_THREADS = 4096
 TORCHRUN_OPTIONS = ("--nproc", "--nnodes", "--standalone", "--rdzv", "--master", "--node-rank")
+
+MAX_CHECKED_STEPS = 50_000
+"""For --check-at and --check-steps. Rank 0 holds 1 KB for each step."""
+
+PLACEHOLDER = "{checkpoint}"
+"""In --restart-args it stands for the newest checkpoint."""
+
+SAVE_SIGNALS = ("USR1", "USR2", "TERM", "INT", "HUP", "QUIT", "ALRM", "URG", "XCPU")
+
+CHECK_OPTIONS = ("check_at", "check_steps", "save_signal", "restart_args", "checkpoints")
+"""The options that belong to --check-resume. `hpcai submit` has them too, and passes them on."""
+
+
+def signal_name(text: str) -> str:
+    """Return a signal's name as in SAVE_SIGNALS."""
+    return text.upper().removeprefix("SIG")
+
+
+def split_arguments(text: str) -> list[str]:
+    """Split --restart-args as a shell would, but expand nothing. Raises: UsageError."""
+    try:
+        return shlex.split(text)
+    except ValueError:
+        raise UsageError(
+            f"--restart-args: expected words as in a shell, got {text!r}; close its quotes, or put "
+            "a backslash before a literal quote or backslash"
+        ) from None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +100,39 @@ class TorchOptions:
         "run no program; time all-reduces and a DDP step over both backends",
         choices=("gloo",),
     )
+    check_resume: bool = option(
+        False,
+        "measure whether the program resumes exactly after a preemption. Run the same command "
+        "again as long as it exits with 85; the last start prints the verdict",
+    )
+    check_at: int | None = option(
+        None,
+        "the optimizer's step after which the check preempts the program (default: 5)",
+        integer(1, MAX_CHECKED_STEPS),
+        metavar="STEP",
+    )
+    check_steps: int | None = option(
+        None,
+        "how many steps after the preemption the check compares (default: 10)",
+        integer(1, MAX_CHECKED_STEPS),
+        metavar="N",
+    )
+    save_signal: str = option(
+        "",
+        "the signal with which the check preempts the program (default: USR1)",
+        signal_name,
+        choices=SAVE_SIGNALS,
+    )
+    restart_args: str = option(
+        "",
+        "arguments that the check appends when it resumes, as --restart-args='--resume last.pt'",
+        metavar="WORDS",
+    )
+    checkpoints: str = option(
+        "",
+        "for the check: {checkpoint} in --restart-args is the newest match, as of 'out/*.pt'",
+        metavar="PATTERN",
+    )
     words: Sequence[str] = positional(argparse.SUPPRESS, nargs=argparse.REMAINDER)
 
     @property
@@ -106,6 +168,17 @@ def parse(arguments: Sequence[str], description: str | None, prints_help: bool) 
         parser.error("expected either --pass-local-rank or --no-local-rank")
     if options.no_python and options.is_module:
         parser.error("expected either --no-python or -m")
+    if options.check_resume and options.compare:
+        parser.error("--check-resume needs a program")
+    for name in CHECK_OPTIONS:
+        if getattr(options, name) and not options.check_resume:
+            parser.error(
+                f"{flag(name)} belongs to --check-resume: add that, or if it is the program's "
+                "option, put it after the program"
+            )
+    split_arguments(options.restart_args)
+    if PLACEHOLDER in options.restart_args and not options.checkpoints:
+        parser.error(f"{PLACEHOLDER} needs a pattern, as in --checkpoints 'out/*.pt'")
     if options.program:
         program_files.check_words(options.program[0], options.is_module, options.program[1:])
     return options

@@ -245,6 +245,11 @@ class Job:
             if failure:  # it was reported already, and older checkpoints remain
                 preempted = signals.check(self.summed_votes, self.step, written=False) or preempted
             self.report_checkpoint()
+            if signals.end_rehearsal():
+                self.votes[signals.LEAVE] = 0
+                self.summed_votes = [*self.summed_votes]
+                self.summed_votes[signals.LEAVE] = 0
+                return
             preempted.run_rank = self.comm.rank
             preempted.run_size = self.comm.size
             raise preempted

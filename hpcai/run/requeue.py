@@ -22,6 +22,7 @@ import functools
 import hashlib
 import os
 import re
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,9 @@ from hpcai.errors import Preempted, UsageError
 
 REQUEUE = 85
 """The exit code by which a job asks for a restart."""
+
+TRAINING_EVENT = "hpcai.training"
+"""The audit event by which --check-resume learns where a training is about to save."""
 
 MAX_FINISHED = 1000
 """The record remembers the directories of so many finished trainings."""
@@ -94,6 +98,7 @@ class RequeueGuard:
     """
 
     def __init__(self, directory: str = "", how_to_resume: str = "", rank: int | None = None):
+        sys.audit(TRAINING_EVENT, directory)
         is_followed = rank in (None, launch().rank)
         self._allocation = _allocation_of(environment.value_of("JOB_FILE") if is_followed else "")
         self._is_root = is_followed and launch().rank == 0

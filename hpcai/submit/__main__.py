@@ -31,9 +31,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.comm import ALGORITHM_NAMES
-from hpcai.core import commands, environment, files
+from hpcai.core import commands, environment, files, torch_options
 from hpcai.core.arguments import integer, local_file, local_path, split_at_dashes
-from hpcai.core.options import option
+from hpcai.core.options import flag, option
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
@@ -51,6 +51,9 @@ MAX_COUNT = 1_000_000
 LONGEST_LEAD_S = 65_535
 """The largest number of seconds before the end that Slurm accepts for a signal."""
 
+CHECK_TIME = "0:30:00"
+"""The check of a long training should not wait in the queue as long as that training."""
+
 _LAUNCHER = environment.VARIABLES["LAUNCHER"]
 
 
@@ -63,6 +66,7 @@ def _launcher(text: str) -> str:
 
 
 _count = integer(1, MAX_COUNT)
+_checked_steps = integer(1, torch_options.MAX_CHECKED_STEPS)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -99,14 +103,28 @@ class SubmitOptions:
     save_signal: str = option(
         "",
         "the signal that makes your program save a checkpoint (default: none)",
-        lambda name: name.upper().removeprefix("SIG"),
-        choices=pattern.SAVE_SIGNALS,
+        torch_options.signal_name,
+        choices=torch_options.SAVE_SIGNALS,
     )
     save_command: str = option(
         "",
         "a line of bash that makes your program save, as in 'touch STOP'; the program must delete "
         "such a file (default: none)",
         metavar="COMMAND",
+    )
+    check_resume: bool = option(
+        False, "do not train: measure in one short job whether `-- hpcai torch ...` resumes exactly"
+    )
+    check_at: int | None = option(
+        None, "the step after which the check preempts (default: 5)", _checked_steps, metavar="STEP"
+    )
+    check_steps: int | None = option(
+        None, "how many steps the check compares (default: 10)", _checked_steps, metavar="N"
+    )
+    check_time: str = option(
+        "",
+        f"walltime of the check (default: --time, but at most {CHECK_TIME})",
+        metavar="TIME",
     )
     resubmit: bool = option(
         False, "for sites that forbid requeueing: each allocation submits the next as a new job"
@@ -226,6 +244,32 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
     return _Submission(job, "program", text, [*notes, *gpu_notes])
 
 
+def _resume_check(args: SubmitOptions, command: list[str]) -> _Submission:
+    """Return the submission that makes all starts of `hpcai torch --check-resume`."""
+    module, words = commands.module_of(command)
+    if module != "hpcai.torch":
+        raise UsageError(
+            "--check-resume: expected `hpcai torch PROGRAM` after --, got another command; the "
+            "check needs a PyTorch program"
+        )
+    if args.sweep or args.save_command:
+        raise UsageError(
+            "--check-resume: expected one program that a signal preempts, got --sweep or "
+            "--save-command; leave it out"
+        )
+    if args.checkpoints and not args.save_signal:  # so the real job would end the program
+        args = dataclasses.replace(args, save_signal="TERM")
+    given = {name: getattr(args, name) for name in torch_options.CHECK_OPTIONS}
+    flags = [f"{flag(name)}={value}" for name, value in given.items() if value]
+    command = ["-m", module, "--check-resume", *flags, *words]
+    time = args.check_time or min(args.time, CHECK_TIME, key=seconds)
+    args = dataclasses.replace(args, time=time, checkpoints=None)
+    submission = _program(args, command)
+    note = f"the check may take {time}; --check-time changes that. Its verdict ends the log"
+    text = script.resume_check(submission.job)
+    return _Submission(submission.job, "check", text, [*submission.notes, note])
+
+
 def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[str]]:
     """Return the job with a reservation and a device that agree, and notes on what was changed.
 
@@ -287,6 +331,8 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
             "script by --dry-run"
         )
     prepare = _program if _is_program(words) else _training
+    if args.check_resume:
+        prepare = _resume_check
     submission = prepare(args, words)
     if commands.is_shadowed():
         _say(
@@ -335,11 +381,11 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
 def _check_combination(args: SubmitOptions) -> None:
     """Raise UsageError for options that need another option, or another scheduler."""
     for name, scheduler in SCHEDULERS.items():
-        for flag in scheduler.options:
-            if name != args.scheduler and getattr(args, flag):
+        for own in scheduler.options:
+            if name != args.scheduler and getattr(args, own):
                 command = SCHEDULERS[args.scheduler].command
                 raise UsageError(
-                    f"--{flag}: expected --scheduler {name}, got {args.scheduler}; "
+                    f"--{own}: expected --scheduler {name}, got {args.scheduler}; "
                     f"give --{command} instead"
                 )
     schedulers.check_launcher(args.launcher, args.scheduler)
@@ -349,6 +395,11 @@ def _check_combination(args: SubmitOptions) -> None:
         raise UsageError(
             "expected a pattern of the program's checkpoints, got none; give one in quotes, as in "
             "--checkpoints 'out/*.pt'"
+        )
+    if (args.check_at or args.check_steps or args.check_time) and not args.check_resume:
+        raise UsageError(
+            "--check-at, --check-steps, --check-time: expected --check-resume, got a real job; "
+            "add --check-resume"
         )
     if args.max_parallel and not args.sweep:
         raise UsageError(
@@ -406,7 +457,7 @@ def _job(
         scheduler=args.scheduler,
         select=args.select,
         checkpoints=args.checkpoints or "",
-        restart_args=pattern.split_arguments(args.restart_args),
+        restart_args=torch_options.split_arguments(args.restart_args),
         save_signal=args.save_signal,
         save_command=args.save_command,
         resubmits=args.resubmit,

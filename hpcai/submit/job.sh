@@ -322,6 +322,18 @@ run_program() { run program "$@"; }
 # The script also sets checkpoints, restart_args, save_signal and signal_seconds, and may set save_command.
 run_with_checkpoints() { run checkpoints "$@"; }
 
+run_resume_check() { # -m hpcai.torch OPTIONS: start it again, in this allocation, while it exits with 85
+    local start
+    prepare program "$@"
+    for start in 1 2 3; do
+        run_ranks "${rank_python[@]}" "$@"
+        if [[ $code != 85 || -n $signals ]]; then break; fi
+    done
+    shielded rm -f -- "$HPCAI_JOB_FILE"{,.ready,.deadline}
+    say "the check has ended in start $start, with exit code $code"
+    exit "$code"
+}
+
 run_server() { run server -m hpcai.serve "$@"; }
 
 run_benchmark() { # OPTIONS of hpcai.bench, or of bench.allreduce in a checkout

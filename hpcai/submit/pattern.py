@@ -9,27 +9,13 @@ import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from hpcai.core.torch_options import PLACEHOLDER
 from hpcai.errors import UsageError
 from hpcai.submit import globbing, search
 from hpcai.submit.request import BatchJob
 
-PLACEHOLDER = "{checkpoint}"
-
 SEARCH_S = 30
 """How long `hpcai submit` looks for existing checkpoints."""
-
-SAVE_SIGNALS = ("USR1", "USR2", "TERM", "INT", "HUP", "QUIT", "ALRM", "URG", "XCPU")
-
-
-def split_arguments(text: str) -> list[str]:
-    """Split --restart-args as a shell would, but expand nothing. Raises: UsageError."""
-    try:
-        return shlex.split(text)
-    except ValueError:
-        raise UsageError(
-            f"--restart-args: expected words as in a shell, got {text!r}; close its quotes, or put "
-            "a backslash before a literal quote or backslash"
-        ) from None
 
 
 def of_task(job: BatchJob, task: int) -> BatchJob:

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from hpcai.core import files, job_record
 from hpcai.core.job_record import PatternRecord
+from hpcai.core.torch_options import PLACEHOLDER
 from hpcai.errors import UsageError
 from hpcai.submit import answer, search
 from hpcai.submit.answer import AnswerLine, say
-from hpcai.submit.pattern import PLACEHOLDER
 from hpcai.submit.search import FoundCheckpoint
 
 MAX_FALLBACKS = 2

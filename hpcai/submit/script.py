@@ -69,6 +69,12 @@ def program(job: BatchJob) -> str:
     return _script(job, [purpose], "run_program")
 
 
+def resume_check(job: BatchJob) -> str:
+    """Return the batch script of `hpcai torch --check-resume`. Raises: UsageError, as `train`."""
+    purpose = "Measures whether a program resumes exactly, and ends with the code of the verdict."
+    return _script(job, [purpose], "run_resume_check")
+
+
 def serve(job: BatchJob) -> str:
     """Return the batch script of a server. Raises: UsageError, as `train`."""
     comments = [

@@ -11,6 +11,7 @@ Each entry imports only those below it:
 
 __main__.py      the command `hpcai torch`
 horovod/         Horovod's API, and the command that runs its programs
+resume_check/    --check-resume: save, go on, start again, and compare the weights
 launcher/        what the command does in place of torchrun: variables, spawn, threads, the end
 frameworks/      preemption for Lightning and Trainer
 sharded/         FSDP2's collectives beside the computation

@@ -3,16 +3,19 @@
 mpirun -n 4 hpcai torch train.py --epochs 3
 mpirun -n 4 hpcai torch --compress int8 -m package.train
 mpirun -n 4 hpcai torch nequip-train -cn config.yaml   # an installed command
+mpirun -n 4 hpcai torch --check-resume train.py   # twice: does it resume exactly?
 mpirun -n 4 hpcai torch --compare gloo      # is it faster on these nodes?
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import sys
 import time
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from hpcai.comm import Communicator, ase_warning, job, run_command, votes
 from hpcai.comm.launch import without_mpi
@@ -29,6 +32,9 @@ from hpcai.torch.gradients import every_model, shared_buckets
 from hpcai.torch.gradients.compressed import by_name
 from hpcai.torch.launcher import compare, cuda_as_cpu, ending, mpi_world, program, spawn, threads
 from hpcai.torch.launcher.program import UserProgram
+
+if TYPE_CHECKING:
+    from hpcai.torch.resume_check.starts import ResumeCheck
 
 NAME = "hpcai.torch"
 RANK_0_PRINT_S = 1.0
@@ -61,11 +67,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         user_program = world.on_all(lambda: UserProgram.of(options)) if options.program else None
         _prepare(world, options)
+        check = _begin_check(world, options) if options.check_resume else None
     except HpcaiError as error:
         return run_command(NAME, functools.partial(_raise, error))
     if user_program is None:
         return run_command(NAME, lambda: compare.run(world))
-    _run(world, user_program, options)
+    _run(world, user_program, options, check)
     return 0
 
 
@@ -104,7 +111,16 @@ def _prepare(world: Communicator, options: TorchOptions) -> None:
             backends.say(line)
 
 
-def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) -> None:
+def _begin_check(world: Communicator, options: TorchOptions) -> ResumeCheck:
+    """Load the check only on request, since each rank of each job would read its files."""
+    from hpcai.torch.resume_check.starts import ResumeCheck
+
+    return ResumeCheck(world, options)
+
+
+def _run(
+    world: Communicator, user_program: UserProgram, options: TorchOptions, check: ResumeCheck | None
+) -> None:
     """Replace the backends, and run the program."""
     say = backends.say if world.rank == 0 else lambda text: None
     encryption.remove_unused_guards()
@@ -140,13 +156,17 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         shared_buckets.install()
     if options.fsdp_prefetch:
         sharded.install_prefetch()
+    if check:
+        arguments = [*user_program.arguments, *check.restart_arguments]
+        user_program = user_program._replace(arguments=arguments)
     frameworks.install()
-    preemption.hold_signal(world)
+    preemption.hold_signal(world, is_checking=bool(check))
     with ending.supervised(may_go_on=commands.is_called_by_script()):
         mpi_world.arrange(options.mpi_world)
         spawn.install(world)
-        user_program.run()
-    if not (backends.has_made_group() or has_made_reducer()):
+        with check.running() if check else contextlib.nullcontext():
+            user_program.run()
+    if not (check or backends.has_made_group() or has_made_reducer()):
         say(
             "warning: the program never used the hpcai backend: the ranks made no process group, "
             "so PyTorch exchanged nothing between them. If you gave hpcai torch a training "

@@ -316,7 +316,7 @@ class _Fit(WatchedTraining):
         Collective.
         """
         is_of_submitit = self.on_any_rank(signals.has_received(self._submitit_signals))
-        has_other = environment.value_of("JOB_FILE") or is_of_submitit
+        has_other = environment.value_of("JOB_FILE") or is_of_submitit or signals.rehearsals
         return _is_of_lightning(self._handler) and not has_other
 
     def _save_and_leave(self, within_epoch: bool) -> None:
@@ -329,13 +329,13 @@ class _Fit(WatchedTraining):
             self.is_leaving = False
             signals.forget_recorded()
             self._handler(self._signal, None)
-            call.to_save = None
         else:
             path, needs_link = lightning_files.save(self._trainer)
             call.ownership.note_preemption(path, needs_link)
             if self._trainer.is_global_zero:
                 self._warn_of_next_start(path)
             self.leave(self._step, path)
+        call.to_save = None
 
     def _warn_of_next_start(self, path: str) -> None:
         """Say now, and not after the next wait in the queue, what could keep it from resuming."""

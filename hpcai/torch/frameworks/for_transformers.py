@@ -215,6 +215,7 @@ class PreemptionCallback(TrainerCallback):
                 warn_unless_loadable(self._folder.checkpoint(step) / name, ALLOW_CLASSES_ADVICE)
         if is_leaving:
             self._training.leave(step, str(self._folder.checkpoint(step)))
+            self._has_asked = self._is_extra = False
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Remove hpcai's files from output_dir."""

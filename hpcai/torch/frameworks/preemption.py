@@ -15,7 +15,7 @@ import signal
 import sys
 import time
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -51,11 +51,14 @@ MAX_SPARE_S = 600.0
 _held = contextlib.ExitStack()
 
 
-def hold_signal(world: Communicator) -> None:
-    """Record USR1 until the program has ended, and tell the job that it may be sent. Collective."""
+def hold_signal(world: Communicator, is_checking: bool = False) -> None:
+    """Record USR1 until the program has ended, and tell the job that it may be sent. Collective.
+
+    is_checking: whether --check-resume will send the signal, at which nobody may requeue the job.
+    """
     signal_handlers.install()  # which logs the signals that the program's own handlers get
     job_file = environment.value_of("JOB_FILE")
-    if not job_file and launch().name == "srun":
+    if not (job_file or is_checking) and launch().name == "srun":
         return  # Lightning requeues the job itself, but only if nothing else handles USR1
     _held.enter_context(signals.recording(["USR1"], UNHANDLED_SIGNAL_NOTICE))
     atexit.register(signal.signal, signal.SIGUSR1, signal.SIG_IGN)
@@ -64,7 +67,7 @@ def hold_signal(world: Communicator) -> None:
     if job_file and world.rank == 0:
         with contextlib.suppress(OSError):  # the job does not wait for it for long
             Path(f"{job_file}.ready").touch()
-        if not environment.value_of("CHECKPOINT_PATTERN"):
+        if not (is_checking or environment.value_of("CHECKPOINT_PATTERN")):
             _warn_unless_answered()
 
 
@@ -209,13 +212,17 @@ class WatchedTraining(contextlib.ExitStack):
         if self._device.type == "cuda":
             torch.cuda.synchronize(self._device)
 
-    def leave(self, step: int, checkpoint: str) -> NoReturn:
+    def leave(self, step: int, checkpoint: str) -> None:
         """Exit, once all ranks have written their part of this checkpoint. Collective.
 
         It raises SystemExit, since a program such as Hydra turns any Exception into exit code 1.
+        Only under --check-resume it returns, and the training goes on.
         """
         self.on_any_rank(True)  # as a barrier
         self._requeue.note_checkpoint(step, checkpoint)
+        if signals.end_rehearsal():
+            self.is_leaving = False
+            return
         if reason := self._requeue.stop():
             self.say(f"error: {reason}")
             sys.exit(UsageError.exit_code)

@@ -96,7 +96,7 @@ def _begin_end(error: BaseException) -> None:
     if isinstance(error, SystemExit):
         _note_exit(exit_code(error))
         return
-    _note_exit(_requested_code(error))
+    _note_exit(requested_code(error))
     code = job._code_of_uncaught(error)
     if (own_exit := job.rank_exit()) is None or not rank_exit.is_early_end(error):
         _abort_after_program(code)
@@ -161,6 +161,12 @@ def abort(code: int, reason: str) -> NoReturn:
     os.write(2, f"hpcai.torch: {reason}\n".encode())
     time.sleep(0.2)  # MPICH's launcher drops what it has not read yet
     _abort_job(code)
+
+
+def exit_alone(code: int) -> NoReturn:
+    """End a job of one rank at once, from any thread, without MPI's message of an abort."""
+    flush()
+    _exit(code)
 
 
 def start_timer(seconds: float, function: Callable[..., object], *args: Any) -> threading.Timer:
@@ -235,7 +241,7 @@ def _finish() -> None:
             _ending.release()
 
 
-def _requested_code(error: BaseException) -> int:
+def requested_code(error: BaseException) -> int:
     """Return REQUEUE if the error says that a spawned function has exited with it; else 0."""
     is_exit = isinstance(error, ProcessExitedException)
     return REQUEUE if is_exit and getattr(error, "exit_code", 0) == REQUEUE else 0
@@ -284,7 +290,7 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
             return
         rank = job.init().rank
         job._report(kind, error, trace, rank, f"rank {rank}")
-        _ending.crash_code = _requested_code(error) or 1
+        _ending.crash_code = requested_code(error) or 1
         reason = (
             f"rank {rank} has not ended {CLEANUP_GRACE_S:g} s after its error, so all ranks end"
         )

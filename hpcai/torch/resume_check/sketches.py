@@ -1,0 +1,62 @@
+"""A *sketch* stands for an optimizer's parameters on all ranks, in 62 numbers.
+
+The first is a digest of all their bits. The others are sums of the elements, each of which goes
+into one bucket. Sums are linear, so two sketches are about as far apart as the two sets of weights.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcai.checkpoint.shards import running_checksum
+from hpcai.comm import Communicator
+from hpcai.core.xp import Array
+from hpcai.run.tracked import arrays
+
+BUCKETS = 61
+"""A prime, so that a column of a matrix does not fall into one bucket."""
+
+LENGTH = 1 + BUCKETS
+
+
+def of_optimizer(optimizer: Any, comm: Communicator) -> Array:
+    """Return the sketch of an optimizer's parameters. A rank reads only its shards. Collective."""
+    sketch = np.zeros(LENGTH)
+    checksum = running_checksum()
+    checksum.update(str(comm.rank).encode())  # or ranks that swap their shards would look equal
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if not torch.nn.parameter.is_lazy(parameter):
+                values = arrays.host(parameter.to_dense() if parameter.is_sparse else parameter)
+                checksum.update(arrays.as_bytes(values).data)
+                sketch[1:] += _bucket_sums(values.reshape(-1))
+    sketch[0] = checksum.intdigest() % 2**32  # float64 adds these up without rounding
+    return comm.allreduce(sketch)
+
+
+def _bucket_sums(values: Array) -> Array:
+    if np.iscomplexobj(values):
+        values = values.view(values.real.dtype)
+    whole_rows = len(values) - len(values) % BUCKETS
+    sums = values[:whole_rows].reshape(-1, BUCKETS).sum(0, dtype=np.float64)
+    sums[: len(values) - whole_rows] += values[whole_rows:].astype(np.float64)
+    # Without its mean, a tensor of ones would outweigh all random weights.
+    return sums - sums.mean()
+
+
+def are_equal(a: Array, b: Array) -> Any:
+    """Return whether the weights have the same bits. `a` may be a stack of sketches."""
+    return a[..., 0] == b[..., 0]
+
+
+def distance(a: Array, b: Array) -> Any:
+    """Return an estimate of the weights' Euclidean distance. `a` may be a stack of sketches."""
+    return np.linalg.norm(a[..., 1:] - b[..., 1:], axis=-1)
+
+
+def norm(sketch: Array) -> float:
+    """Return an estimate of the weights' Euclidean norm."""
+    return float(np.linalg.norm(sketch[1:]))

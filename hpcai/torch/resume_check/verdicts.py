@@ -1,0 +1,162 @@
+"""Compares a resumed start with the reference, and words the result with its next step.
+
+The *reference* has two sketches for each step of the run that was not stopped: before and after it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.core.text import counted
+from hpcai.core.xp import Array
+from hpcai.errors import UsageError
+from hpcai.run.signals import REQUEUE
+from hpcai.torch.resume_check import sketches
+
+EXACT = 0
+NO_VERDICT = UsageError.exit_code
+BEGINS_AGAIN = 3
+CANNOT_LOAD = 4
+DIFFERS = 5
+
+UNRELATED = 0.1
+"""Weights that differ by more than this part of their norm are newly drawn, and not rounded."""
+
+FIND_CAUSE_ADVICE = (
+    "Follow hpcai's warnings above, if there are any. Otherwise look for state that the checkpoint "
+    "lacks: the position in the data, the optimizer, the scheduler, or a random generator. On "
+    "GPUs, first try torch.use_deterministic_algorithms(True)"
+)
+
+
+class Verdict(NamedTuple):
+    """How a start of the check ends."""
+
+    code: int
+    text: str
+
+
+def run_again(what_happened: str, purpose: str) -> Verdict:
+    """Return the end of a start that another must follow."""
+    return Verdict(REQUEUE, f"{what_happened}. Run the same command again, to {purpose}")
+
+
+def no_verdict(reason: str) -> Verdict:
+    """Return the end of a check that cannot tell."""
+    return Verdict(NO_VERDICT, f"no verdict: {reason}")
+
+
+def cannot_load(what_happened: str) -> Verdict:
+    """Return the verdict on a resumed start that does not train."""
+    return Verdict(
+        CANNOT_LOAD,
+        f"cannot load: the resumed start {what_happened}. A requeued job would do the same. Mend "
+        "that, and check again",
+    )
+
+
+class Comparison:
+    """Follows a resumed start step by step.
+
+    Args:
+        saved_step: the number of steps that were done at the preemption.
+        has_ended: whether the reference's last step was the program's last.
+        was_answered: whether anything in the program handled the signal.
+    """
+
+    def __init__(self, reference: Array, saved_step: int, has_ended: bool, was_answered: bool):
+        self._before = reference[:, 0]
+        self._after = reference[:, 1]
+        self._saved_step = saved_step
+        self._has_ended = has_ended
+        self._was_answered = was_answered
+        self._resumed_step: int | None = None
+        self._step = 0
+
+    def add(self, before: Array, after: Array) -> Verdict | None:
+        """Compare the next step. Return the verdict, once there is one."""
+        if self._resumed_step is None and (verdict := self._find_step(before)):
+            return verdict
+        step = self._step
+        if step == len(self._after):
+            return self._differs(", since the program goes on where it had ended")
+        if not sketches.are_equal(self._after[step], after):
+            return self._differs(self._by_how_much(self._after[step], after))
+        self._step += 1
+        if self._step == len(self._after) and not self._has_ended:
+            return self._exact()
+        return None
+
+    def at_end(self) -> Verdict:
+        """Return the verdict on a program that has ended by itself."""
+        if self._resumed_step is None:
+            return cannot_load("ended without an optimizer's step")
+        if self._step < len(self._after):
+            return self._differs(", since the program ends before that step")
+        return self._exact()
+
+    def _find_step(self, loaded: Array) -> Verdict | None:
+        """Find the step that began with these weights. Return a verdict unless it is a resume."""
+        equal_steps = np.flatnonzero(sketches.are_equal(self._before, loaded)).tolist()
+        distances = np.nan_to_num(sketches.distance(self._before, loaded), nan=np.inf)
+        # Several steps begin with the same weights if the learning rate is 0, as in a warm-up.
+        if self._saved_step in equal_steps:
+            self._step = self._saved_step
+        else:
+            self._step = min(equal_steps, default=int(distances.argmin()))
+        self._resumed_step = self._step
+        if self._step == 0 or distances[self._step] > UNRELATED * sketches.norm(loaded):
+            return self._begins_again()
+        if not equal_steps:
+            amount = self._by_how_much(self._before[self._step], loaded)
+            return self._differs(f"{amount}, since the loaded weights are not the saved ones")
+        return None
+
+    def _by_how_much(self, expected: Array, got: Array) -> str:
+        difference = sketches.distance(expected, got)
+        update = sketches.distance(self._before[self._step], self._after[self._step])
+        if not update:
+            return f", by {difference:.2g} in the norm of the weights"
+        return f", by {difference:.2g} ({difference / update:.2g} times that step's update)"
+
+    def _differs(self, how: str) -> Verdict:
+        return Verdict(
+            DIFFERS,
+            f"differs from step {self._step + 1:,}{how}. It had resumed after step "
+            f"{self._resumed_step:,}. {FIND_CAUSE_ADVICE}",
+        )
+
+    def _begins_again(self) -> Verdict:
+        advice = (
+            "Let it load its newest checkpoint. If it needs arguments for that, add them by "
+            "--restart-args='--YOUR-OPTION FILE'"
+        )
+        if not self._was_answered:
+            advice = (
+                "It does not save on the signal, so put --check-at STEP after its first regular "
+                f"checkpoint. {advice}"
+            )
+        return Verdict(
+            BEGINS_AGAIN,
+            f"begins again at step 0, although it was stopped after step {self._saved_step:,}. "
+            f"{advice}",
+        )
+
+    def _exact(self) -> Verdict:
+        first = self._resumed_step or 0
+        if sketches.are_equal(self._before[first:], self._after[first:]).all():
+            return no_verdict("the compared steps change no weight. Pass a later --check-at STEP")
+        text = (
+            f"exact: it resumed after step {first:,}, and {counted(self._step - first, 'step')} "
+            "gave the same weights, bit for bit"
+        )
+        if first < self._saved_step:
+            text += (
+                f". The preemption lost {counted(self._saved_step - first, 'step')}, since the "
+                "program does not save on the signal"
+            )
+        if not self._has_ended:
+            text += ". To cross an epoch's end, choose --check-at STEP and --check-steps N"
+        return Verdict(EXACT, text)
