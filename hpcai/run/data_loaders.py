@@ -28,21 +28,15 @@ from hpcai.core.integers import ceil_div
 from hpcai.core.log import advisory
 from hpcai.core.text import counted
 from hpcai.errors import DataError, UsageError
-from hpcai.run.feeds import (
-    BatchFeed,
-    EpochBatches,
-    LoaderFeed,
-    PreparedFeed,
-    ReplayFeed,
-    WrapperFeed,
-)
+from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
 from hpcai.run.job import Job
+from hpcai.run.loader_parts import loaders_within, set_epoch
+from hpcai.run.replayed_feeds import PreparedFeed, ReplayFeed, Replays, WrapperFeed
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.forgotten import stored_members
 from hpcai.run.tracked.implicit import digest_of
 from hpcai.run.tracked.recovering import loader_within
 from hpcai.run.tracked.tree import digest_of_text
-from hpcai.run.wrapped_loaders import WrapperHistory, is_wrapper, set_epoch
 
 ShareTask = tuple[tuple[int, ...], list[Any]]
 """The seeds and the indices of a rank's share of a batch."""
@@ -70,7 +64,7 @@ def feed_of(
     job: Job,
     data: str | None,
     start: tuple[int, int],
-    wrappers: WrapperHistory,
+    replays: Replays,
     before: Any = None,
 ) -> BatchFeed:
     """Return a loader's feed. Collective.
@@ -78,7 +72,6 @@ def feed_of(
     Args:
         data: as for `Run.batches`.
         start: the steps and the epochs of the run so far.
-        wrappers: the run's passes over wrappers of DataLoaders.
         before: an earlier state of this loop's feed, which tells whose the data are.
     """
     job.comm.require_same(data=data)
@@ -95,10 +88,10 @@ def feed_of(
     if not isinstance(loader, Iterable) or isinstance(loader, (str, bytes, Mapping)):
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
     if data != "shared" and arrays.is_subclass(type(loader), *PREPARED_LOADER):
-        return PreparedFeed(loader, job, start)
-    replayed = partial(WrapperFeed, history=wrappers) if is_wrapper(loader) else ReplayFeed
+        return PreparedFeed(loader, job, start, replays)
+    replayed = WrapperFeed if len(loaders_within(loader)) > 1 else ReplayFeed
     if data == "own":
-        return replayed(loader, job, start, "")
+        return replayed(loader, job, start, replays, "")
     reason = "which is not a plain DataLoader with batches of a map-style dataset"
     if _is_map_style(loader):
         if data or before is None or "seed" in before:
@@ -111,7 +104,7 @@ def feed_of(
             f"data='shared' expected a loader that the ranks can divide, got a {name}, {reason}; "
             "divide the data yourself, and give data='own'"
         )
-    return replayed(loader, job, start, reason)
+    return replayed(loader, job, start, replays, reason)
 
 
 def samples_of(loader: Any) -> int | None:
@@ -121,7 +114,7 @@ def samples_of(loader: Any) -> int | None:
     return getattr(loader_within(loader), "samples", None)
 
 
-class SampledFeed(BatchFeed):
+class SampledFeed(SeekingFeed):
     """A DataLoader of a map-style data set. The position counts the samples of all ranks."""
 
     def __init__(self, loader: Any, job: Job, start: tuple[int, int]):

@@ -15,16 +15,25 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.data_loaders import feed_of
 from hpcai.run.epoch_loop import EpochLoop, label
 from hpcai.run.exchange import STOP
-from hpcai.run.feeds import BatchFeed, ReplayFeed, WrapperFeed
+from hpcai.run.feeds import BatchFeed
 from hpcai.run.job import Job
-from hpcai.run.loader_parts import epoch_of
+from hpcai.run.loader_parts import epoch_of, epoch_takers
 from hpcai.run.loops import LoopRecord
+from hpcai.run.replayed_feeds import ReplayFeed, Replays, WrapperFeed
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import arrays, forgotten, generators
 from hpcai.run.tracked.recovering import loader_within
-from hpcai.run.wrapped_loaders import RULE, WrapperHistory, epoch_takers
+from hpcai.run.wrapped_loaders import WrapperHistory
 
 COMPARED_BATCHES = 8
+
+_OTHER_BATCHES_WARNING = (
+    "The resume has read this epoch's finished batches again to skip them, and got other ones than "
+    "before the checkpoint. If their order has changed, some samples now come twice and others "
+    "never. Let the order follow from run.epoch alone: call set_epoch(run.epoch) or seed the "
+    "loader's generator with it, and give run.batches() the loader itself, not zip() or "
+    "enumerate() of it. If only random transforms differ, no action is needed."
+)
 
 
 class SizedBatches(Iterator[Any]):
@@ -46,12 +55,13 @@ class Epochs:
 
     def __init__(self, job: Job):
         self.batch_index = 0
-        self.ends_epoch = False
         self.outer_epoch: int | None = None  # that of `Run.epochs`, unless a loop counts its own
         self.plans: dict[str, list[Any]] = {}  # by a loop's place, as in a checkpoint
         self._saved_plans: dict[str, list[Any]] = {}
         self.fills: str | None = None  # the older release whose rule finds missing values
         self.wrappers = WrapperHistory(job.events.warn_once)
+        self._replays = Replays(self.wrappers)
+        self._is_last: bool | None = False  # None while only the feed can tell
         self._epoch = 0
         self._highest = 0  # of the epochs that any feed has had
         self._job = job
@@ -67,15 +77,32 @@ class Epochs:
         return self._epoch if self.outer_epoch is None else self.outer_epoch
 
     @property
-    def wrapper_rule(self) -> str:
-        """The release by whose rule a resume must finish the present epoch."""
-        return self._feed.rule if isinstance(self._feed, WrapperFeed) else RULE
+    def ends_epoch(self) -> bool:
+        """As `Run.ends_epoch`."""
+        if self._is_last is None and self._feed:
+            return self._feed.ends_epoch()
+        return bool(self._is_last)
 
     def resume(self, plans: dict[str, list[Any]], fills: str | None) -> None:
         """Take the plans of a checkpoint, and its rule for missing values if that is an old one."""
         self.plans = dict(plans)
         self._saved_plans = dict(plans)
         self.fills = fills
+
+    def state_of_rank(self) -> dict[str, Any]:
+        """Return what this rank's part of a checkpoint holds of the feeds."""
+        state = {
+            "wrappers": self.wrappers.state(),
+            "digests": self._feed.digests() if self._feed else [],
+            "looks_ahead": self._replays.looks_ahead,
+        }
+        return {name: value for name, value in state.items() if value}
+
+    def resume_rank(self, read: Callable[[str], Any], has_same_ranks: bool) -> None:
+        """Continue from a result of `state_of_rank`. `read(name)` returns one of its members."""
+        self.wrappers.resume(read("wrappers"), has_same_ranks)
+        self._replays.saved_digests = read("digests")
+        self._replays.looks_ahead = bool(read("looks_ahead"))
 
     def keep_fill_rule(self, *values: Any) -> None:
         """Let the loaders among these values read as in the release that began the run."""
@@ -105,7 +132,7 @@ class Epochs:
         else:
             start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
             self.close()
-            self._feed = feed_of(loader, self._job, data, start, self.wrappers, loop.data)
+            self._feed = feed_of(loader, self._job, data, start, self._replays, loop.data)
             self._feed.check_resumable(is_tracked)
         feed: BatchFeed = self._feed
         self._loop = loop
@@ -133,6 +160,8 @@ class Epochs:
             self._epoch = max(0, self._epoch - 1)
         if loop.end is None:
             self._compare_plans(loop, is_new and not goes_on)
+        if feed.replay_differs:
+            self._job.events.warn_once(_OTHER_BATCHES_WARNING)
         return None if loop.total is None else loop.first_step + loop.total
 
     @advisory()
@@ -167,7 +196,7 @@ class Epochs:
             first_step = outer.record.first_step
             occasion = generators.mixed(first_step, loop.number) if loop.number else first_step
             start = (occasion, 0)
-            feed = feed_of(loader, self._job, data, start, self.wrappers, loop.data or before)
+            feed = feed_of(loader, self._job, data, start, self._replays, loop.data or before)
             feed.check_resumable(is_tracked)
         self._feed = self._feeds_of_epoch[loop.number] = feed
         if loop.data is None:
@@ -189,6 +218,7 @@ class Epochs:
             return
         batch, steps, ranks, saved_samples, saved_order = saved
         if feed.index and ranks == feed.size and order != saved_order:
+            feed.replay_differs = False  # this warning is the more exact one
             self._job.events.warn_once(
                 "The list of batches has changed since the checkpoint, so in this epoch some may "
                 "come twice or not at all. If you shuffle the list, make that repeatable: pass "
@@ -242,7 +272,7 @@ class Epochs:
         """Print the loop's plan, and return its batches."""
         feed = self._feed
         job = self._job
-        self.ends_epoch = False
+        self._is_last = False
         if total == job.step:
             return steps.until(total)
         expected = total
@@ -257,19 +287,21 @@ class Epochs:
         return self._one_in_each(numbers, steps)
 
     def _one_in_each(self, numbers: Iterator[int], steps: Steps) -> Iterator[Any]:
+        feed = self._feed
         for _ in numbers:
-            yield self._take(steps)
-            if self.ends_epoch:
-                self._feed.end_epoch()
+            yield self._take()
+            # Still within the step, so that its vote and its checkpoint know of the epoch's end.
+            self._is_last = feed.end_step()
+            if self._is_last and self._epoch + 1 == self._loop.epochs:
+                steps.exchange.request(STOP)
 
-    def _take(self, steps: Steps) -> Any:
-        """Return a step's batch, and stop the steps after the last epoch."""
-        self._epoch += self.ends_epoch
+    def _take(self) -> Any:
+        """Return a step's batch."""
+        if self._is_last:
+            self._epoch += 1
         self._highest = max(self._highest, self._loop.first_epoch + self._epoch)
         self.batch_index = self._feed.index
-        batch, self.ends_epoch = self._feed.take()
-        if self.ends_epoch and self._epoch + 1 == self._loop.epochs:
-            steps.exchange.request(STOP)
+        batch, self._is_last = self._feed.take()
         return batch
 
     def record_position(self, loop: LoopRecord) -> None:
@@ -302,7 +334,7 @@ class Epochs:
                 )
             self.keep_fill_rule(loader)
             epoch = self._feed.state()["epoch"] if self._feed else 0  # they may share a data set
-            feed = feed_of(loader, job, data, (0, epoch), self.wrappers)
+            feed = feed_of(loader, job, data, (0, epoch), self._replays)
         totals: dict[Any, Any] = {}  # each name's sum and count
         for batch, counts in feed.whole_epoch():
             result = function(batch)

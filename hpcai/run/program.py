@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -79,7 +80,7 @@ class LoopProgram:
         self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
         self._file_order: FileOrder | None = None
         self.tracked = job.state = TrackedState(job.comm, self._resume, self._about, self._warn)
-        self.tracked.implicit.wrappers = epochs.wrappers.state
+        self.tracked.implicit.of_feeds = epochs.state_of_rank
         self._untracked = UntrackedWarnings(job, self.tracked.values)
         self.entered: call_site.CallStack = {}
         self.unread: dict[str, bool] = {}
@@ -258,6 +259,7 @@ class LoopProgram:
         job = self._job
         loops = self.loops
         self._close_left_loops()
+        self._epochs.wrappers.watch_saved()
         loop.first_step = job.step
         if self.outer:
             for outer in self.outer:
@@ -458,7 +460,8 @@ class LoopProgram:
         contents = saved.about.get("contents")
         wrappers = self._epochs.wrappers
         wrappers.stored_rule = saved.about.get("wrapper_rule", "0.5" if contents is None else "0.6")
-        wrappers.resume(self.tracked.implicit.saved_wrappers(saved), saved.ranks == job.comm.size)
+        read_member = functools.partial(self.tracked.implicit.saved_member, saved)
+        self._epochs.resume_rank(read_member, saved.ranks == job.comm.size)
         if contents is None:  # version 0.5 has recorded none, but its files may still exist
             paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
             contents = self._contents_of(paths)
@@ -485,7 +488,7 @@ class LoopProgram:
             "loops": [vars(loop).copy() for loop in records],
             "contents": {path: self.loops.contents.get(path, "") for path in paths},
             "plans": dict(self._epochs.plans),
-            "wrapper_rule": self._epochs.wrapper_rule,
+            "wrapper_rule": self._epochs.wrappers.rule,
         }
 
     def _after_step(self, made: int, is_last: bool) -> None:
@@ -497,7 +500,7 @@ class LoopProgram:
         self._untracked.after_step()
         if is_last and self.outer:
             self._epochs.record_position(loop)
-            self._epochs.wrappers.end_passes()
+            self._epochs.wrappers.end_pass()
             self.tracked.implicit.mark(loop.place, None)
         elif is_last:
             self._untracked.end()

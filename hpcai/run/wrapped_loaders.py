@@ -1,276 +1,57 @@
-"""Wrappers of DataLoaders, such as Fabric's, in `Run.batches`.
+"""Wrappers of DataLoaders, such as Fabric's, in `Run.batches`. loader_parts.py has the terms.
 
 A pass over a wrapper is that of a plain loop: the program's calls and seeds arrive unchanged. The
-checkpoint has what the pass began with, so that a resume can repeat it. See loader_parts.py.
+checkpoint has what the pass began with, so that a resume can repeat it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import enum
 import itertools
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping
 from numbers import Integral
-from typing import Any, TypedDict
+from typing import Any
 
-from hpcai.core.log import advisory
-from hpcai.run.loader_parts import EpochPart, GeneratorPart, History, LoaderPart, ObservedMethod
+from hpcai.run import epoch_calls
+from hpcai.run.loader_parts import (
+    CounterPart,
+    EpochPart,
+    GeneratorPart,
+    History,
+    LoaderPart,
+    attributes_of,
+    count_of,
+    epoch_of,
+    epoch_takers,
+    has_workers,
+    is_data_loader,
+    loaders_within,
+    reference_to,
+    samplers_of,
+    start_workers,
+)
+from hpcai.run.old_wrappers import OldPass
 from hpcai.run.tracked import arrays, generators
-
-MAX_DEPTH = 4
-
-MAX_WRAPPED = 64
-"""A longer list holds samples, not loaders."""
+from hpcai.run.wrapper_pass import RULE, PassState, WrapperPass
 
 MAX_FEEDS = 16
 """The latest loops whose parts are remembered. A program may have a loop for each of its files."""
 
-RULE = "0.7"
-"""The release by whose rule new passes over a wrapper are made. A stored one keeps its own:
+_SHUFFLE_ONLY = "DistributedSampler.set_epoch"
+_GENERATOR = ("torch", "Generator")
 
-0.5 told the epoch to the wrapper's own `dataset` and samplers, and to nothing within it.
-0.6 told it to all within, whatever number the wrapper gave, and shuffled under a seed of its own.
-"""
-
-PASS_STRIDE = 1_000_003
-"""By the rule of 0.6, separates the numbers that a wrapper gives within one epoch of the run."""
-
-_SAME_EPOCH_WARNING = (
-    "The {0} within the wrapped DataLoader seems to keep its epoch, and run.batches() does not "
-    "call its set_epoch(), since your code may have. Each epoch may then have the same order. "
-    "Before run.batches(), call set_epoch(run.epoch) on the {0}. If it should keep its epoch, no "
-    "action is needed."
+_UNSEEN_WARNING = (
+    "run.batches() cannot tell whether your code has called set_epoch() of the {0} within the "
+    "wrapped DataLoader, and leaves it alone. It may then repeat an earlier epoch's order. Before "
+    "run.batches(), call set_epoch(run.epoch) on the {0}. If you do, no action is needed."
 )
 
-_COUNTS_AGAIN_WARNING = (
-    "The wrapper of the DataLoader gives set_epoch() a number that an earlier epoch had, so the "
-    "order of that epoch may come again. If the wrapper counts its own loops, let it call "
-    "set_epoch(run.epoch) instead. If you meant that number, no action is needed."
+_REPLACED_WARNING = (
+    "run.batches() calls set_epoch() of the {0} within the wrapped DataLoader with the run's "
+    "epoch, since your code does not. That would replace a number that you gave it once, before "
+    "the first epoch: to keep one, give it in each epoch. Otherwise no action is needed."
 )
-
-_OLD_SHUFFLE_WARNING = (
-    "hpcai 0.5 or earlier saved this epoch of a wrapped DataLoader without its shuffle, so the "
-    "rest of the epoch may repeat or miss samples. If the loader does not shuffle, or your code "
-    "seeds it from the epoch, no action is needed. Otherwise resume from a checkpoint at the end "
-    "of an epoch."
-)
-
-
-class Start(enum.Enum):
-    """How a feed comes to a pass."""
-
-    FIRST = "a loop outside of `Run.epochs` has made the feed"
-    EPOCH = "the program has begun an epoch of `Run.epochs`"
-    NEXT = "the loop goes on"
-    REPLAY = "a resume repeats the checkpoint's pass up to its position"
-
-
-def is_data_loader(loader: Any) -> bool:
-    """Return whether this is one of PyTorch's DataLoaders."""
-    return arrays.is_subclass(type(loader), "torch.utils.data", "DataLoader")
-
-
-def loaders_within(loader: Any, depth: int = MAX_DEPTH) -> list[Any]:
-    """Return the DataLoaders that an iterable is or wraps, each after the wrappers around it."""
-    if is_data_loader(loader):
-        return [loader]
-    members = _members(loader)
-    if not depth or len(members) > MAX_WRAPPED:
-        return []
-    inner = {id(one): one for member in members for one in loaders_within(member, depth - 1)}
-    return [loader, *inner.values()] if inner else []
-
-
-def _members(value: Any) -> Collection[Any]:
-    """Return what a plain container or another iterable holds, without running any of its code."""
-    if type(value) in (list, tuple, dict):
-        return value.values() if type(value) is dict else value
-    if issubclass(type(value), Iterable):
-        with contextlib.suppress(AttributeError):
-            return object.__getattribute__(value, "__dict__").values()
-    return ()
-
-
-def is_wrapper(loader: Any) -> bool:
-    """Return whether an iterable holds a DataLoader, and is none."""
-    return len(loaders_within(loader)) > 1
-
-
-def set_epoch(loader: Any, epoch: int) -> None:
-    """Tell the epoch to a loader's dataset and samplers, if they take it."""
-    for part in epoch_takers(loader):
-        part.set_epoch(epoch)
-
-
-def epoch_takers(loader: Any) -> list[Any]:
-    """Return those of a loader's dataset and samplers that have `set_epoch`."""
-    parts = (getattr(loader, "dataset", None), *_samplers(loader))
-    return [part for part in parts if getattr(part, "set_epoch", None)]
-
-
-def _samplers(loader: Any) -> list[Any]:
-    batch_sampler = getattr(loader, "batch_sampler", None)
-    sampler = getattr(loader if batch_sampler is None else batch_sampler, "sampler", None)
-    return [batch_sampler, sampler]
-
-
-def _distinct(values: Iterable[Any]) -> dict[int, Any]:
-    return {id(value): value for value in values}
-
-
-class PassState(TypedDict):
-    """What a checkpoint holds of a `WrapperPass`. Each part has the fields of its `History`."""
-
-    streams: dict[str, Any]
-    has_workers: list[bool]
-    parts: list[dict[str, Any]]
-
-
-class WrapperPass:
-    """One iteration over a wrapper, on this rank.
-
-    Attributes:
-        parts: those of the wrapper. `active` are those whose history this pass continues.
-        streams: the states of the global generators at its start, until it ends.
-        has_workers: for each DataLoader, whether its persistent workers ran at the start.
-        settings: the attributes of its datasets and samplers at the start, for a warning.
-    """
-
-    def __init__(self, parts: list[LoaderPart], epoch: int, rule: str, warn: Callable[[str], None]):
-        self.parts = self.active = parts
-        self.streams: dict[str, Any] = {}
-        self.has_workers: list[bool] = []
-        self.settings: list[Any] = []
-        self._epoch = epoch
-        self._rule = rule
-        self._warn = warn
-        self._wrappers: list[Any] = []  # until the pass ends
-        self._targets = [part.target for part in parts]  # a wrapper may drop its loader meanwhile
-        self._counters: dict[Any, int] = {}
-        self._old_numbers: dict[EpochPart, dict[int | None, int]] = {}  # by the rule of 0.6
-        self._is_in_call = False
-
-    def begin(
-        self, within: list[Any], told: list[EpochPart], streams: dict[str, Any] | None
-    ) -> None:
-        """Give the parts their values.
-
-        Args:
-            told: the parts that get the run's epoch.
-            streams: those of the pass that this one repeats.
-        """
-        self._wrappers = [one for one in within if not is_data_loader(one)]
-        self._counters = _counters_of(self._wrappers)
-        self.has_workers = list(map(_has_workers, filter(is_data_loader, within)))
-        own_generators = [part for part in self.active if isinstance(part, GeneratorPart)]
-        for part in own_generators:
-            part.write(part.history.start)
-        self._set_epochs(within, told)
-        for part in own_generators:  # `set_epoch` may have used them
-            if streams is None:
-                part.history.start = part.read()
-            part.write(part.history.start)
-        generators.set_global_states(streams or {})
-        self.streams = generators.global_states()
-
-    def _set_epochs(self, within: list[Any], told: list[EpochPart]) -> None:
-        for part in told:
-            part.target.set_epoch(self._epoch)
-            part.history.start = part.read()
-        parts = self.epoch_parts()
-        for part in parts:  # last, since one part may pass a call on to another
-            part.write(part.history.start)
-        if self._rule == "0.5":
-            set_epoch(within[0], self._epoch)
-        elif self._rule == "0.6":
-            for one in within:
-                set_epoch(one, self._epoch)
-            samplers = _distinct(sampler for one in within[1:] for sampler in _samplers(one))
-            self._old_numbers = {part: {} for part in parts if id(part.target) in samplers}
-
-    def batches(self, loader: Any) -> Iterator[Any]:
-        """As `iter(loader)`, but a count of the wrapper's that a resume has lost continues."""
-        methods = [
-            ObservedMethod(part.target, partial(self._set_epoch, part))
-            for part in self.epoch_parts()
-            if hasattr(type(part.target), "set_epoch")
-            and hasattr(part.target, "__dict__")
-            and "set_epoch" not in vars(part.target)
-        ]
-        batches = itertools.chain.from_iterable([loader])  # starts the loader with its first batch
-        while True:
-            with contextlib.ExitStack() as stack:
-                for method in methods:
-                    stack.enter_context(method.installed())
-                batch = list(itertools.islice(batches, 1))
-            if not batch:
-                return
-            for numbers in self._old_numbers.values():
-                if not numbers:
-                    numbers[None] = 0  # its first round needs no call
-            yield batch.pop()
-
-    def end(self) -> None:
-        """Note the parts' values, if the pass is open."""
-        if not self._wrappers:
-            return
-        self._note_counters(is_final=True)
-        self._wrappers = []
-        self.streams = {}
-        for part in self.epoch_parts() if self._rule != RULE else ():
-            if not part.history.calls and part.read() == self._epoch:
-                part.write(part.history.start)  # what the older rule has replaced
-        for active in self.active:
-            active.end()
-        self._targets = []
-
-    def state(self) -> PassState:
-        """Return what a checkpoint holds."""
-        self._note_counters(is_final=False)
-        parts = [part.state() for part in self.parts]
-        return {"streams": self.streams, "has_workers": self.has_workers, "parts": parts}
-
-    def epoch_parts(self) -> list[EpochPart]:
-        """Return the active datasets and samplers."""
-        return [part for part in self.active if isinstance(part, EpochPart)]
-
-    def _set_epoch(self, part: EpochPart, *args: Any, **kwargs: Any) -> Any:
-        """Make a wrapper's call. A call that one part passes on to another stays as it is."""
-        given = args[0] if args else kwargs.get("epoch")
-        is_nested = self._is_in_call
-        if isinstance(given, Integral) and not is_nested:
-            number = self._number_for(part, int(given))
-            if number != given and args:
-                args = (number, *args[1:])
-            elif number != given:
-                kwargs["epoch"] = number
-        else:
-            part.history.has_moved = True
-        self._is_in_call = True
-        try:
-            return type(part.target).set_epoch(part.target, *args, **kwargs)
-        finally:
-            self._is_in_call = is_nested
-
-    def _number_for(self, part: EpochPart, given: int) -> int:
-        number = part.renumbered(given)
-        if part.is_in_doubt:
-            self._warn(_COUNTS_AGAIN_WARNING)
-        if (numbers := self._old_numbers.get(part)) is None:
-            return number
-        return (self._epoch + PASS_STRIDE * numbers.setdefault(given, len(numbers))) % 2**31
-
-    def _note_counters(self, is_final: bool) -> None:
-        """Note whether the wrappers have counted this pass. A counter grows by 1 for a call."""
-        if not self._wrappers:
-            return
-        counters = _counters_of(self._wrappers)
-        growths = [value - self._counters.get(key, 0) for key, value in counters.items()]
-        for history in (part.history for part in self.epoch_parts()):
-            has_grown = any(0 < growth <= history.calls for growth in growths)
-            history.is_counted = has_grown or (history.is_counted and not is_final)
 
 
 class WrapperHistory:
@@ -285,178 +66,229 @@ class WrapperHistory:
         self._warn = warn
         self._passes: dict[str, WrapperPass] = {}
         self._saved: dict[str, PassState] = {}
+        self._open: WrapperPass | None = None
+        self._is_calling = False  # whether a call of `set_epoch` is the run's own
+        # By id, the objects that the program has called before their first pass, with the number.
+        self._early_calls: dict[int, tuple[Callable[[], Any], int | None]] = {}
+        self._unwatched_names: set[str] = set()
+
+    @property
+    def rule(self) -> str:
+        """The release by whose rule a resume must finish the present epoch."""
+        return self._open.rule if self._open else RULE
 
     def resume(self, saved: Mapping[str, PassState], has_same_ranks: bool) -> None:
         """Take a result of `state`. Another rank's generators would repeat its numbers."""
         self._saved = dict(saved)
-        for state in () if has_same_ranks else saved.values():
-            state["streams"] = {}
-            state["parts"] = [
-                {"kind": ""} if isinstance(fields["start"], bytes) else fields
-                for fields in state["parts"]
-            ]
+        for state in saved.values():
+            self._unwatched_names |= {fields["kind"] for fields in state["parts"]}
+            if not has_same_ranks:
+                state["streams"] = {}
+                state["parts"] = [x for x in state["parts"] if not isinstance(x["start"], bytes)]
+
+    def watch_saved(self) -> None:
+        """Observe the checkpoint's parts, from where the first start had seen them: its loops."""
+        epoch_calls.watch_named(self._unwatched_names, self._after_call)
+        self._unwatched_names = set()
 
     def state(self) -> dict[str, PassState]:
         """Return what this rank's part of a checkpoint holds."""
+        self._add_counters()
         saved = dict([*self._saved.items()][-MAX_FEEDS:])
         return saved | {feed: one.state() for feed, one in self._passes.items()}
 
-    def begin(self, feed: str, loader: Any, epoch: int, start: Start) -> WrapperPass:
-        """Begin a feed's next pass."""
-        self.end_passes()
+    def begin(self, feed: str, loader: Any, epoch: int, is_replay: bool, has_moved: bool) -> None:
+        """Begin a feed's next pass. `has_moved`: whether the feed was made for an earlier epoch."""
+        self.end_pass()
         saved = self._saved.pop(feed, None)
         former = self._passes.get(feed)
         within = loaders_within(loader) or [loader]
-        parts = self._parts_of(within, former, saved)
-        is_replay = start is Start.REPLAY
-        rule = self.stored_rule if is_replay else RULE
-        one = WrapperPass(parts, epoch, rule, self._warn)
+        has_skipped_epochs = (has_moved or is_replay) and former is None
+        is_old = self.stored_rule != RULE if saved is None else not saved.get("has_counters")
+        one = WrapperPass(within, epoch, self._warn)
+        if has_skipped_epochs and is_old:
+            stored = saved["parts"] if saved else []
+            one = OldPass(within, epoch, self._warn, self.stored_rule, stored, is_replay)
+        one.parts = self._parts_of(within, former, saved)
         self._passes.pop(feed, None)
         self._passes = dict([*self._passes.items(), (feed, one)][-MAX_FEEDS:])
 
-        if is_replay:  # a finished loop may share its parts with a later one
-            one.active = [part for part in parts if part.history.feed in ("", feed)]
+        # A finished loop may share its parts with a later one.
+        one.active = [x for x in one.parts if not is_replay or x.history.feed in ("", feed)]
         for part in one.active:
             part.begin(is_replay)
             part.history.feed = feed
-            part.is_resumed = False
-        has_skipped_epochs = epoch > 0 and former is None and start is not Start.FIRST
-        if has_skipped_epochs:
+        counters = [part.history for part in one.of_type(CounterPart)]
+        has_gone_on = any(history.start != history.first for history in counters)
+        one.may_count_again = bool(saved) and not (is_replay or has_gone_on)
+        data_loaders = [*filter(is_data_loader, within)]
+        if has_skipped_epochs and epoch:
             had_workers = saved["has_workers"] if saved and is_replay else itertools.repeat(True)
-            data_loaders = itertools.compress(filter(is_data_loader, within), had_workers)
-            start_workers(itertools.filterfalse(_has_workers, data_loaders))
-        stored_by = self.stored_rule if has_skipped_epochs and saved is None else RULE
-        if stored_by == "0.6":  # it made a wrapper's count follow the run's epoch
-            for part in one.epoch_parts():
-                part.lost_from_zero = epoch
+            start_workers(itertools.compress(data_loaders, had_workers), epoch)
+        one.has_workers = [*map(has_workers, data_loaders)]
 
-        # A wrapper's own dataset and samplers are told as a DataLoader's are.
-        shown = _distinct(epoch_takers(loader))
-        untold = [part for part in one.epoch_parts() if part.is_untold and rule == RULE]
-        told = [part for part in untold if id(part.target) in shown]
-        if not is_replay and stored_by != "0.5":
-            no_call_is_missed = start is Start.NEXT or stored_by == "0.6"
-            hidden = (part for part in untold if part not in told and part.read() != epoch)
-            told += [part for part in hidden if part.takes_epoch(no_call_is_missed)]
-        one.begin(within, told, saved["streams"] if saved and is_replay else None)
-        if stored_by == "0.5":
-            self._warn_of_old_shuffle(one, within, is_replay)
-        elif not is_replay:
-            self._warn_of_same_epoch(one, former, told, epoch)
-        return one
+        untold = [part for part in one.of_type(EpochPart) if part.is_untold]
+        told = [part for part in untold if self._takes_epoch(part, loader, epoch, is_replay)]
+        for part in one.of_type(EpochPart):
+            epoch_calls.watch(type(part.target()), self._after_call)
+        with self._calling():
+            one.begin(told, saved["streams"] if saved and is_replay else {})
+        self._open = one
 
-    @advisory()
-    def _warn_of_same_epoch(
-        self, one: WrapperPass, former: WrapperPass | None, told: list[EpochPart], epoch: int
-    ) -> None:
-        """Name a part to which nobody seems to tell the epoch."""
-        parts = one.epoch_parts()
-        one.settings = [_settings_of(part.target) for part in parts]
-        if not epoch or any(part.has_epochs for part in parts):
+    def after_first_batch(self) -> None:
+        """Note that the open pass has yielded a batch."""
+        if isinstance(self._open, OldPass):
+            self._open.after_first_batch()
+
+    def _takes_epoch(self, part: EpochPart, loader: Any, epoch: int, is_replay: bool) -> bool:
+        """Return whether a part gets the run's epoch, which no call is known to have given it."""
+        target = part.target()
+        if any(target is own for own in epoch_takers(loader)):
+            return True  # a wrapper's own dataset and samplers are told as a DataLoader's are
+        if is_replay or part.read() == epoch:
+            return False
+        is_watched = epoch_calls.is_watched(type(target), self._after_call)
+        # An unseen set_epoch(0) is no loss to a sampler that only shuffles.
+        only_shuffles = getattr(target.set_epoch, "__qualname__", "") == _SHUFFLE_ONLY
+        is_unset = attributes_of(target).get("epoch", 0) is None or (part.read() or 0) < 0
+        if not (is_watched or only_shuffles or is_unset or self.stored_rule == "0.6"):
+            if epoch:
+                self._warn(_UNSEEN_WARNING.format(part.history.kind))
+            return False
+        if epoch and epoch_of(target) is None:
+            self._warn(_REPLACED_WARNING.format(part.history.kind))
+        return True
+
+    def _after_call(self, target: Any, epoch: Any) -> None:
+        number = int(epoch) if isinstance(epoch, Integral) else None
+        part = self._live_parts().get((id(target), type(target).__name__))
+        if not isinstance(part, EpochPart):
+            if not self._is_calling:
+                self._early_calls[id(target)] = (reference_to(target), number)
             return
-        before = former.settings if former else []
-        for part, settings in zip(parts, one.settings, strict=True):
-            if part not in told and (settings in before or part.read() == 0):
-                self._warn(_SAME_EPOCH_WARNING.format(part.history.kind))
+        part.given = number
+        if self._is_calling:
+            return
+        if self._open and part in self._open.active:
+            part.history.has_moved = True
+            if number is not None:
+                with self._calling():
+                    self._open.after_call(part, number)
+        else:
+            part.history.is_set = True
 
-    @advisory()
-    def _warn_of_old_shuffle(self, one: WrapperPass, within: list[Any], is_replay: bool) -> None:
-        """Warn unless the program has given an epoch, from which the order follows."""
-        has_epoch = any(part.history.start for part in one.epoch_parts())
-        is_random = any(hasattr(_samplers(inner)[1], "generator") for inner in within)
-        if is_replay and (is_random or not has_epoch):
-            self._warn(_OLD_SHUFFLE_WARNING)
+    @contextlib.contextmanager
+    def _calling(self) -> Iterator[None]:
+        was_calling, self._is_calling = self._is_calling, True
+        try:
+            yield
+        finally:
+            self._is_calling = was_calling
 
     @contextlib.contextmanager
     def replaying(self, feed: str) -> Iterator[None]:
         """Enclose a replay, after which the generators are as the checkpoint has them."""
-        saved = self._saved.get(feed)
+        is_saved = feed in self._saved
         put_back = generators.keep(generators.global_ones().values())
         yield
-        if saved is None or feed not in self._passes:
-            return
-        put_back()
-        for part, fields in zip(self._passes[feed].parts, saved["parts"], strict=False):
-            is_recorded = fields["kind"] == part.history.kind and fields["feed"] == feed
-            if isinstance(part, GeneratorPart) and is_recorded:
-                part.write(fields["now"])
+        if is_saved and feed in self._passes:
+            put_back()
+            for part in self._passes[feed].of_type(GeneratorPart):
+                part.write(part.history.now or part.read())
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
         """Enclose an evaluation, whose calls for a shared dataset are not the program's."""
-        with contextlib.ExitStack() as stack:
-            for part in self._epoch_parts():
-                stack.enter_context(part.kept())
+        epochs = {part: part.read() for part in self._epoch_parts()}
+        with self._calling():
             yield
+            for part, epoch in epochs.items():
+                part.write(epoch)
 
-    def end_passes(self) -> None:
+    def end_pass(self) -> None:
         """End the pass that is open, if there is one."""
-        for one in self._passes.values():
-            one.end()
+        if self._open:
+            self._add_counters()
+            with self._calling():
+                self._open.end()
+            self._open = None
 
     def close(self) -> None:
         """Take back the run's epochs, which a later Run would take for the program's."""
-        self.end_passes()
+        try:
+            self.end_pass()
+        finally:
+            epoch_calls.unwatch(self._after_call)
         for part in self._epoch_parts():
-            part.unmark()
             if part.is_untold and part.read() == part.history.end and part.history.start:
                 part.write(0)
         self._passes = {}
+        self._early_calls = {}
 
-    def _live_parts(self) -> dict[int, LoaderPart]:
+    def _live_parts(self) -> dict[tuple[int, str], LoaderPart]:
         parts = (part for one in self._passes.values() for part in one.parts)
-        return {id(part.target): part for part in parts if part.target is not None}
+        return {(id(x.target()), x.history.kind): x for x in parts if x.target() is not None}
 
     def _epoch_parts(self) -> list[EpochPart]:
         return [part for part in self._live_parts().values() if isinstance(part, EpochPart)]
+
+    def _add_counters(self) -> None:
+        """Add the attributes that the wrappers of the open pass have made within it."""
+        if one := self._open:
+            live = self._live_parts()
+            feed = [*self._passes][-1]
+            for wrapper, kind in _counters_of(one.within, []):
+                if (id(wrapper), kind) not in live:
+                    part = CounterPart(wrapper, History(kind, feed), is_resumed=False)
+                    one.parts.append(part)
+                    one.active.append(part)
 
     def _parts_of(
         self, within: list[Any], former: WrapperPass | None, saved: PassState | None
     ) -> list[LoaderPart]:
         """Return a wrapper's parts. A new object takes the history of the one in its place."""
-        holders = [holder for one in within for holder in (one, *_samplers(one))]
-        own = (getattr(holder, "__dict__", {}).get("generator") for holder in holders)
-        targets = _distinct(part for one in within for part in epoch_takers(one))
-        targets |= _distinct(x for x in own if arrays.is_subclass(type(x), "torch", "Generator"))
         histories = [dataclasses.replace(part.history) for part in former.parts] if former else []
         if saved:
-            histories = [History(**fields) for fields in saved["parts"]]
+            histories = list(map(_history_of, saved["parts"]))
+        holders = [holder for one in within for holder in (one, *samplers_of(one))]
+        own = [attributes_of(holder).get("generator") for holder in holders]
+        own += [value for holder in holders for value in attributes_of(holder).values()]
+        found: list[tuple[Any, Any]] = [(EpochPart, x) for one in within for x in epoch_takers(one)]
+        found += [(GeneratorPart, x) for x in own if arrays.is_subclass(type(x), *_GENERATOR)]
+        places = {(id(target), type(target).__name__): (make, target) for make, target in found}
+        for wrapper, kind in _counters_of(within, histories):
+            places[id(wrapper), kind] = (CounterPart, wrapper)
+
         live = self._live_parts()
         parts = []
-        for number, target in enumerate(targets.values()):
-            kind = type(target).__name__
-            fits = number < len(histories) and histories[number].kind == kind
-            history = histories[number] if fits else History(kind)
-            make = EpochPart if hasattr(target, "set_epoch") else GeneratorPart
-            parts.append(live.get(id(target)) or make(target, history, fits and bool(saved)))
+        for key, (make, target) in places.items():
+            history = next((one for one in histories if one.kind == key[1]), None)
+            histories = [one for one in histories if one is not history]
+            part = live.get(key) or make(
+                target, history or History(key[1]), bool(history and saved)
+            )
+            reference, number = self._early_calls.get(id(target), (lambda: None, None))
+            if isinstance(part, EpochPart) and reference() is target:
+                part.given = number
+                part.history.is_set = True
+                del self._early_calls[id(target)]
+            parts.append(part)
+        self._early_calls = {key: x for key, x in self._early_calls.items() if x[0]() is not None}
         return parts
 
 
-def start_workers(data_loaders: Iterable[Any]) -> None:
-    """Start persistent workers. Only their first start draws a seed, which changes the shuffle."""
-    for loader in data_loaders:
-        if loader.persistent_workers:
-            with generators.seeded(0):
-                iter(loader)
+def _history_of(fields: dict[str, Any]) -> History:
+    """Read a part of a checkpoint. Version 0.7 has more fields, and notes a call only by `number`."""
+    history = History(*(fields[field.name] for field in dataclasses.fields(History)))
+    history.has_moved |= history.number is not None
+    return history
 
 
-def _has_workers(data_loader: Any) -> bool:
-    return getattr(data_loader, "_iterator", None) is not None
-
-
-def _counters_of(wrappers: list[Any]) -> dict[Any, int]:
-    """Return the integers among the wrappers' attributes, and the positions of their `count`s."""
-    counters = {}
-    for number, wrapper in enumerate(wrappers):
-        for name, value in getattr(wrapper, "__dict__", {}).items():
-            if type(value) is int:
-                counters[number, name] = value
-            elif type(value) is itertools.count and repr(value)[len("count(") : -1].isdecimal():
-                counters[number, name] = int(repr(value)[len("count(") : -1])
-    return counters
-
-
-def _settings_of(part: Any) -> dict[str, Any]:
-    """Return an object's plain attributes, and the identity of the others."""
-    members = getattr(part, "__dict__", {})
-    return {name: x if isinstance(x, int | float | str) else id(x) for name, x in members.items()}
+def _counters_of(within: list[Any], histories: list[History]) -> Iterator[tuple[Any, str]]:
+    """Yield the wrappers with the kind of each counter that they have, or had in an earlier pass."""
+    for wrapper in itertools.filterfalse(is_data_loader, within):
+        prefix = f"{type(wrapper).__name__}."
+        attributes = attributes_of(wrapper)
+        kinds = [prefix + name for name in attributes if count_of(attributes[name]) is not None]
+        kinds += [history.kind for history in histories if history.kind.startswith(prefix)]
+        yield from ((wrapper, kind) for kind in kinds)

@@ -141,6 +141,17 @@ def mixed(*numbers: int | str) -> int:
     return int(checksum(" ".join(map(str, numbers)).encode())[:13], 16)
 
 
+def branched(number: int, others: Sequence[Any] = ()) -> contextlib.AbstractContextManager[None]:
+    """Return a context as `seeded` does, whose seed also follows the generators' present states.
+
+    So ranks that the program has seeded differently draw other numbers in it, and others the same.
+    """
+    present = [*global_ones().values(), *others]
+    states = [known.get_state(one) for one in present if (known := type_of(one))]
+    lists = [state.tolist() if hasattr(state, "tolist") else state for state in states]
+    return seeded(number, mixed(repr(lists)), others=others)
+
+
 @contextlib.contextmanager
 def seeded(*numbers: int, others: Iterable[Any] = ()) -> Iterator[None]:
     """Within this context the global generators and `others` have streams of these numbers."""

@@ -2,7 +2,7 @@
 
 That is the libraries' global generators, the flags `requires_grad` and `training` of tracked
 PyTorch objects, and gradients that accumulate over several steps. Each rank has its own, and also
-its own history of wrapped DataLoaders.
+its own history of replayed loaders.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class ImplicitState:
         self._versions: list[tuple[Any, int]] = []
         self._alike: dict[str, str] = {}  # the digests of generators that all ranks seeded alike
         self.accumulates = False
-        self.wrappers: Callable[[], dict[str, Any]] = dict  # returns their loaders' history
+        self.of_feeds: Callable[[], dict[str, Any]] = dict  # returns more members, by name
 
     def watch(self, trees: Mapping[str, StateNode], is_in_epoch: bool) -> None:
         """Note the state at the start of a loop. `trees` has the tracked names."""
@@ -124,8 +124,7 @@ class ImplicitState:
                 path: x.grad for path, x in tensors.items() if not getattr(x.grad, "is_sparse", 1)
             },
         }
-        if wrappers := self.wrappers():
-            state["wrappers"] = wrappers
+        state |= self.of_feeds()
         if not votes.any_true(ranks.comm, any(state.values())):
             return None
         tree = kinds.describe(state | {"seeds": self._by_slot(self._seeds)}, NAME)
@@ -141,10 +140,10 @@ class ImplicitState:
             offsets = saved.records(NAME)[0].tree.members.get("gpus", _NOTHING)
             self._gpus.saved_offsets = offsets.content or []
 
-    def saved_wrappers(self, saved: SavedState) -> dict[str, Any]:
-        """Return what `wrappers` gave for a checkpoint. Collective."""
+    def saved_member(self, saved: SavedState, name: str) -> Any:
+        """Return a member that `of_feeds` gave for a checkpoint, or else {}. Collective."""
         members = saved.records(NAME)[0].tree.members if NAME in saved.index else {}
-        return kinds.restore(None, members.get("wrappers", _NOTHING))
+        return kinds.restore(None, members.get(name, _NOTHING))
 
     def mark(self, place: str, saved: SavedState | None) -> None:
         """Note the generators at an epoch's start, or at the end of a loop within it.

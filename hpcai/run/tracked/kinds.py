@@ -66,13 +66,6 @@ class StateKind(NamedTuple):
     is_random: bool = False
 
 
-class MarkedInt(int):
-    """A number by which a run sees whether an attribute was assigned again. Copies are plain."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return int, (int(self),)
-
-
 @functools.lru_cache(256)
 def _is_plain_type(cls: type) -> bool:
     return cls in _PLAIN_TYPES or (issubclass(cls, np.generic) and cls is not np.void)
@@ -458,8 +451,6 @@ def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = Fal
             f"{name}: expected at most {MAX_DEPTH} levels of state, got more; does it contain "
             "itself?"
         )
-    if type(value) is MarkedInt:
-        value = int(value)
     cls: type = type(value)
     try:
         kind = _kind_of(cls, is_in_pytree)

@@ -1,0 +1,74 @@
+"""Observes the calls of `set_epoch`, by which a run knows whether it has to make them itself.
+
+The method is wrapped in its class while a run is open. An object of the program gets no attribute,
+so its copies, pickles and `state_dict` stay as they are, and each call arrives unchanged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import threading
+from collections.abc import Callable, Collection
+from typing import Any
+
+Listener = Callable[[Any, Any], None]
+"""Is called after a `set_epoch`, with the object and the epoch."""
+
+_listeners: dict[type, list[Listener]] = {}
+_own_methods: dict[type, Any] = {}
+"""What each watched class had defined itself; None if it inherits the method."""
+
+_lock = threading.Lock()  # ranks may be threads
+
+
+def is_watched(cls: type, listener: Listener) -> bool:
+    """Return whether a listener hears of the calls of a class."""
+    return listener in _listeners.get(cls, ())
+
+
+def watch(cls: Any, listener: Listener) -> None:
+    """Tell a listener of the calls of a class, if its `set_epoch` is a method of one argument."""
+    method = inspect.getattr_static(cls, "set_epoch", None)
+    with _lock, contextlib.suppress(TypeError):
+        if cls not in _listeners and inspect.isfunction(method):
+            inspect.signature(method).bind(None, 0)
+            _own_methods[cls] = vars(cls).get("set_epoch")
+            cls.set_epoch = _observed(cls, method)
+            _listeners[cls] = []
+        if cls in _listeners and not is_watched(cls, listener):
+            _listeners[cls].append(listener)
+
+
+def watch_named(names: Collection[str], listener: Listener) -> None:
+    """Watch the classes of these names. After a resume the run has not seen their objects yet."""
+    found = {object} if names else set[type]()
+    while found:
+        found = {child for cls in found for child in type.__subclasses__(cls)}
+        for cls in found:
+            if cls.__name__ in names:
+                watch(cls, listener)
+
+
+def unwatch(listener: Listener) -> None:
+    """Remove a listener, and give each class that has no other its method back."""
+    with _lock:
+        for cls in [cls for cls in _listeners if is_watched(cls, listener)]:
+            _listeners[cls].remove(listener)
+            if not _listeners[cls]:
+                del _listeners[cls]
+                delattr(cls, "set_epoch")
+                if method := _own_methods.pop(cls):
+                    cls.set_epoch = method  # type: ignore[attr-defined]
+
+
+def _observed(cls: type, method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def set_epoch(target: Any, /, *args: Any, **kwargs: Any) -> Any:
+        result = method(target, *args, **kwargs)
+        for listener in [*_listeners.get(cls, ())]:
+            listener(target, next(iter([*args, *kwargs.values()]), None))
+        return result
+
+    return set_epoch

@@ -1,0 +1,322 @@
+"""The feeds of iterables that cannot seek: a resume reads the epoch again up to its position.
+
+That is a *replay*. A batch is fetched after the step before it, as in a plain loop. So only then is
+it known whether that step was the epoch's last. A program that asks `run.ends_epoch` needs to know
+earlier, and for it the feed *looks ahead*: it fetches the next batch, and keeps the present one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from hpcai.comm import votes
+from hpcai.core.log import advisory
+from hpcai.errors import UsageError
+from hpcai.run import batch_contents
+from hpcai.run.feeds import BatchFeed
+from hpcai.run.job import Job
+from hpcai.run.loader_parts import is_data_loader, loaders_within, set_epoch, start_workers
+from hpcai.run.tracked import generators
+from hpcai.run.wrapped_loaders import WrapperHistory
+
+_END = object()
+_UNREAD = object()
+
+_OVERWRITTEN_WARNING = (
+    "The loader yields the same {} again and again, and run.ends_epoch makes it read one batch "
+    "ahead. A step may therefore see the next batch's values. Yield a copy, or read run.ends_epoch "
+    "only at the end of a step on one rank."
+)
+
+
+@dataclasses.dataclass
+class Replays:
+    """What the replayed feeds of a run share.
+
+    Attributes:
+        looks_ahead: whether one of several ranks has asked for `ends_epoch`. The answer needs a
+            vote, and the other ranks may not ask. So from then on all vote before each step.
+        saved_digests: the checkpoint's result of `ReplayFeed.digests`.
+    """
+
+    wrappers: WrapperHistory
+    looks_ahead: bool = False
+    saved_digests: Sequence[str] = ()
+
+
+class ReplayFeed(BatchFeed):
+    """Any iterable, of which each rank has its own. The epoch ends when any rank has no more.
+
+    `reason` says why the ranks do not divide it; it is empty if the program has declared the data
+    as their own.
+    """
+
+    is_per_rank = True
+
+    def __init__(
+        self, loader: Any, job: Job, start: tuple[int, int], replays: Replays, reason: str
+    ):
+        super().__init__(loader, job)
+        self._comm = job.comm
+        self._first_step, self._epoch = start
+        self._key = str(self._first_step)  # a resume gives the same, and each loop another
+        self._replays = replays
+        self._reason = reason
+        self._is_saved = job.folder is not None
+        self._data_loaders = list(filter(is_data_loader, loaders_within(loader)))
+        self._length = 0
+        with contextlib.suppress(Exception):  # an iterable needs no length
+            self._length = len(loader)
+        self.steps = job.comm.allreduce(self._length, "min")
+        self._seed = 0
+        self._shuffling = []  # the samplers' own generators
+        if is_data_loader(loader):
+            self.batch = self.size * (loader.batch_size or 0)
+        for inner in self._data_loaders:
+            self._seed = generators.global_ones()["torch"].initial_seed()
+            own: Any = getattr(inner.sampler, "generator", None)
+            if hasattr(own, "initial_seed") and not reason:
+                self._shuffling.append(own)
+        self._setup = [self.size, job.comm.broadcast_object(str(self._seed))]
+        self._first_digest = ""
+        self._iterator: Iterator[Any] | None = None
+        self._present: Any = None
+        self._next: Any = _UNREAD
+        self._held_back: batch_contents.Contents = []  # what the look ahead has written
+        self._is_last: bool | None = None  # by the ranks' vote before this step
+        self._was_asked = False
+
+    def check_resumable(self, is_tracked: bool) -> None:
+        """Refuse a tracked loader, and say why the ranks do not divide this one."""
+        name = type(self.loader).__name__
+        is_list = isinstance(self.loader, Sequence)
+        if is_tracked and not is_list:
+            raise UsageError(
+                f"batches expected a {name} that is not tracked, since it keeps the position "
+                "itself; leave it out of track, or take its batches within run.steps"
+            )
+        if self._reason and (self.size > 1 or not is_list):
+            self._warn(
+                f"run.batches() cannot shard this {name}, {self._reason}. Each rank trains on "
+                "every batch that it loads, and a resume reads the finished batches again to skip "
+                "them. If each rank loads its own data, in a repeatable order, give data='own' to "
+                "confirm it. Otherwise pass a DataLoader of the same map-style dataset on all "
+                "ranks."
+            )
+
+    def state(self) -> dict[str, Any]:
+        """Return the epoch, and the number of its batches that each of the ranks has taken."""
+        return {"epoch": self._epoch, "position": self.index, "setup": self._setup}
+
+    def digests(self) -> list[str]:
+        """Return the position, and digests of the epoch's first batch and of the latest.
+
+        The latest is the one for the next step, so the program cannot have changed it.
+        """
+        if self._iterator is None:
+            return []
+        place = f"{self._key} {self._epoch} {self.index}"
+        return [place, self._first_digest, batch_contents.digest_of(self._next)]
+
+    def from_state(self, state: dict[str, Any]) -> None:
+        """Skip the batches that were taken, while the generators are as the program seeded them."""
+        position = state["position"]
+        has_setup = self._has_setup(state.get("setup", self._setup))
+        if position and not has_setup:
+            self._warn(
+                "PyTorch's seed or the number of ranks has changed since the checkpoint, and each "
+                "rank loads its own batches. The rest of this epoch may repeat or miss samples. "
+                "To avoid that, resume with the same torch.manual_seed() and as many ranks as "
+                "before."
+            )
+        self._move_to(state["epoch"], position)
+        if position and has_setup:
+            saved = [*self._replays.saved_digests]
+            is_comparable = saved[:1] == [f"{self._key} {state['epoch']} {position}"]
+            differs = is_comparable and saved != self.digests()
+            self.replay_differs = votes.any_true(self._comm, differs)
+
+    def take(self) -> tuple[Any, bool | None]:
+        """Return the batch that `end_step` has fetched, or else begin an epoch. Collective."""
+        if self._iterator is None:
+            self._begin_pass()
+        self.index += 1
+        self._present = self._next
+        self._next = _UNREAD
+        if self._replays.looks_ahead:
+            self._is_last = self._vote(self._look_ahead())
+        return self._present, self._is_last
+
+    def ends_epoch(self) -> bool:
+        """Answer without a vote, by this rank's batches and the lengths of the others'."""
+        self._was_asked = self.size > 1
+        return self._look_ahead() or self.index == self.steps < self._length
+
+    def end_step(self) -> bool:
+        """Fetch the next batch, unless a look ahead has. Collective."""
+        self._present = None
+        if self._next is _UNREAD:
+            self._next = next(self._iterator, _END)  # type: ignore[arg-type]
+        elif self._held_back:
+            batch_contents.exchange(self._held_back)
+            self._held_back = []
+        is_last = self._vote(self._next is _END) if self._is_last is None else self._is_last
+        self._is_last = None
+        if is_last:
+            self._epoch += 1
+            self.index = 0
+            self.close()
+        return is_last
+
+    def close(self) -> None:
+        """Drop the epoch's iterator and batches."""
+        self._iterator = self._present = self._next = self._is_last = None
+        self._held_back = []
+
+    def _begin_pass(self) -> None:
+        self._next, self._iterator = self._start_epoch()
+        if votes.any_true(self._comm, self._next is _END):
+            raise self._no_batch_error()
+        if self._is_saved:
+            self._first_digest = batch_contents.digest_of(self._next)
+
+    def _look_ahead(self) -> bool:
+        """Return whether this rank has no further batch. The present one keeps its values."""
+        if self._next is _UNREAD and self._iterator is not None:
+            is_stored = type(self.loader) in (list, tuple, range)
+            contents = [] if is_stored else batch_contents.contents_of(self._present)
+            self._next = next(self._iterator, _END)
+            self._held_back = batch_contents.exchange(contents)
+            is_reused = self._next is self._present and hasattr(self._next, "__dict__")
+            if is_reused and not (contents or is_stored):
+                self._warn(_OVERWRITTEN_WARNING.format(type(self._next).__name__))
+        return self._next is _END
+
+    def _vote(self, has_no_more: bool) -> bool:
+        """Return whether any rank has its last batch. Collective."""
+        if self.size == 1:
+            return has_no_more
+        # One number carries both counts, since a second all-reduce would double an empty step.
+        asking_weight = self.size + 1
+        total = self._comm.allreduce(has_no_more + asking_weight * self._was_asked)
+        if not total:
+            return False
+        asked, ended = divmod(total, asking_weight)
+        self._replays.looks_ahead |= asked > 0
+        if 0 < ended < self.size:
+            self._warn(
+                "The ranks have different numbers of batches, so an epoch ends after "
+                f"{self.index:,} and skips the rest. To train on all samples, give every "
+                "rank's loader the same length."
+            )
+        return ended > 0
+
+    def _has_setup(self, setup: list[Any]) -> bool:
+        return setup == self._setup
+
+    def _move_to(self, epoch: int, position: int) -> None:
+        if epoch > self._epoch:
+            start_workers(self._data_loaders, epoch)
+        self._epoch = epoch
+        if position and self._iterator is None:
+            self._begin_pass()
+        while self._epoch == epoch and self.index < position:
+            self.index += 1
+            self._next = _UNREAD
+            self.end_step()
+
+    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        """Return the first batch, and an iterator of the others. A shuffle follows the epoch."""
+        set_epoch(self.loader, self._epoch)
+        with self._seeding():
+            batches = iter(self.loader)
+            return next(batches, _END), batches
+
+    def _seeding(self) -> contextlib.AbstractContextManager[Any]:
+        """Return the context in which DataLoaders draw this epoch's order."""
+        if not self._data_loaders:
+            return contextlib.nullcontext()
+        seeds = [self._seed, *(generator.initial_seed() for generator in self._shuffling)]
+        return generators.seeded(*seeds, self._first_step, self._epoch, others=self._shuffling)
+
+
+class WrapperFeed(ReplayFeed):
+    """An iterable that holds DataLoaders. Each pass over it is that of a plain loop."""
+
+    def __init__(
+        self, loader: Any, job: Job, start: tuple[int, int], replays: Replays, reason: str
+    ):
+        super().__init__(loader, job, start, replays, reason)
+        self._history = replays.wrappers
+        self._first_epoch = self._epoch
+        self._is_replay = False
+
+    def close(self) -> None:
+        """Also end the pass."""
+        if self._iterator is not None:
+            super().close()
+            self._history.end_pass()
+
+    def _has_setup(self, setup: list[Any]) -> bool:
+        """Only the order of 0.6 follows PyTorch's seed."""
+        return setup == self._setup if self._history.stored_rule == "0.6" else setup[0] == self.size
+
+    def _move_to(self, epoch: int, position: int) -> None:
+        self._epoch = epoch
+        if position:
+            self._is_replay = True
+            with self._history.replaying(self._key):
+                super()._move_to(epoch, position)
+            self._is_replay = False
+
+    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        has_moved = self._epoch > self._first_epoch
+        self._history.begin(self._key, self.loader, self._epoch, self._is_replay, has_moved)
+        with self._seeding() if self._history.rule == "0.6" else contextlib.nullcontext():
+            batches = iter(self.loader)
+            first = next(batches, _END)
+        self._history.after_first_batch()
+        return first, batches
+
+
+class PreparedFeed(ReplayFeed):
+    """A loader that accelerate has divided. It reads ahead itself, and its steps see its flags."""
+
+    def __init__(self, loader: Any, job: Job, start: tuple[int, int], replays: Replays):
+        super().__init__(loader, job, start, replays, "")
+        shuffling = getattr(loader, "synchronized_generator", None)
+        self._shuffling = [] if shuffling is None else [shuffling]
+        if loader.batch_sampler is not None:
+            with contextlib.suppress(AttributeError, TypeError):  # a sampler without a batch_size
+                self.batch = loader.total_batch_size
+
+    def from_state(self, state: dict[str, Any]) -> None:
+        """Skip the batches that were taken, and warn if they end within an accumulation."""
+        super().from_state(state)
+        self._warn_within_accumulation()
+
+    @advisory()
+    def _warn_within_accumulation(self) -> None:
+        if self.index % self.loader.gradient_state.num_steps:
+            self._warn(
+                "The run resumes in the middle of a gradient accumulation, but "
+                "accelerator.accumulate() counts from 0 again, so the optimizer would step at "
+                "other batches. Before that call, write `accelerator.step = run.batch_index`."
+            )
+
+    def end_step(self) -> bool:
+        """Also tell accelerate if another rank's last batch has ended its loop."""
+        is_last = super().end_step()
+        if is_last and self.loader.gradient_state.active_dataloader is self.loader:
+            self.loader.end()
+        return is_last
+
+    def _look_ahead(self) -> bool:
+        return self.loader.end_of_dataloader
+
+    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        self.loader.set_epoch(self._epoch)
+        return super()._start_epoch()
