@@ -154,10 +154,8 @@ class PreemptionCallback(TrainerCallback):
         if args.process_index == 0:
             for text in trainer_warnings.of_setup(self._trainer, loader):
                 self._training.warn(text)
-        if step and hasattr(loader, "set_epoch"):
-            # transformers 5 sets the epoch after it has wrapped the sampler to skip batches.
-            # On several ranks that misses the sampler, which then repeats the order of epoch 0.
-            loader.set_epoch(int(state.epoch))
+        if step:
+            _set_epoch(loader, int(state.epoch))
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Note the random states before the first batch is loaded."""
@@ -268,6 +266,22 @@ class PreemptionCallback(TrainerCallback):
     def _wait_for_uploads(self) -> None:
         if uploads := getattr(self._trainer, "push_in_progress", None):
             uploads.wait_until_done()
+
+
+def _set_epoch(loader: Any, epoch: int) -> None:
+    """Make the calls of `set_epoch` that Trainer makes in an epoch without a resume.
+
+    At a resume, transformers 5 makes them after it has wrapped the batch sampler to skip batches.
+    They then miss the samplers within, which repeat the order of epoch 0.
+    """
+    receivers = [loader]
+    # An older Trainer never gives this sampler an epoch, so it would keep ours for ever.
+    if trainer_warnings.version() >= (5, 17):
+        outer = getattr(loader, "batch_sampler", None)
+        receivers.append(getattr(outer, "batch_sampler", None))
+    for receiver in receivers:
+        if hasattr(receiver, "set_epoch"):
+            receiver.set_epoch(epoch)
 
 
 def _arguments_of_last_checkpoint(args: Any, is_due: bool) -> dict[str, Any]:

@@ -40,9 +40,14 @@ LOAD_ON_CPU = (
 )
 
 
+def version() -> tuple[int, ...]:
+    """Return the major and the minor version of transformers."""
+    return tuple(map(int, transformers.__version__.split(".")[:2]))
+
+
 def is_version_4() -> bool:
     """Return whether transformers is of version 4."""
-    return bool(transformers.__version__.startswith("4."))
+    return version()[0] == 4
 
 
 def of_setup(trainer: Any, loader: Any) -> list[str]:

@@ -6,6 +6,7 @@ Each rank notes what it saw in CELL.RANK.jsonl.
 """
 
 import gc
+import itertools
 import json
 import os
 import random
@@ -161,6 +162,57 @@ def seeded_noise(index):
     return torch.rand(3, generator=torch.Generator().manual_seed(index))
 
 
+class ShuffledBatches(torch.utils.data.BatchSampler):
+    """Shuffles by the epoch, as sentence-transformers' `no_duplicates` does."""
+
+    epoch = 0
+
+    def __init__(self, indices):
+        super().__init__(indices, 2, drop_last=True)
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        batches = list(super().__iter__())
+        return iter(random.Random(self.epoch + 1).sample(batches, len(batches)))
+
+
+class MixedBatches(ShuffledBatches):
+    """Passes the epoch on to a batch sampler for each dataset, as sentence-transformers does."""
+
+    def __init__(self, indices):
+        super().__init__(indices)
+        self.parts = [ShuffledBatches(indices[:2]), ShuffledBatches(indices[2:])]
+
+    def set_epoch(self, epoch):
+        for part in self.parts:
+            part.set_epoch(epoch)
+
+    def __iter__(self):
+        return itertools.chain(*self.parts)
+
+
+class WrappedBatches(torch.utils.data.BatchSampler):
+    """Has no `set_epoch`. Trainer reaches the inner one on one rank, but not on two."""
+
+    def __init__(self, indices):
+        super().__init__(indices, 2, drop_last=True)
+        self.batch_sampler = ShuffledBatches(indices)
+
+    def __iter__(self):
+        return iter(self.batch_sampler)
+
+
+def with_batch_sampler(kind):
+    class Trainer(transformers.Trainer):
+        def get_train_dataloader(self):
+            loader = torch.utils.data.DataLoader(SAMPLES, batch_sampler=kind(range(len(SAMPLES))))
+            return self.accelerator.prepare(loader)
+
+    return {"trainer": Trainer}
+
+
 def mock_hub():
     """Make uploads that end only when someone waits for them."""
 
@@ -223,6 +275,9 @@ def setups():
         "sized_stream": {"data": SizedStream()},
         "seeded_noise": {"data": Augmented(seeded_noise)},
         "on_step_begin": {"callbacks": [CuredShrink()]},
+        "batch_sampler": with_batch_sampler(ShuffledBatches),
+        "mixed_batch_samplers": with_batch_sampler(MixedBatches),
+        "wrapped_batch_sampler": with_batch_sampler(WrappedBatches),
         "crash": {"trainer": Crash, "callbacks": [Average()], "save_steps": 2},
         "leave": {"callbacks": [Average(), Leave()], "save_total_limit": 1},
         "ignore_data_skip": {"ignore_data_skip": True},
