@@ -3,15 +3,20 @@
 programs/lightning_set_ups.py has the set-ups. With `pytest -s` the tests print their table.
 """
 
+import base64
 import importlib.util
 import json
 import math
+import random
+import tracemalloc
+import zlib
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
+from hpcai.errors import CheckpointError
 from tests.support import command, shared_launch
 from tests.support.pages import DOCS
 
@@ -30,7 +35,8 @@ injected_stateful moving_best"""
 TWO_RANKS = """plateau_by_steps max_steps early_stopping hpcai_loader frequent_validation
 sized_stream asynchronous injected_early injected_subset weighted subclass plain_workers
 plain_persistent mixed_loaders plain_accumulation injected_workers listed
-torchdata_fixed_samples torchdata_wrapped torchdata_wrapped_with_time torchdata_weighted"""
+torchdata_fixed_samples torchdata_wrapped torchdata_wrapped_with_time torchdata_weighted
+drawn_reloads drawn_stateful drawn_datamodule drawn_validation"""
 
 ONE_RANK = """accumulation_schedule torchdata_shuffle rare_validation no_validation
 manual_optimization bf16 limited_batches workers persistent_workers two_loaders reloads
@@ -39,7 +45,8 @@ epoch_start swa plateau_of_training rare_reloads no_last versioned_folder own_lo
 sequential unbatched own_generator weighted batch_sampler plain_workers plain_persistent
 generator_and_workers plain_reloads own_batches two_shuffled generator_of_data versioned_best
 two_shuffled_of_ours requeue_signal best_of_training own_batches_with_time two_shuffled_with_time
-torchdata_weighted"""
+torchdata_weighted drawn_reloads drawn_stateful drawn_datamodule drawn_by_own_generator
+drawn_by_epoch reloads_of_0_7"""
 
 EQUAL_THOUGH_WARNED = """with_time own_batches_with_time two_shuffled_with_time plain_workers
 plain_persistent generator_and_workers torchdata_fixed_samples torchdata_wrapped_with_time"""
@@ -51,6 +58,7 @@ CURES = {
     "own_batches": "torchdata's StatefulDataLoader",
     "two_shuffled": "hpcai.torch.data.StatefulDataLoader",
     "generator_of_data": "on_save_checkpoint",
+    "drawn_by_own_generator": "numpy.random.default_rng(self.trainer.current_epoch)",
     "with_time": "--signal-seconds",
     "own_batches_with_time": "--signal-seconds",
     "two_shuffled_with_time": "--signal-seconds",
@@ -195,6 +203,31 @@ def test_a_write_that_breaks_off_leaves_the_last_checkpoint(tmp_path):
     with pytest.raises(OSError, match="disk full"):
         renaming(write_half)({}, last)
     assert [path.read_text() for path in tmp_path.iterdir()] == ["whole"]
+
+
+@pytest.mark.parametrize("damage", ["too_long", "cut"])
+def test_a_stored_generator_is_unpacked_with_a_limit(damage):
+    from hpcai.torch.frameworks.lightning_state import _decode_into
+
+    def stored(packed):
+        return base64.b64encode(packed).decode()
+
+    text = repr(random.Random(1).getstate()).encode()  # as 0.6 and 0.7 wrote it
+    generator = random.Random(2)
+    _decode_into(generator, stored(zlib.compress(text)))
+    assert generator.random() == random.Random(1).random()
+
+    packed = (
+        zlib.compress(text + b" " * 2**26) if damage == "too_long" else zlib.compress(text)[:-1]
+    )
+    tracemalloc.start()
+    try:
+        with pytest.raises(CheckpointError, match="damaged"):
+            _decode_into(generator, stored(packed))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2**23
 
 
 def test_the_rest_of_an_epoch_includes_its_validations_and_is_unknown_without_one(monkeypatch):

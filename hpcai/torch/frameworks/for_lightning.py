@@ -100,6 +100,8 @@ def _preparing(package: str, fit: Callable[..., Any]) -> Callable[..., Any]:
         vars(callback).update(
             on_save_checkpoint=call.add_state,
             on_load_checkpoint=call.take_state,
+            on_sanity_check_start=call.before_validation,
+            on_train_batch_end=call.before_validation,
             on_validation_start=call.pace.start_validation,
             on_validation_end=call.pace.end_validation,
         )
@@ -208,6 +210,10 @@ class _FitCall:
         self.loaded: lightning_state.FitState | None = None
         self.to_save: lightning_state.FitState | None = None
 
+    def before_validation(self, trainer: Any, *_: Any) -> None:
+        """Lightning has no later hook before it calls `val_dataloader`, nor tells if it will."""
+        lightning_state.note_reload(trainer, self.plain, "val_dataloader")
+
     def add_state(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         if self.to_save and self.to_save["step"] == trainer.global_step:
             checkpoint[CHECKPOINT_KEY] = self.to_save
@@ -246,6 +252,7 @@ class _Fit(WatchedTraining):
             call.loaded = None  # a tuning callback has reset the loops
         if call.loaded:
             fit_loop._combined_loader_states_to_load = []  # they are rank 0's
+            lightning_state.rewind_to_reload(trainer, call.plain, call.loaded, "train_dataloader")
         self._call_after(fit_loop, "on_run_start", self._before_epochs)
         self._call_after(fit_loop.epoch_loop, "on_run_start", self._before_batches)
         self._call_after(fit_loop.epoch_loop, "on_advance_end", self._after_batch)
@@ -257,6 +264,7 @@ class _Fit(WatchedTraining):
 
     def _before_epochs(self) -> None:
         self._restore(within_epoch=False)
+        lightning_state.note_reload(self._trainer, self._call.plain, "train_dataloader")
 
     def _before_batches(self) -> None:
         for loader in loaders_of(self._trainer.fit_loop):
@@ -303,6 +311,7 @@ class _Fit(WatchedTraining):
             # Under max_steps, a resume would otherwise end the next epoch after one batch.
             fit_loop.epoch_loop.batch_progress.reset_on_run()
             self._save_and_leave(within_epoch=False)
+        lightning_state.note_reload(self._trainer, self._call.plain, "train_dataloader")
 
     def _warn_of_set_up(self) -> None:
         self._has_warned = True

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, TypedDict
 
 import torch
@@ -82,11 +82,14 @@ class PlainLoaders:
 
     Attributes:
         lost_position: whether the checkpoint had no position that fits one of them.
+        rewinds: by a hook such as "train_dataloader", a function that sets the global generators
+            as they were before Lightning reloaded the hook's loaders, of whatever class.
     """
 
     def __init__(self, loop: Any):
         self.loop = loop
         self.lost_position = False
+        self.rewinds: dict[str, Callable[[], None]] = {}
         self._starts: dict[int, OrderStart] = {}
 
     def note_starts(self, with_workers: bool) -> None:

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch.utils._pytree import tree_map_only
 
-from hpcai.errors import DataError
+from hpcai.errors import CheckpointError, DataError
 from hpcai.run.tracked import generators
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks.lightning_loaders import (
@@ -32,11 +32,20 @@ from hpcai.torch.frameworks.lightning_loaders import (
     shuffling_generator,
 )
 
+MAX_GENERATOR_BYTES = 2**20
+"""The limit of a stored generator's unpacked text. The longest, PyTorch's, has less than 26 kB."""
+
 
 class RankFitState(TypedDict):
-    """One rank's part of a checkpoint. Loaders go by their number; 0.6 saved no plain ones."""
+    """One rank's part of a checkpoint. Loaders go by their number; 0.6 saved no plain ones.
+
+    Attributes:
+        reload_generators: the global generators before the latest call of `train_dataloader` or
+            `val_dataloader`, if Lightning reloads its loaders. 0.7 saved none.
+    """
 
     generators: dict[str, str]
+    reload_generators: NotRequired[dict[str, dict[str, str]]]
     loaders: dict[int, Any]
     plain_loaders: NotRequired[dict[int, Position]]
     metrics: dict[str, tuple[Any, torch.dtype]]
@@ -55,6 +64,7 @@ class FitState(TypedDict):
     world_size: int
     should_stop: bool
     reload_epoch: int
+    validation_reload_epoch: NotRequired[float]
     has_validation_workers: list[bool]
     ranks: dict[int, RankFitState]
 
@@ -69,6 +79,46 @@ def is_a(value: Any, *names: str) -> bool:
     return any(cls.__name__ in names for cls in type(value).__mro__)
 
 
+def note_reload(trainer: Any, plain: PlainLoaders, hook: str) -> None:
+    """Note the global generators, if Lightning's next use of this hook's loaders reloads them.
+
+    A restart calls the hook again, and must draw the same data, such as an epoch's negatives.
+    """
+    if is_supported(trainer) and _is_reload_due(trainer, hook):
+        plain.rewinds[hook] = generators.keep(_global_generators(trainer).values())
+
+
+def rewind_to_reload(trainer: Any, plain: PlainLoaders, state: FitState, hook: str) -> bool:
+    """Set the global generators as `note_reload` found them. Return whether `state` has them."""
+    if state["world_size"] != trainer.world_size:
+        return False
+    texts = state["ranks"][trainer.global_rank].get("reload_generators", {}).get(hook)
+    if texts:
+        named = _global_generators(trainer)
+        _decode_all(named, texts)
+        plain.rewinds[hook] = generators.keep(named.values())  # for another preemption
+    return bool(texts)
+
+
+def _is_reload_due(trainer: Any, hook: str) -> bool:
+    if hook == "train_dataloader":
+        return bool(trainer.fit_loop._should_reload_train_dl)
+    return bool(trainer.fit_loop.epoch_loop.val_loop._should_reload_val_dl)
+
+
+def _encode_reloads(trainer: Any, plain: PlainLoaders) -> dict[str, dict[str, str]]:
+    """Return the noted generators of the loaders that stay in use, by their hook."""
+    named = _global_generators(trainer)
+    put_back = generators.keep(named.values())
+    found = {}
+    for hook, rewind in plain.rewinds.items():
+        if not _is_reload_due(trainer, hook):
+            rewind()
+            found[hook] = _encode_all(named)
+    put_back()
+    return found
+
+
 def capture(
     trainer: Any, plain: PlainLoaders, within_epoch: bool, pace: tuple[float, float]
 ) -> FitState:
@@ -77,7 +127,8 @@ def capture(
     loaders = enumerate(loaders_of(loop))
     positions = {index: one.state_dict() for index, one in loaders if is_stateful(one)}
     own: RankFitState = {
-        "generators": {name: _encode(one) for name, one in saved_generators(trainer).items()},
+        "generators": _encode_all(saved_generators(trainer)),
+        "reload_generators": _encode_reloads(trainer, plain),
         # Rank 0 would unpickle a tensor onto this rank's GPU.
         "loaders": tree_map_only(torch.Tensor, torch.Tensor.cpu, positions),
         "plain_loaders": plain.positions() if within_epoch else {},
@@ -94,6 +145,7 @@ def capture(
         "world_size": trainer.world_size,
         "should_stop": bool(trainer.should_stop),
         "reload_epoch": loop._last_train_dl_reload_epoch,
+        "validation_reload_epoch": loop.epoch_loop.val_loop._last_val_dl_reload_epoch,
         "has_validation_workers": [
             getattr(loader, "_iterator", None) is not None
             for loader in loaders_of(loop.epoch_loop.val_loop)
@@ -127,10 +179,14 @@ def restore(trainer: Any, plain: PlainLoaders, state: FitState) -> None:
     elif own["loaders"] and has_same_ranks and not loop._should_reload_train_dl:
         with contextlib.suppress(DataError):  # a new epoch may have another data set
             _position_loaders(loop, own["loaders"], within_epoch=False)
+    if rewind_to_reload(trainer, plain, state, "val_dataloader"):
+        loop.epoch_loop.val_loop._combined_loader = None  # the restart made it from other draws
     _prepare_validation(trainer, state["has_validation_workers"])
-    for name, generator in saved_generators(trainer).items():
-        if has_same_ranks and name in own["generators"]:
-            _decode_into(generator, own["generators"][name])
+    # The restart's call of `val_dataloader` must not replace one that is due, and may draw.
+    if "validation_reload_epoch" in state:
+        loop.epoch_loop.val_loop._last_val_dl_reload_epoch = state["validation_reload_epoch"]
+    if has_same_ranks:
+        _decode_all(saved_generators(trainer), own["generators"])
 
 
 def _gather(trainer: Any, own: RankFitState) -> dict[int, RankFitState]:
@@ -141,7 +197,8 @@ def _gather(trainer: Any, own: RankFitState) -> dict[int, RankFitState]:
     if states is None:
         return {trainer.global_rank: own}
     for state in states:  # pickle writes one object once, and most ranks have equal generators
-        state["generators"] = {name: sys.intern(text) for name, text in state["generators"].items()}
+        for texts in (state["generators"], *state["reload_generators"].values()):
+            texts.update({name: sys.intern(text) for name, text in texts.items()})
     return dict(enumerate(states))
 
 
@@ -176,13 +233,18 @@ def _prepare_validation(trainer: Any, has_workers: list[bool]) -> None:
             iter(loader)
 
 
-def saved_generators(trainer: Any) -> dict[str, Any]:
-    """Return the global generators, and those of the training's loaders and samplers."""
+def _global_generators(trainer: Any) -> dict[str, Any]:
     found = generators.global_ones()
     of_gpus = generators.of_gpus()
     own = trainer.strategy.root_device.index or 0  # it may be another one after a resume
     for gpu, generator in enumerate(of_gpus):
         found[generators.name_of_gpu((gpu - own) % len(of_gpus))] = generator
+    return found
+
+
+def saved_generators(trainer: Any) -> dict[str, Any]:
+    """Return the global generators, and those of the training's loaders and samplers."""
+    found = _global_generators(trainer)
     for index, loader in enumerate(loaders_of(trainer.fit_loop)):
         found[f"loader {index}"] = getattr(loader, "generator", None)
         found[f"sampler {index}"] = getattr(getattr(loader, "sampler", None), "generator", None)
@@ -190,6 +252,16 @@ def saved_generators(trainer: Any) -> dict[str, Any]:
         if not any(inner is known for known in found.values()):
             found[f"inner sampler {index}"] = inner
     return {name: one for name, one in found.items() if generators.type_of(one)}
+
+
+def _encode_all(named: dict[str, Any]) -> dict[str, str]:
+    return {name: _encode(generator) for name, generator in named.items()}
+
+
+def _decode_all(named: dict[str, Any], texts: dict[str, str]) -> None:
+    for name, generator in named.items():
+        if name in texts:
+            _decode_into(generator, texts[name])
 
 
 def _encode(generator: Any) -> str:
@@ -206,7 +278,14 @@ def _encode(generator: Any) -> str:
 
 
 def _decode_into(generator: Any, text: str) -> None:
-    state = ast.literal_eval(zlib.decompress(base64.b64decode(text)).decode())
+    stream = zlib.decompressobj()
+    unpacked = stream.decompress(base64.b64decode(text), MAX_GENERATOR_BYTES)
+    if not stream.eof:
+        raise CheckpointError(
+            "the checkpoint is damaged: a random generator's state is cut off, or unpacks to more "
+            f"than {MAX_GENERATOR_BYTES:,} bytes. Pass an earlier checkpoint as ckpt_path"
+        )
+    state = ast.literal_eval(unpacked.decode())
     if isinstance(generator, torch.Generator):
         state = torch.tensor(state, dtype=torch.uint8, device="cpu")
     kind: Any = generators.type_of(generator)

@@ -66,7 +66,12 @@ def about_training(trainer: Any, plain: PlainLoaders) -> list[str]:
             "with this version of Lightning, a resume may repeat batches and steps of the "
             "learning rate scheduler. Run pip install 'lightning==2.6.*'"
         ]
-    return [*_about_loaders(trainer, plain), *_about_hooks(trainer), *_about_monitors(trainer)]
+    return [
+        *_about_loaders(trainer, plain),
+        *_about_reloads(trainer),
+        *_about_hooks(trainer),
+        *_about_monitors(trainer),
+    ]
 
 
 def _about_loaders(trainer: Any, plain: PlainLoaders) -> Iterator[str]:
@@ -105,12 +110,27 @@ def _about_loaders(trainer: Any, plain: PlainLoaders) -> Iterator[str]:
                 "of its own, which hpcai does not save, so samples may differ after a resume. Draw "
                 "from torch.rand or numpy.random.rand, or save the state in on_save_checkpoint"
             )
+
+
+def _about_reloads(trainer: Any) -> Iterator[str]:
+    if not trainer.reload_dataloaders_every_n_epochs:
+        return
     if trainer.reload_dataloaders_every_n_epochs > 1:
         yield (
             "reload_dataloaders_every_n_epochs is above 1, but a resume always calls "
             "train_dataloader, so the resumed run may train on different data. Give the Trainer "
             "reload_dataloaders_every_n_epochs=1"
         )
+    owner = trainer.datamodule or trainer.lightning_module
+    saved = set(map(id, saved_generators(trainer).values()))
+    for name, value in vars(owner).items():
+        if generators.type_of(value) and id(value) not in saved:
+            yield (
+                f"a resume calls train_dataloader again, but cannot rewind the random generator "
+                f"{type(owner).__name__}.{name}. If train_dataloader draws from it, the resumed "
+                "run trains on different data. Make the generator within train_dataloader: "
+                "numpy.random.default_rng(self.trainer.current_epoch)"
+            )
 
 
 @advisory(bool)

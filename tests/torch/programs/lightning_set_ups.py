@@ -140,6 +140,34 @@ def plain(*arguments, **options):
     return lambda _: data.DataLoader(*arguments, **options)
 
 
+def drawn(kind=data.DataLoader, batches=BATCHES):
+    """Return a loader of new samples from each global generator, such as fresh negatives."""
+    samples = Augmented(batches)
+    return kind(torch.stack([samples[index] for index in range(len(samples))]), 2, shuffle=True)
+
+
+class DrawingData(lightning.LightningDataModule):
+    def train_dataloader(self):
+        return drawn()
+
+    def val_dataloader(self):
+        return drawn(batches=1)
+
+
+class DataWithGenerator(DrawingData):
+    def __init__(self):
+        super().__init__()
+        self.generator = np.random.default_rng(0)
+
+    def train_dataloader(self):
+        return data.DataLoader(numbers() + self.generator.random(), 2)
+
+
+def drawn_by_epoch(model):
+    generator = np.random.default_rng(model.trainer.current_epoch)
+    return data.DataLoader(numbers() + generator.random(), 2)
+
+
 def loader_of_hpcai(model):
     samples = np.arange(8 * BATCHES * RANKS, dtype=np.float32).reshape(-1, 4)
     path = Path(model.trainer.default_root_dir, "x.npy")
@@ -243,6 +271,18 @@ class SavesNoPosition(Model):
             del checkpoint["hpcai_preemption"]["ranks"][0]["plain_loaders"]
 
 
+class TracesValidation(Model):
+    def validation_step(self, x):
+        if not self.trainer.sanity_checking:
+            self.note("validation", x.tolist())
+
+
+class SavesNoReload(Model):
+    def on_save_checkpoint(self, checkpoint):
+        if state := checkpoint.get("hpcai_preemption"):
+            del state["validation_reload_epoch"], state["ranks"][0]["reload_generators"]
+
+
 class BestInTheMiddle(Model):
     def validation_step(self, x):
         self.log("score", [2.0, 1.0, 3.0][self.current_epoch % 3], sync_dist=True)
@@ -265,6 +305,7 @@ class SetUp:
     seconds: float = 0
     steps: tuple = ()
     twice: bool = False
+    datamodule: object = None
 
 
 def set_ups(folder):
@@ -274,6 +315,9 @@ def set_ups(folder):
     indices = range(len(samples))
     made_early = StatefulDataLoader(samples, 2)
     few = functools.partial(SetUp, steps=(1, 5, 6))
+    reloads = {"reload_dataloaders_every_n_epochs": 1}
+    # The second signal comes in the same epoch, at its end, or in the epoch after the first's.
+    reloading = functools.partial(SetUp, trainer=reloads, steps=(1, 3, 4, 5, 6), twice=True)
     return {
         "injected": few(
             loader=lambda model: data.DataLoader(Counted(model.note), 2, shuffle=True), twice=True
@@ -327,6 +371,17 @@ def set_ups(folder):
             loader=lambda model: data.DataLoader(Augmented(3 + model.current_epoch), 2, True),
             trainer={"reload_dataloaders_every_n_epochs": 1, "max_steps": 9},
         ),
+        "drawn_reloads": reloading(loader=lambda _: drawn()),
+        "drawn_stateful": reloading(
+            loader=lambda _: drawn(StatefulDataLoader), scheduler=one_cycle
+        ),
+        "drawn_datamodule": reloading(TracesValidation, datamodule=DrawingData()),
+        "drawn_validation": reloading(
+            TracesValidation, trainer=reloads | {"val_check_interval": 1}, datamodule=DrawingData()
+        ),
+        "drawn_by_own_generator": few(trainer=reloads, datamodule=DataWithGenerator()),
+        "drawn_by_epoch": reloading(loader=drawn_by_epoch),
+        "reloads_of_0_7": few(SavesNoReload, trainer=reloads),
         "own_batches": few(loader=plain(samples, batch_sampler=OwnBatches(indices, 2, False))),
         "two_shuffled": few(
             loader=lambda _: {key: data.DataLoader(samples, 2, True) for key in "ab"}
@@ -532,7 +587,7 @@ def fit(folder, signal_step=0):
             fit_until_requeue(trainer, model)
         else:
             given = len(trainer.callbacks)
-            trainer.fit(model, ckpt_path="last")
+            trainer.fit(model, datamodule=set_up.datamodule, ckpt_path="last")
             assert model.callbacks_in_fit == given + 1  # hpcai's
         note("weights", [parameter.tolist() for parameter in model.parameters()])
     signals.forget_recorded()
