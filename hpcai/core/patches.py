@@ -256,10 +256,14 @@ PATCHES = {
     ),
     "files of the resume check": Patch(
         targets=("torch.serialization:_open_zipfile_writer",),
-        optional=("safetensors.torch:serialize_file",),
+        optional=(
+            "torch._C:ScriptModule.save",
+            "safetensors.torch:serialize_file",
+            "tokenizers:Tokenizer.save",
+        ),
         when="`hpcai torch --check-resume`",
-        reason="`torch.save` and safetensors open their files in native code, which Python's audit "
-        "hook does not report",
+        reason="`torch.save`, `torch.jit.save`, safetensors and tokenizers open their files in "
+        "native code, which Python's audit hook does not report",
         noticed="What you ask for: the check ends before it overwrites a file that is not its own",
         written_for=TORCH,
         without="--check-resume could overwrite a real run's checkpoint",

@@ -71,6 +71,7 @@ class CheckFiles:
             "os.link": lambda _, path, __, at: self._note_if_new(_entry(path, at)),
             "os.symlink": lambda _, path, at: self._note_if_new(_entry(path, at)),
             "sqlite3.connect": lambda path: self._note_if_new(_entry(path)),
+            "socket.bind": lambda _, address: self._before_bind(address),
             TRAINING_EVENT: self._before_training,
         }
 
@@ -86,6 +87,7 @@ class CheckFiles:
             "files of the resume check",
             _open_zipfile_writer=functools.partial(self._announcing, 0),
             serialize_file=functools.partial(self._announcing, 1),
+            save=functools.partial(self._announcing, 1),
         )
 
     def keep(self) -> list[KeptPath]:
@@ -139,6 +141,13 @@ class CheckFiles:
             with contextlib.suppress(OSError):
                 (os.rmdir if stat.S_ISDIR(os.lstat(path).st_mode) else os.unlink)(path)
 
+    def left_over(self) -> list[str]:
+        """Return the files of unseen writers, for which `delete_own` has left a directory."""
+        own = self._read_journals()
+        directories = (Path(path) for path in own if not os.path.islink(path))
+        inner = (str(path) for directory in directories for path in directory.glob("*"))
+        return sorted(path for path in inner if path not in own and not self._is_shared(path))
+
     def _link(self, path: str, name: str, own: set[str]) -> str:
         """Keep a file. A copy will not do if a link can: Lightning's record knows its inode."""
         outside = next(parent for parent in Path(path).parents if str(parent) not in own)
@@ -172,7 +181,8 @@ class CheckFiles:
 
         @functools.wraps(write)
         def announce_and_write(*args: Any, **kwargs: Any) -> Any:
-            self._audit("open", tuple(args[position : position + 1]) or (kwargs.get("filename"),))
+            by_keyword = kwargs.get("filename", kwargs.get("path"))
+            self._audit("open", tuple(args[position : position + 1]) or (by_keyword,))
             return write(*args, **kwargs)
 
         return announce_and_write
@@ -180,6 +190,11 @@ class CheckFiles:
     def _before_training(self, directory: str) -> None:
         if "://" in directory:  # no event tells of remote files
             self._refuse(directory)
+
+    def _before_bind(self, address: Any) -> None:
+        """Note a Unix socket's file. A loader's workers make one each, and delete it later."""
+        if isinstance(address, str) and address and not address.startswith("\0"):
+            self._note_if_new(_entry(address))
 
     def _before_open(self, name: Any, _mode: Any = None, flags: int = os.O_WRONLY) -> None:
         if not flags & _WRITING_FLAGS or not isinstance(name, str | bytes | os.PathLike):

@@ -25,16 +25,23 @@ LENGTH = 1 + BUCKETS
 def of_optimizer(optimizer: Any, comm: Communicator) -> Array:
     """Return the sketch of an optimizer's parameters. A rank reads only its shards. Collective."""
     sketch = np.zeros(LENGTH)
-    checksum = running_checksum()
-    checksum.update(str(comm.rank).encode())  # or ranks that swap their shards would look equal
+    digest = 0
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             if not torch.nn.parameter.is_lazy(parameter):
                 values = arrays.host(parameter.to_dense() if parameter.is_sparse else parameter)
-                checksum.update(arrays.as_bytes(values).data)
+                # A sum ignores the order, which changes with each start if it comes from a set.
+                digest += _digest(values, comm.rank)
                 sketch[1:] += _bucket_sums(values.reshape(-1))
-    sketch[0] = checksum.intdigest() % 2**32  # float64 adds these up without rounding
+    sketch[0] = digest % 2**32  # float64 adds these up without rounding
     return comm.allreduce(sketch)
+
+
+def _digest(values: Array, rank: int) -> int:
+    checksum = running_checksum()
+    checksum.update(str(rank).encode())  # or ranks that swap their shards would look equal
+    checksum.update(arrays.as_bytes(values).data)
+    return checksum.intdigest()
 
 
 def _bucket_sums(values: Array) -> Array:

@@ -54,6 +54,11 @@ DEFAULT_STEPS = 10
 ELECTED_RANK_S = 600.0
 """How long a failed rank waits for the one that cleans up and ends the job."""
 
+LEFT_OVER_WARNING = (
+    "warning: the check leaves {files} whose writer it has not seen, first {first}. A real run may "
+    "take such a file for a checkpoint. Delete it after the check, unless it is another run's"
+)
+
 
 @dataclasses.dataclass
 class Progress:
@@ -290,7 +295,7 @@ class ResumeCheck:
         try:
             verdict = self._verdict or self._at_program_end()
             if verdict.code == signals.REQUEUE:
-                self._files.delete_own()
+                self._delete_own()
                 np.save(self._folder / "sketches.npy", np.stack(self._sketches))
                 progress = json.dumps(dataclasses.asdict(self._progress))
                 files.write_durably(self._folder / "progress.json", progress)
@@ -302,9 +307,14 @@ class ResumeCheck:
         rank_exit.exit_after_finalize(verdict.code)
 
     def _clean_up(self, kept: Sequence[KeptPath]) -> None:
-        self._files.delete_own()
+        self._delete_own()
         self._files.discard(kept)
         shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _delete_own(self) -> None:
+        self._files.delete_own()
+        if left := self._files.left_over():
+            backends.say(LEFT_OVER_WARNING.format(files=counted(len(left), "file"), first=left[0]))
 
     def _fail(self, error: BaseException) -> NoReturn:
         """End the check after an error of the program, which other ranks may not have."""

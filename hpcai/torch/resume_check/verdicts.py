@@ -25,9 +25,9 @@ UNRELATED = 0.1
 """Weights that differ by more than this part of their norm are newly drawn, and not rounded."""
 
 FIND_CAUSE_ADVICE = (
-    "Follow hpcai's warnings above, if there are any. Otherwise look for state that the checkpoint "
-    "lacks: the position in the data, the optimizer, the scheduler, or a random generator. On "
-    "GPUs, first try torch.use_deterministic_algorithms(True)"
+    "Follow hpcai's warnings in the check's first start, if there are any. Otherwise look for "
+    "state that the checkpoint lacks: the position in the data, the optimizer, the scheduler, or a "
+    "random generator. On GPUs, first try torch.use_deterministic_algorithms(True)"
 )
 
 
@@ -104,8 +104,11 @@ class Comparison:
         # Several steps begin with the same weights if the learning rate is 0, as in a warm-up.
         if self._saved_step in equal_steps:
             self._step = self._saved_step
+        elif equal_steps:
+            self._step = equal_steps[0]
         else:
-            self._step = min(equal_steps, default=int(distances.argmin()))
+            # No checkpoint is later than the save, though changed weights may be nearest to one.
+            self._step = int(distances[: self._saved_step + 1].argmin())
         self._resumed_step = self._step
         if self._step == 0 or distances[self._step] > UNRELATED * sketches.norm(loaded):
             return self._begins_again()
