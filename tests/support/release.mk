@@ -15,7 +15,7 @@ RELEASES ?= 6dc55cda $(LAST_RELEASES)
 # Each is a row of tests/record.tsv.
 PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test \
     compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
-    older-frameworks stock-programs fsdp-packages zoo requeued-programs slurm-24 torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
+    older-frameworks stock-programs fsdp-packages zoo zoo-resumes resume-checks requeued-programs slurm-24 torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
     with-openmpi-launches with-openmpi-many-hosts with-openmpi-serve-torture \
     with-openmpi-torture-kills with-openmpi-torture-freezes with-openmpi-torture-strategies with-openmpi-torture-histories
 
@@ -183,6 +183,10 @@ older-frameworks: $(VENV)/frameworks
 	$(INTO) build/older-frameworks 'lightning==2.4.*' 'transformers==4.57.*' 'huggingface_hub<1' 'tokenizers==0.22.*'
 	PYTHONPATH=$(abspath build/older-frameworks) $(PYTEST) --dist loadfile -p no:huggingface_hub $(patsubst %,tests/torch/test_%_resumes.py,lightning trainer gpu)
 
+# The verdict of --check-resume on each set-up of Lightning and Trainer, against a real preemption.
+resume-checks: $(VENV)/frameworks
+	RESUME_CHECKS=1 pytest -q -rfEP tests/torch/test_resume_verdicts.py
+
 # LightningCLI and TRL's own script, preempted under Slurm.
 stock-programs: $(VENV)/frameworks
 	$(INTO) build/stock-programs 'jsonargparse>=4.39,<5' docstring-parser typeshed-client importlib-resources \
@@ -197,6 +201,10 @@ fsdp-packages: $(VENV)/frameworks
 # Public packages, started by their own commands, against torchrun (ZOO="nequip monai").
 zoo: zoo-install
 	ZOO="$(ZOO)" pytest -q -rfEP tests/zoo
+
+# The verdict of --check-resume on each of these packages (ZOO="nequip monai").
+zoo-resumes: zoo-install
+	ZOO_RESUMES="$(ZOO)" pytest -q -rfEP tests/zoo/test_resumes.py
 
 zoo-install: $(VENV)/frameworks
 	test -x $(VENV)/bin/uv || $(INSTALL) uv

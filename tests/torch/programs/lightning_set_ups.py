@@ -597,17 +597,19 @@ def fit(folder, signal_step=0):
 warnings.simplefilter("ignore")
 logging.disable(logging.WARNING)
 gc.freeze()
-root, *names = sys.argv[1:]
 phase = os.environ["PHASE"]  # a restart has the same command line
-for row in (Path(root, name) for name in names):
-    if phase == "preempt":
-        last_step = fit(row / "0")
-        chosen = set_ups(row)[row.name]
-        for step in chosen.steps or range(1, last_step + 1):
-            fit(row / str(step), step)
-            if chosen.twice:
-                fit(row / str(step), step + 1)
-    else:
-        for cell in sorted(row.iterdir()):
-            if "weights" not in (cell / f"{RANK}.trace").read_text():
-                fit(cell)
+
+if __name__ == "__main__":
+    root, *names = sys.argv[1:]
+    for row in (Path(root, name) for name in names):
+        if phase == "preempt":
+            last_step = fit(row / "0")
+            chosen = set_ups(row)[row.name]
+            for step in chosen.steps or range(1, last_step + 1):
+                fit(row / str(step), step)
+                if chosen.twice:
+                    fit(row / str(step), step + 1)
+        else:
+            for cell in sorted(row.iterdir()):
+                if "weights" not in (cell / f"{RANK}.trace").read_text():
+                    fit(cell)

@@ -341,14 +341,16 @@ if is_version_4() and not os.environ.get("WITHOUT_CURE"):
 backends.say = lambda text: note("said", text)  # which would say each text only once
 mock_hub()
 gc.freeze()  # Trainer collects garbage at each start
-phase = sys.argv[2]
-for name in sys.argv[3:]:
-    for step in range(STEPS + 1):
-        cell = Path(sys.argv[1], name, str(step))
-        cell.parent.mkdir(parents=True, exist_ok=True)
-        if phase == "preempt":
-            train(name, step)
-        elif not has_finished():
-            train(name, step + 2)
-            if not has_finished():
-                train(name, None)
+
+if __name__ == "__main__":
+    phase = sys.argv[2]
+    for name in sys.argv[3:]:
+        for step in range(STEPS + 1):
+            cell = Path(sys.argv[1], name, str(step))
+            cell.parent.mkdir(parents=True, exist_ok=True)
+            if phase == "preempt":
+                train(name, step)
+            elif not has_finished():
+                train(name, step + 2)
+                if not has_finished():
+                    train(name, None)
