@@ -181,6 +181,24 @@ def zoo() -> Table:
     return ("package", "command line", "equals", "tested version"), rows
 
 
+def zoo_resumes() -> Table:
+    """Return the last verdict of --check-resume on each package of the zoo."""
+    sys.path.append(str(Path(__file__).parents[1]))
+    from tests.support import record
+    from tests.zoo.package import named, names
+
+    (part,) = (row for row in record.read() if row.name == "zoo-resumes")
+    versions = record.tested_with([part])
+    verdicts = record.verdicts(part)
+    untested = "the last run failed" if part.failed else "not yet run"
+    rows = []
+    for package in map(named, names()):
+        title = " ".join([package.title, *versions.get(package.title, [])])
+        options = " ".join(package.resume.options)
+        rows.append((title, f"`{options}`", verdicts.get(package.title, untested)))
+    return ("package", "options after `--check-resume`", "verdict"), rows
+
+
 def job_ends(name: str) -> Table:
     """Return the rules or the obstacles by which a batch job is requeued."""
     from hpcai.submit import decision
@@ -201,6 +219,7 @@ TABLES: dict[str, Callable[..., Table]] = {
     "patches": patched_names,
     "tested": tested_with,
     "zoo": zoo,
+    "zoo-resumes": zoo_resumes,
     "job-ends": job_ends,
     "costs": costs.table,
     "devices": devices.table,

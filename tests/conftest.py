@@ -115,7 +115,8 @@ def pytest_sessionfinish(session):
         files = {session.config.rootpath / report.fspath for report in reports.get("passed", ())}
         versions = record.versions_in_use(files)
         for report in reports.get("passed", ()):  # of what a test ran in another environment
-            versions += [value for key, value in report.user_properties if key == "version"]
+            properties = report.user_properties
+            versions += [value for key, value in properties if key in ("version", "verdict")]
         with open(SUMMARIES, "a") as file:
             print(json.dumps(summary | {"versions": versions}), file=file)
 

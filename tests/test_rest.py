@@ -211,6 +211,14 @@ def test_only_versions_with_passed_tests_count_as_tested():
     assert record.tested_with(rows) == {"Open MPI": ["5.0.1"], "torch": ["2.6.0", "2.13.0"]}
 
 
+def test_a_verdict_is_no_version_and_ends_with_a_failure():
+    row = Row("part", "1", passed=1, versions="Some Package 1.0, Some Package: differs from step 5")
+    assert record.tested_with([row]) == {"Some Package": ["1.0"]}
+    assert record.verdicts(row) == {"Some Package": "differs from step 5"}
+    row.failed = "2"
+    assert record.verdicts(row) == {}
+
+
 @pytest.mark.parametrize(
     "lines, words", [("<<<<<<< HEAD", ":2: expected a row"), ("a\t\t0\t0\t0\t\t\n" * 2, "got two")]
 )

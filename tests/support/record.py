@@ -24,6 +24,8 @@ RECORD = "tests/record.tsv"
 PACKAGES = ("mpi4py", "numpy", "numba")
 FRAMEWORKS = ("torch", "lightning", "transformers", "jax")
 
+VERDICT_SEPARATOR = ": "
+
 PRINT_MPI = """
 import mpi4py
 mpi4py.rc.initialize = False
@@ -41,7 +43,8 @@ class Row:
         commit: the last on which it passed.
         seconds: how long it took; at least that long, if the budget ended it.
         passed, skipped: its tests on that commit. Both are 0 for a part without pytest.
-        versions: what it ran with, as in "Python 3.11.2, MPICH 5.0.2".
+        versions: what it ran with, as in "Python 3.11.2, MPICH 5.0.2". A test may add its
+            verdict on a software, as in "NequIP: exact".
         failed: the commit on which it has failed since.
     """
 
@@ -118,13 +121,21 @@ def tested_with(rows: Iterable[Row]) -> dict[str, list[str]]:
     for row in rows:
         if row.versions and not row.failed and not row.was_skipped:
             for entry in row.versions.split(", "):
-                software, _, version = entry.rpartition(" ")
-                versions.setdefault(software, set()).add(version)
+                if VERDICT_SEPARATOR not in entry:
+                    software, _, version = entry.rpartition(" ")
+                    versions.setdefault(software, set()).add(version)
 
     def numbers(version: str) -> list[int]:
         return [int(number) for number in re.findall(r"\d+", version)]
 
     return {software: sorted(found, key=numbers) for software, found in versions.items()}
+
+
+def verdicts(row: Row) -> dict[str, str]:
+    """Return a row's verdict on each software; none if the row has failed since."""
+    entries = [] if row.failed else row.versions.split(", ")
+    parts = (entry.partition(VERDICT_SEPARATOR) for entry in entries)
+    return {software: verdict for software, _, verdict in parts if verdict}
 
 
 def check(release: str, root: Path = ROOT) -> int:

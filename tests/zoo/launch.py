@@ -62,14 +62,22 @@ class Launches:
         return self._run(self._copy("gloo"), self._mpirun(1, "--backend", "gloo"))
 
     def over_hpcai(self, nodes: int) -> Outcome:
-        variables = {"HPCAI_LOG": "info"}
-        if nodes > 1:
-            variables["HPCAI_RANKS_PER_NODE"] = str(self.package.ranks // nodes)
+        variables = {"HPCAI_LOG": "info"} | self._pretending(nodes)
         return self._run(self._copy(f"hpcai-{nodes}"), self._mpirun(nodes), **variables)
 
     def in_folder(self, folder: Path, *arguments: str, **variables: str) -> Outcome:
         """Run over hpcai without a copy, so that a start finds the files of the one before."""
         return self._run(folder, [*self._mpirun(1), *arguments], **variables)
+
+    def check_resume(self) -> Outcome:
+        """Make one start of the check, in the input's own directory."""
+        nodes = self.package.oracle_nodes
+        options = shlex.split(" ".join(self.package.resume.options))
+        line = self._mpirun(nodes, "--check-resume", *options)
+        return self._run(self.folder / "input", line, **self._pretending(nodes))
+
+    def _pretending(self, nodes: int) -> dict[str, str]:
+        return {"HPCAI_RANKS_PER_NODE": str(self.package.ranks // nodes)} if nodes > 1 else {}
 
     def _mpirun(self, nodes: int, *options: str) -> list[str]:
         package = self.package

@@ -6,6 +6,7 @@ import dataclasses
 import importlib
 import pickle
 import pkgutil
+import shlex
 import types
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -15,6 +16,33 @@ from tests.zoo import packages
 
 Weights = Mapping[str, Any]
 """A model's `state_dict`. Only its tensors of floats are compared."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Resume:
+    """How `hpcai torch --check-resume` runs on a package, and what it finds.
+
+    Attributes:
+        check_at: the step of the preemption. It follows the package's first own checkpoint, and
+            an epoch ends within the ten steps that the check compares.
+        restart_args, checkpoints: the check's options, as the package's manual calls for them.
+        verdict: the check's first words, as in "exact" or "differs from step 5".
+    """
+
+    check_at: int
+    restart_args: str = ""
+    checkpoints: str = ""
+    verdict: str
+
+    @property
+    def options(self) -> list[str]:
+        """The options that follow `--check-resume`."""
+        values = {
+            "--check-at": str(self.check_at),
+            "--checkpoints": self.checkpoints,
+            "--restart-args": self.restart_args,
+        }
+        return [f"{flag}={shlex.quote(value)}" for flag, value in values.items() if value]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -33,6 +61,7 @@ class Package:
         variables: its environment variables, under every launcher.
         read_weights: returns the weights of an early checkpoint and the final ones, from the
             directory of a run. It runs without the package; see `load`.
+        resume: the check of its resume.
         ranks: an even number.
         oracle_nodes: the number of torchruns that share the ranks, each as one node. On fewer
             nodes each rank trains alone, as under torchrun, and hpcai must warn.
@@ -50,6 +79,7 @@ class Package:
     command: str
     variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
     read_weights: Callable[[Path], tuple[Weights, Weights]]
+    resume: Resume
     ranks: int = 2
     oracle_nodes: int = 1
     spawns: bool = False

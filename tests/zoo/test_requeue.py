@@ -40,9 +40,7 @@ if "torch" in sys.orig_argv[:4] and int(os.environ.get("SLURM_RESTART_COUNT", 0)
 
 def configure_speechbrain(folder):
     path = folder / "train.yaml"
-    path.write_text(
-        path.read_text().replace("limit: 3", "limit: 60") + "    epoch: !ref <epochs>\n"
-    )
+    path.write_text(path.read_text().replace("limit: 3", "limit: 60"))
     return ["--checkpoints=out/CKPT*"]
 
 

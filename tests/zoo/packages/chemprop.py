@@ -6,7 +6,7 @@ import itertools
 import subprocess
 from pathlib import Path
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 COMMAND = (
     "chemprop train -i molecules.csv --warmup-epochs 0 --batch-size 8 --split-sizes 0.8 0.2 0 "
@@ -35,4 +35,5 @@ PACKAGE = Package(
     write_input=write_input,
     command=COMMAND + " -o out --epochs 3 --devices {ranks_per_node}",
     read_weights=read_weights,
+    resume=Resume(check_at=5, verdict="differs from step 6"),
 )

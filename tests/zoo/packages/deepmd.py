@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 CONFIG = {
     "model": {
@@ -51,5 +51,8 @@ PACKAGE = Package(
     write_input=write_input,
     command="dp --pt train input.json",
     read_weights=read_weights,
+    resume=Resume(
+        check_at=3, restart_args="--restart model.ckpt.pt", verdict="differs from step 3"
+    ),
     cuda_error="doesn't have NCCL built in",
 )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 WORDS = ("north", "east", "south", "west")
 SENTENCE_WORDS = 6
@@ -60,4 +60,5 @@ PACKAGE = Package(
     ),
     variables={"NLTK_DATA": "."},
     read_weights=read_weights,
+    resume=Resume(check_at=5, restart_args="--resume true", verdict="exact"),
 )

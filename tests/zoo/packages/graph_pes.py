@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.zoo.molecules import waters
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 CONFIG = """\
 wandb: null
@@ -47,4 +47,5 @@ PACKAGE = Package(
     ),
     ranks=4,
     read_weights=read_weights,
+    resume=Resume(check_at=1, verdict="cannot load"),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 PROGRAM = """\
 import sys
@@ -30,8 +30,11 @@ def train(local_rank, samples):
     def adapt_rate():  # so that the weights also depend on the metric's all-reduce
         optimizer.param_groups[0]["lr"] /= 1 + evaluator.run(batches).metrics["error"]
 
-    saving = ModelCheckpoint("saved", n_saved=None)
-    trainer.add_event_handler(Events.EPOCH_COMPLETED, saving, {"net": net})
+    state = {"net": net, "optimizer": optimizer, "trainer": trainer}
+    saving = ModelCheckpoint("saved", n_saved=None, require_empty=False)
+    trainer.add_event_handler(Events.EPOCH_COMPLETED, saving, state)
+    if sys.argv[2:]:
+        ModelCheckpoint.load_objects(state, sys.argv[2])
     trainer.run(batches, max_epochs=3)
 
 
@@ -51,7 +54,8 @@ def write_input() -> None:
 
 
 def read_weights(folder: Path) -> tuple[Weights, Weights]:
-    return load(folder / "saved/net_4.pt"), load(folder / "saved/net_12.pt")
+    early, final = (load(folder / f"saved/checkpoint_{step}.pt") for step in (4, 12))
+    return early["net"], final["net"]
 
 
 PACKAGE = Package(
@@ -60,5 +64,8 @@ PACKAGE = Package(
     write_input=write_input,
     command="train.py {ranks}",
     read_weights=read_weights,
+    resume=Resume(
+        check_at=5, restart_args="{checkpoint}", checkpoints="saved/*.pt", verdict="exact"
+    ),
     spawns=True,
 )

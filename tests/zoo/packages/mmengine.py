@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 SCRIPT = """\
 import torch
@@ -44,6 +44,7 @@ Runner(
     Regression(),
     "out",
     launcher="pytorch",
+    resume=True,
     randomness={"seed": 1},
     optim_wrapper={"optimizer": {"type": "SGD", "lr": 0.1}},
     train_dataloader=loader,
@@ -71,6 +72,7 @@ PACKAGE = Package(
     write_input=write_input,
     command="train.py",
     read_weights=read_weights,
+    resume=Resume(check_at=3, verdict="cannot load"),
     ranks=4,
     cuda_error="_cuda_setDevice",
 )

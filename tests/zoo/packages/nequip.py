@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.zoo.molecules import waters
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 CONFIG = """\
 run: [train]
@@ -66,4 +66,10 @@ PACKAGE = Package(
     write_input=write_input,
     command="nequip-train -cn water.yaml trainer.devices={ranks_per_node} trainer.num_nodes={nodes}",
     read_weights=read_weights,
+    resume=Resume(
+        check_at=3,
+        restart_args="+ckpt_path={checkpoint}",
+        checkpoints="out/*.ckpt",
+        verdict="exact",
+    ),
 )

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 SIDE = 64
 """Grid points. The outer 30 on each side are a boundary, which the loss ignores."""
@@ -87,6 +87,12 @@ PACKAGE = Package(
         "--ar_steps_eval 1 --val_steps_to_log 1 --logger_run_name region"
     ),
     read_weights=read_weights,
+    resume=Resume(
+        check_at=5,
+        restart_args="--load {checkpoint} --restore_opt",
+        checkpoints="runs/region/checkpoints/*.ckpt",
+        verdict="cannot load",
+    ),
     # It leaves the number of devices to Lightning, which takes one CPU on each node.
     oracle_nodes=2,
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.zoo.molecules import waters
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 EXPERIMENT = """\
 # @package _global_
@@ -73,4 +73,5 @@ PACKAGE = Package(
     # After training it loads its own checkpoint, which holds pickled modules.
     variables={"TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD": "1"},
     read_weights=read_weights,
+    resume=Resume(check_at=3, verdict="differs from step 4"),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.zoo.language_model import WORDS, digit_tokenizer
-from tests.zoo.package import Package, Weights
+from tests.zoo.package import Package, Resume, Weights
 
 PROGRAM = """\
 from pathlib import Path
@@ -69,4 +69,5 @@ PACKAGE = Package(
     command="train.py",
     variables={"HF_HOME": "cache"},
     read_weights=read_weights,
+    resume=Resume(check_at=10, verdict="exact"),
 )

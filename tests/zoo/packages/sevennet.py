@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.zoo.molecules import waters
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 CONFIG = """\
 model: {chemical_species: auto, cutoff: 3.0, channel: 4, lmax: 1, num_convolution_layer: 2}
@@ -40,5 +40,6 @@ PACKAGE = Package(
     write_input=write_input,
     command="sevenn train input.yaml -d",
     read_weights=read_weights,
+    resume=Resume(check_at=3, verdict="begins again at step 0"),
     cuda_error="doesn't have NCCL built in",
 )

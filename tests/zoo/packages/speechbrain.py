@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 HYPERPARAMETERS = """\
 seed: !apply:speechbrain.utils.seed_everything [1]
@@ -19,6 +19,7 @@ checkpointer: !new:speechbrain.utils.checkpoints.Checkpointer
   checkpoints_dir: out
   recoverables:
     model: !ref <model>
+    epoch: !ref <epochs>
 """
 
 SCRIPT = """\
@@ -78,4 +79,5 @@ PACKAGE = Package(
     write_input=write_input,
     command="train.py train.yaml --device cpu --distributed_backend gloo",
     read_weights=read_weights,
+    resume=Resume(check_at=3, verdict="exact"),
 )

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from tests.zoo.language_model import WORDS, digit_tokenizer
-from tests.zoo.package import Package, Weights
+from tests.zoo.package import Package, Resume, Weights
 
 
 def write_input() -> None:
@@ -38,4 +38,5 @@ PACKAGE = Package(
     "--bf16 false",
     variables={"HF_HOME": "cache"},
     read_weights=read_weights,
+    resume=Resume(check_at=10, verdict="exact"),
 )

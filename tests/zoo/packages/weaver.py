@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.zoo.package import Package, Weights, load
+from tests.zoo.package import Package, Resume, Weights, load
 
 DATA = """\
 inputs:
@@ -58,5 +58,6 @@ PACKAGE = Package(
         "--batch-size 8 --fetch-step 1 --optimizer adam"
     ),
     read_weights=read_weights,
+    resume=Resume(check_at=5, restart_args="--load-epoch 0", verdict="differs from step 5"),
     cuda_error="_cuda_setDevice",
 )
