@@ -36,6 +36,7 @@ def train(local_rank, samples):
     if sys.argv[2:]:
         ModelCheckpoint.load_objects(state, sys.argv[2])
     trainer.run(batches, max_epochs=3)
+    idist.barrier()  # or Gloo may abort, as a worker exits right after its last all-reduce
 
 
 if __name__ == "__main__":
