@@ -242,7 +242,7 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
     second.job.switch_to(threads.alone(), 3)
     second.switch_ranks(second.replica, second.progress)
     assert steps(tmp_path / "run" / "metrics.jsonl") == [1, 2, 3]
-    assert len(second.reports) == 3
+    assert second.stats.steps == 3
     second.job.events.close()
     second.job.locks.close()
 

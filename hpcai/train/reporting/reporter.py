@@ -38,6 +38,7 @@ from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
 from hpcai.train.reporting.overfitting import describe_overfitting
 from hpcai.train.reporting.rank_stats import RankStats
+from hpcai.train.reporting.step_stats import StepStats
 from hpcai.train.settings import TrainingSettings
 
 RECENT_STEPS = 10
@@ -45,9 +46,6 @@ RECENT_STEPS = 10
 
 NOISE = 1.2
 """It warns if that mean exceeds the loss at which the run began by this factor."""
-
-THROUGHPUT_STEPS = 50
-"""The progress line shows the throughput of this many last steps."""
 
 PRINTED_EPOCH_INTERVAL = 20
 """A run that does not print each epoch prints the first, and those that are multiples of this."""
@@ -69,7 +67,7 @@ class Reporter:
         self.first_step = progress.step
         self.started = perf_counter()
         self.epoch_started = self.started
-        self.reports: list[StepReport] = []
+        self.stats = StepStats()
         # The last reports of a rank that prints nothing, in case it becomes rank 0.
         self.standby_reports: deque[StepReport] = deque(maxlen=KEPT_STEPS)
         self.waiting = stragglers.WaitTimer(job.comm, replica.role.servers)
@@ -122,8 +120,8 @@ class Reporter:
         self.waiting = stragglers.WaitTimer(self.comm, replica.role.servers)
         self.rank_stats.restart()
         if self.comm.rank == 0:
-            self.reports += self.standby_reports
-            self.standby_reports.clear()
+            while self.standby_reports:
+                self.stats.add(self.standby_reports.popleft())
 
     def say(self, text: str) -> None:
         """Print a permanent line on stderr, on rank 0."""
@@ -144,19 +142,19 @@ class Reporter:
         if events.line is None:  # this rank shows no progress line
             self.standby_reports.append(report)
             return
-        self.reports.append(report)
+        self.stats.add(report)
         shown = {} if record["loss"] is None else {"loss": record["loss"]}
-        events.line.show(number, shown, lambda: self._samples_per_s(last=THROUGHPUT_STEPS))
+        events.line.show(number, shown, self.stats.recent_samples_per_s)
         self._warn_of_recent_rise()
 
     @advisory()
     def _warn_of_recent_rise(self) -> None:
         initial_loss = self.progress.initial_loss
-        if initial_loss is not None and len(self.reports) >= RECENT_STEPS:
-            first_loss = self.reports[0].loss_sum / self.reports[0].targets
-            recent_loss = statistics.fmean(
-                [recent.loss_sum / recent.targets for recent in self.reports[-RECENT_STEPS:]]
-            )
+        first = self.stats.first
+        if initial_loss is not None and first is not None and self.stats.steps >= RECENT_STEPS:
+            first_loss = first.loss_sum / first.targets
+            recent = [first, *self.stats.recent][-RECENT_STEPS:]
+            recent_loss = statistics.fmean([one.loss_sum / one.targets for one in recent])
             if recent_loss > NOISE * max(initial_loss, first_loss):
                 self._warn_of_rise(f"the loss of the last {RECENT_STEPS} steps", recent_loss)
 
@@ -263,7 +261,7 @@ class Reporter:
         """
         self.job.events.close_metrics()
         path = self.settings.folder / "summary.json"
-        made_steps = bool(self.reports) or self.progress.step != self.first_step
+        made_steps = bool(self.stats.steps) or self.progress.step != self.first_step
         existing = {} if made_steps else read_summary(path)
         if existing.get("steps", -1) >= self.progress.step:
             if "stopped_early" in extras:
@@ -276,10 +274,9 @@ class Reporter:
             )
             _print_sample(text)
             return existing
-        skipped = sum(not isfinite(report.grad_norm) for report in self.reports)
-        if skipped:
+        if skipped := self.stats.skipped:
             self.advise(
-                f"{skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with "
+                f"{skipped:,} of {counted(self.stats.steps, 'step')} changed no parameter: with "
                 "--dtype f16 a gradient overflowed, so the update was skipped and the loss scale "
                 "was halved. A few skipped steps are normal and need no action. If more than "
                 "about a tenth of the steps were skipped, use --dtype bf16."
@@ -332,6 +329,7 @@ class Reporter:
     def _summary(self, timelines: trace.Timelines) -> dict[str, Any]:
         """Return the contents of summary.json, except for the `extras` of `finish`."""
         last_epoch = self.progress.history[-1]
+        step_s, comm_s = self.stats.medians()
         summary = {
             **common_fields(self.comm, self.progress.step),
             "seed": self.settings.seed,
@@ -343,15 +341,17 @@ class Reporter:
             "test_accuracy": last_epoch["test_accuracy"],
             "constant_score": None if self.progress.privacy else constant_score(self.dataset),
             "unit": self.dataset.unit,
-            "samples_per_s": self._samples_per_s(),
-            "step_ms": 1e3 * self._median("step_s"),
-            "comm_ms": 1e3 * self._median("comm_s"),
+            "samples_per_s": self.stats.samples_per_s(),
+            "step_ms": 1e3 * step_s,
+            "comm_ms": 1e3 * comm_s,
             "wall_s": perf_counter() - self.started,
             "options": summaries.options_by_name(self.settings),
         }
-        samples = sum(report.targets for report in self.reports)
         summary["energy"] = energy.with_rates(
-            self.rank_stats.energy, len(self.reports), samples, self.settings.carbon_intensity
+            self.rank_stats.energy,
+            self.stats.steps,
+            self.stats.samples,
+            self.settings.carbon_intensity,
         )
         if self.replica.base is not None:
             summary["frozen_parameters"] = self.replica.base.elements
@@ -380,21 +380,6 @@ class Reporter:
             if key in last_epoch:
                 summary[key] = last_epoch[key]
         return summary
-
-    def _samples_per_s(self, last: int | None = None) -> float:
-        """Return the throughput of the `last` steps; by default of all."""
-        reports = self.reports[1:] or self.reports  # the first step compiles or loads kernels
-        if last:
-            reports = reports[-last:]
-        if not reports:
-            return 0.0
-        return sum(report.targets for report in reports) / sum(report.step_s for report in reports)
-
-    def _median(self, field: str) -> float:
-        if not self.reports:
-            return 0.0
-        values: list[float] = [getattr(report, field) for report in self.reports]
-        return statistics.median(values)
 
 
 @advisory(list)
