@@ -156,7 +156,8 @@ def restored(replica: Replica, job: Job | None = None) -> Progress | None:
     named_counters = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
     restoring.restore(replica, state, layout_counters, named_counters)
-    replica.generators.restore(source, replica.mesh, layout_index)
+    is_branch = comm.on_root(settings.origins.is_branch)
+    replica.generators.restore(source, replica.mesh, layout_index, is_branch)
     if comm.rank == 0 and (saved := meta.get("unsaved")):
         unsaved.warn_of_changes(saved, unsaved.in_code(replica.full_model, "model", set()))
 

@@ -16,7 +16,8 @@ import numpy as np
 
 from hpcai.checkpoint import bundle
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.checkpoint.shards import ArrayRun
+from hpcai.checkpoint.shards import ArrayRun, checksum
+from hpcai.comm import any_true
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.parallel.mesh import Mesh
@@ -24,6 +25,15 @@ from hpcai.run.tracked import generators
 
 ARRAY = "state.parts"
 """The checkpoint's array: an equally long bundle for each data-parallel rank."""
+
+SEED_PREFIX = "seed of "
+"""With a generator's name, the bundle's digest of its state before the first step of that start."""
+
+_UNKNOWN_SEEDS_WARNING = (
+    "The checkpoint is of an older hpcai, which recorded no seeds. So its random generators "
+    "replace those that your program has seeded, and all branches of it draw the same numbers. "
+    "For branches with seeds of their own, resume its run for one more step, and branch from there."
+)
 
 
 class GlobalGenerators:
@@ -41,14 +51,18 @@ class GlobalGenerators:
             for name, state in states().items()
             if state.tobytes() != self._at_start.get(name, state).tobytes()
         }
-        row = bundle.pack(used)
+        seeds = {SEED_PREFIX + name: self._seed(name) for name in used}
+        row = bundle.pack(used | seeds)
         (size,) = mesh.world.allreduce(np.array([row.size if used else 0]), "max").tolist()
         if not size:
             return []
         return [ArrayRun(ARRAY, mesh.dp.rank * size, np.pad(row, (0, size - row.size)))]
 
-    def restore(self, source: CheckpointReader, mesh: Mesh, layout: int) -> None:
-        """Continue the streams of a checkpoint that has the same mesh. Collective."""
+    def restore(self, source: CheckpointReader, mesh: Mesh, layout: int, is_branch: bool) -> None:
+        """Continue the streams of a checkpoint that has the same mesh. Collective.
+
+        A branch keeps the generators that it has seeded anew, as the members of an ensemble do.
+        """
         if not self._at_start or ARRAY not in source.dtypes:
             return
 
@@ -60,12 +74,34 @@ class GlobalGenerators:
             return bundle.unpack(row)
 
         if source.meta["mesh"] == mesh.sizes._asdict():
-            put_back(mesh.world.on_all(read))
+            saved = mesh.world.on_all(read)
+            put_back(self._without_reseeded(saved, mesh) if is_branch else saved)
         elif mesh.world.rank == 0:
             log.notice(
                 "the checkpoint has the random generators of another mesh, so each rank keeps its "
                 "own streams. No action is needed."
             )
+
+    def _without_reseeded(self, saved: dict[str, Array], mesh: Mesh) -> dict[str, Array]:
+        """Return the saved states of the generators that were seeded as in this start."""
+        names = saved.keys() & self._at_start.keys()
+        unknown = {name for name in names if SEED_PREFIX + name not in saved}
+        reseeded = {
+            name
+            for name in names - unknown
+            if not np.array_equal(saved[SEED_PREFIX + name], self._seed(name))
+        }
+        if any_true(mesh.world, unknown) and mesh.world.rank == 0:
+            log.warn(_UNKNOWN_SEEDS_WARNING)
+        if any_true(mesh.world, reseeded) and mesh.world.rank == 0:
+            log.notice(
+                "a global random generator is not seeded as in the checkpoint's run, so it keeps "
+                "its new stream. To continue the checkpoint's stream, seed it as that run did."
+            )
+        return {name: saved[name] for name in names - reseeded}
+
+    def _seed(self, name: str) -> Array:
+        return np.frombuffer(checksum(self._at_start[name].tobytes()).encode(), np.uint8)
 
 
 def states() -> dict[str, Array]:
