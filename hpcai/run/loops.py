@@ -10,13 +10,14 @@ import contextlib
 import itertools
 import os
 import re
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.run.counted_loops import CountedLoops
 
 MAX_LEFT_OUT = 10_000
 """The rounds that a resume passes after an early stop. The outer loop may be endless."""
@@ -39,6 +40,9 @@ NEW_FILE_WARNING = (
     "another name, it is trained twice: restore its name, or match files by position with `for "
     "number, path in enumerate(all_paths)`."
 )
+
+MAX_LABEL_LENGTH = 4096
+"""A longer label cannot be a path (PATH_MAX), so its digest tells the iterations apart as well."""
 
 COMPARED_BYTES = 1 << 14
 """Files are compared by their size, and by so many bytes at their start, middle and end."""
@@ -139,7 +143,8 @@ class LoopHistory:
     """The loops so far, the same on all ranks.
 
     Attributes:
-        records: the first loop at each place, the latest, and those that have an `end`.
+        records: the first loop at each place, the latest, and those that have an `end`, unless
+            `counted` has merged them.
         ahead: the checkpoint's records that the program has not reached; the last is its own loop.
         calls, called: the number of loops that this start has called, and their places.
         contents: by a loop's path, the result of `content_of` in the latest start that had it.
@@ -152,20 +157,24 @@ class LoopHistory:
         self.called: set[str] = set()
         self.is_catching_up = False
         self.contents: dict[str, str] = {}
+        self.counted = CountedLoops()
         self._warn = warn
         self._is_saved = is_saved
-        self._rounds: set[Hashable] = set()
+        self._rounds: set[Hashable] = set()  # of the loops of this start that have a record
+        self._may_jump: set[str] = set()  # places whose calls were all of merged iterations
         self._latest_statement = ""
         self._skipped_names: dict[str, LoopRecord] = {}  # of finished loops that were not called
 
     def resume(
-        self, saved: Sequence[dict[str, Any]], contents: dict[str, str], step: int, is_branch: bool
+        self, about: Mapping[str, Any], contents: dict[str, str], step: int, is_branch: bool
     ) -> None:
         """Begin to catch up with a checkpoint. Those of version 0.2 have no records."""
-        for fields in map(dict, saved):
+        for fields in map(dict, about.get("loops", [])):
             if "lines" in fields:  # of version 0.3
                 fields["place"] = f"{fields.pop('code')}@{fields.pop('lines')}/"
+            fields["labels"] = [shortened(label) for label in fields.get("labels", [])]
             self.ahead.append(LoopRecord(**fields))
+        self.counted.resume(self.ahead, about.get("merged_loops", []))
         self._saved_places = {loop.place for loop in self.ahead}
         self._saved_contents = contents
         self.contents = dict(contents)
@@ -194,19 +203,29 @@ class LoopHistory:
         has_twin = is_first_call and saved and saved.round in (other.round for other in self.ahead)
         if self._is_saved and (has_twin or loop.round in self._rounds):
             self._warn(ALIKE_ROUNDS_WARNING)
-        self._rounds.add(loop.round)
         self._latest_statement = former_place
         self.calls += 1
         self.called.add(loop.place)
         if saved is not None:
+            self.counted.replace(saved, loop)
             loop.continue_from(saved, keeps_end=self.is_catching_up)
         elif self.is_catching_up:
             return None
-        records = self.records
-        if len(records) > 1 and records[-1].place == records[-2].place and records[-1].end is None:
-            records.pop()
-        records.append(loop)
+        self._drop_superfluous(loop, may_merge=not is_first_call and loop.kind != "epochs")
+        self.records.append(loop)
+        self._rounds.add(loop.round)
         return saved
+
+    def _drop_superfluous(self, loop: LoopRecord, may_merge: bool) -> None:
+        """Drop the records that no resume needs once this loop follows them."""
+        records = self.records
+        dropped = []
+        is_repeat = len(records) > 1 and records[-1].place == records[-2].place
+        if is_repeat and records[-1].end is None and records[-1] not in self.counted:
+            dropped.append(records.pop())
+        if may_merge:
+            dropped += self.counted.merge(records, loop)
+        self._rounds.difference_update(record.round for record in dropped)
 
     def require_reached(self) -> None:
         """Raise CheckpointError if a program that could train has missed an unfinished loop."""
@@ -267,13 +286,15 @@ class LoopHistory:
     def _catch_up(self, loop: LoopRecord, statement: str) -> LoopRecord | None:
         """Move past a loop's record and return it, or past all if the loop comes after them."""
         last = self.ahead[-1]
-        here: Iterable[LoopRecord] = (saved for saved in self.ahead if saved.place == loop.place)
-        if loop.has_batches and loop.place in self.called:  # only its first call may jump ahead
-            here = itertools.islice(here, 1)
-        fitting = (saved for saved in here if self._is_record_of(loop, saved))
-        saved = self._by_path(loop, list(fitting)) if loop.paths else next(fitting, None)
+        if merged := self.counted.next_by_order(loop, self.ahead):
+            return merged
+        saved = self._record_of(loop)
         if saved is None and (loop.is_behind(self._step) or self._was_left_out(loop, statement)):
             return None
+        if saved is not None and self.counted.covers(saved, loop):
+            self._may_jump.add(loop.place)  # the records before its own are still ahead
+            return None
+        self._may_jump.discard(loop.place)
         is_unfinished = not last.has_ended(self._step)
         if saved not in (None, last):
             has_more_steps = (loop.total or 0) > (saved.total or 0)  # it may take those left
@@ -297,7 +318,17 @@ class LoopHistory:
         self.is_catching_up = bool(self.ahead)
         return saved
 
-    def _is_record_of(self, loop: LoopRecord, saved: LoopRecord) -> bool:
+    def _record_of(self, loop: LoopRecord) -> LoopRecord | None:
+        """Return the record ahead that is the loop's own, or that stands for it."""
+        here: Iterable[LoopRecord] = (saved for saved in self.ahead if saved.place == loop.place)
+        is_first_call = loop.place not in self.called or loop.place in self._may_jump
+        may_jump = is_first_call or not loop.has_batches
+        if not may_jump:
+            here = itertools.islice(here, 1)
+        fitting = (saved for saved in here if self._is_record_of(loop, saved, may_jump))
+        return self._by_path(loop, list(fitting)) if loop.paths else next(fitting, None)
+
+    def _is_record_of(self, loop: LoopRecord, saved: LoopRecord, may_jump: bool) -> bool:
         if saved.kind != loop.kind:
             return False
         if loop.kind == "epochs":  # its `outer` only serves a warning
@@ -306,7 +337,8 @@ class LoopHistory:
             return saved.total == loop.total
         if not saved.has_batches and saved.end is None:  # a mere counter
             return saved is self.ahead[-1]
-        rounds = ((saved.outer, loop.outer), (saved.words, loop.words))
+        outer = loop.outer if may_jump and self.counted.covers(saved, loop) else saved.outer
+        rounds = ((outer, loop.outer), (saved.words, loop.words))
         return all(then == now or len(then) != len(now) for then, now in rounds)
 
     def _by_path(self, loop: LoopRecord, fitting: list[LoopRecord]) -> LoopRecord | None:
@@ -335,14 +367,22 @@ class LoopHistory:
         return best
 
     def _was_left_out(self, loop: LoopRecord, statement: str) -> bool:
-        """Return whether a loop without a record is a round after an early stop."""
+        """Return whether a loop without a record is a merged round, or after an early stop."""
         last = self.ahead[-1]
-        if loop.number > last.number + MAX_LEFT_OUT:
+        is_merged = any(self.counted.covers(saved, loop) for saved in self.ahead)
+        if loop.number > last.number + MAX_LEFT_OUT and not is_merged:
             raise misfit(last, loop)
         if loop.name and loop.outer and statement == self._latest_statement:  # a name each round
             return True
         cannot_follow = loop.has_batches and not last.has_ended(self._step)
         return loop.place in self._saved_places and (loop.place in self.called or cannot_follow)
+
+
+def shortened(label: str) -> str:
+    """Return a label as a record holds it."""
+    if len(label) <= MAX_LABEL_LENGTH:
+        return label
+    return f"{label[:40]}...{checksum(ascii(label).encode())}"
 
 
 def content_of(path: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -20,7 +21,7 @@ from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.file_order import FileOrder
 from hpcai.run.job import Job
-from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, LoopRecord, content_of
+from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, LoopRecord, content_of, shortened
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState
@@ -52,6 +53,15 @@ _OTHER_ROUND_WARNING = (
 _COUNTS_AGAIN_WARNING = (
     "enumerate() and zip() around run.epochs() start again after a resume, and then give wrong "
     "indices or pairs. Use run.epoch as the index, and put zip inside: run.epochs(zip(a, b))."
+)
+
+MANY_RECORDS_BYTES = 1 << 20
+"""The loops' records get a warning at this size, about a tenth of a manifest's limit."""
+
+_MANY_RECORDS_WARNING = (
+    "Each checkpoint lists the finished iterations of your outer loop, and that list has reached 1 "
+    "MiB. Checkpoints get slower, and at about ten times this size they fail. For so many "
+    "iterations, start a new run whose outer loop is `for item in run.epochs(all_items)`."
 )
 
 _finished_folders: set[tuple[str, int]] = set()
@@ -287,7 +297,7 @@ class LoopProgram:
         site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
         loop.place = loop.name or site.place
         loop.outer = list(site.outer)
-        loop.labels = list(site.labels)
+        loop.labels = [shortened(label) for label in site.labels]
         if loop.paths and (job.folder or loops.ahead):
             loops.contents |= self._contents_of(loop.paths)
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
@@ -462,7 +472,7 @@ class LoopProgram:
         if contents is None:  # version 0.5 has recorded none, but its files may still exist
             paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
             contents = self._contents_of(paths)
-        self.loops.resume(records, contents, job.step, is_branch=bool(job.source.origin))
+        self.loops.resume(saved.about, contents, job.step, is_branch=bool(job.source.origin))
         if not job.source.origin:
             self._file_order = FileOrder(self.loops, self._contents_of, self._warn)
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
@@ -480,13 +490,23 @@ class LoopProgram:
         records = self.loops.records
         paths = [path for loop in records for path in loop.paths]
         fills = {"fills": self._epochs.fills} if self._epochs.fills else {}
-        return fills | {
-            "origin": self._job.origin,
+        of_loops = {
             "loops": [vars(loop).copy() for loop in records],
+            "merged_loops": self.loops.counted.state(records),
             "contents": {path: self.loops.contents.get(path, "") for path in paths},
+        }
+        self._warn_of_size(of_loops)
+        return fills | {
+            **of_loops,
+            "origin": self._job.origin,
             "plans": dict(self._epochs.plans),
             "wrapper_rule": self._epochs.wrapper_rule,
         }
+
+    @advisory()
+    def _warn_of_size(self, of_loops: dict[str, Any]) -> None:
+        if self._job.comm.rank == 0 and len(json.dumps(of_loops)) > MANY_RECORDS_BYTES:
+            self._warn(_MANY_RECORDS_WARNING)
 
     def _after_step(self, made: int, is_last: bool) -> None:
         """Note the end of a loop. After its first steps, find faults now and not minutes later."""
