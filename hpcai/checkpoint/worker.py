@@ -54,7 +54,7 @@ class WriteTask:
 
 
 class WriterThread:
-    """A daemon thread that runs tasks in order, until this object is deleted.
+    """A daemon thread that runs tasks in order, until it is closed or this object is deleted.
 
     One thread serves all checkpoints, because waking a thread delays training steps less than
     starting one.
@@ -62,15 +62,24 @@ class WriterThread:
 
     def __init__(self) -> None:
         self._tasks: queue.SimpleQueue[WriteTask | None] = queue.SimpleQueue()
-        threading.Thread(
+        self._latest = WriteTask.none()
+        self._thread = threading.Thread(
             target=_run_tasks, args=(self._tasks,), daemon=True, name="hpcai checkpoint"
-        ).start()
-        weakref.finalize(self, self._tasks.put, None)  # None ends the thread
+        )
+        self._thread.start()
+        self._end = weakref.finalize(self, self._tasks.put, None)  # None ends the thread
 
     def begin(self, task: WriteTask) -> WriteTask:
         """Queue a task for the thread, and return it."""
         self._tasks.put(task)
+        self._latest = task
         return task
+
+    def close(self) -> None:
+        """End the thread. If it has work left, do not wait for it: the disk may hang."""
+        self._end()
+        if self._latest.ends_within(0):
+            self._thread.join()
 
 
 def _run_tasks(tasks: queue.SimpleQueue[WriteTask | None]) -> None:

@@ -126,7 +126,7 @@ class CheckpointWriter:
         """
         extents = [Extent.of(run, layout) for run in runs if run.values.size]
         if votes.any_true(self.comm, extents != self._extents):
-            self.memory = self.image = self._extents = None
+            self.release()
             node = self.comm if len(self.comm.layout.nodes) == 1 else self.comm.split_by_node()
             nbytes = node.allreduce_object(sum(run.values.nbytes for run in runs), operator.add)
             fits = pieces.image_fits(nbytes, 0) or (
@@ -135,6 +135,10 @@ class CheckpointWriter:
             self.in_pieces = votes.any_true(self.comm, not fits)
             self.comm.on_all(lambda: self._allocate(node, extents))
             self._extents = None if is_trial and self.in_pieces else extents
+
+    def release(self) -> None:
+        """Free the shard's memory, until the next `prepare`. Not collective."""
+        self.memory = self.image = self._extents = None
 
     def copy(
         self,

@@ -36,14 +36,20 @@ MAX_MARKS = 10_000
 
 
 class EpochItems:
-    """What `Run.epochs` returns. Only the `for` holds its iterator, so that `break` closes that."""
+    """What `Run.epochs` returns. Only the `for` holds its iterator, so that `break` closes that.
 
-    def __init__(self, begin: Callable[[], Iterator[Any]], length: int):
+    Attributes:
+        caller: the frame that `begin` gets. The program may keep this object in that frame, so the
+            run's end sets it to None.
+    """
+
+    def __init__(self, begin: Callable[[Any], Iterator[Any]], length: int, caller: FrameType):
+        self.caller: FrameType | None = caller
         self._begin = begin
         self._length = length
 
     def __iter__(self) -> Iterator[Any]:
-        return self._begin()
+        return self._begin(self.caller)
 
     def __len__(self) -> int:
         return self._length
@@ -166,6 +172,10 @@ class EpochLoop:
         self.done += 1
         self.loops = []
         self.tracked_in_epoch = set()
+
+    def release(self) -> None:
+        """Let go of the items and of the program's frame, once this loop is over."""
+        del self.items, self.caller, self.numbers
 
     def write_record(self) -> None:
         """Put the present state into the record, for a checkpoint."""

@@ -31,18 +31,16 @@ class Events:
     Until `open` is called, only the last steps are kept, in case this rank becomes rank 0.
 
     Attributes:
+        comm: the ranks that currently train.
         line: the progress line; None on ranks other than 0, and in a quiet run.
     """
 
-    def __init__(
-        self, folder: Path | None, monitoring: Monitoring, comm: Callable[[], Communicator]
-    ):
-        """comm: returns the communicator of the ranks that currently train."""
+    def __init__(self, folder: Path | None, monitoring: Monitoring, comm: Communicator):
+        self.comm = comm
         self.line: ProgressLine | None = None
         self.is_open = False
         self._folder = folder
         self._monitoring = monitoring
-        self._comm = comm
         self._warned: set[str] = set()
         self._sinks: list[Sink] = []  # those that are open
         self._step_sinks: list[Sink] = []  # those that receive "step" events
@@ -70,7 +68,7 @@ class Events:
             self._metrics = MetricsFile(path, after_step=about["step"], backlog=self._backlog)
             self._metrics.keeps_cut_lines = goes_back
         self._backlog.clear()
-        for sink in self._monitoring.all_sinks(self._folder, self._comm):
+        for sink in self._monitoring.all_sinks(self._folder, lambda: self.comm):
             sink.open(copy.deepcopy(about))
             self._sinks.append(sink)
         self._step_sinks = [sink for sink in self._sinks if not isinstance(sink, Journal)]
@@ -113,14 +111,14 @@ class Events:
 
     def warn_once(self, message: str) -> None:
         """Log a warning on rank 0, also before `open`, unless it was logged already."""
-        if message not in self._warned and self._comm().rank == 0:
+        if message not in self._warned and self.comm.rank == 0:
             self.erase_line()
             log.warn(message)
         self._warned.add(message)
 
     def print(self, *values: object) -> None:
         """Print a line on rank 0's stdout."""
-        if self._comm().rank == 0:
+        if self.comm.rank == 0:
             self.erase_line()
             with ignoring_write_errors("stdout"):
                 print(*values, flush=True)

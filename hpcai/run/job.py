@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from time import time
@@ -19,7 +20,15 @@ from hpcai.checkpoint.retention import SIGNALED, TIMED
 from hpcai.comm import Communicator, job, machine, name_ranks, timeouts
 from hpcai.core import torch_groups
 from hpcai.core.xp import Array
-from hpcai.errors import HpcaiError, Preempted, RankFailed, StallError
+from hpcai.errors import (
+    CheckpointError,
+    DataError,
+    HpcaiError,
+    Preempted,
+    RankFailed,
+    StallError,
+    UsageError,
+)
 from hpcai.run import signals
 from hpcai.run.events import Events
 from hpcai.run.folder import RunFolder, leave_branch
@@ -74,7 +83,7 @@ class Job:
         self.source = self.folder or RunFolder("", resume=os.fspath(settings.resume))
         self.origin = self.source.origin
         self.locks = Locks([] if self.folder is None else self.folder.local_folders())
-        self.events = Events(self.path, settings.monitoring, lambda: self.comm)
+        self.events = Events(self.path, settings.monitoring, comm)
         self.saver: Saver | None = None
         self.step = self.saved_step = self.reported_step = 0
         self.votes = signals.no_votes()
@@ -96,6 +105,7 @@ class Job:
         settings = self.settings
         timeouts.extend_waits(torch_groups.longest_timeout_s())  # also without hpcai.torch
         with contextlib.closing(self.locks), contextlib.ExitStack() as stack:
+            stack.callback(self._release)
             with self.errors_of_all_ranks():
                 locations = {} if self.folder is None else self.folder._asdict()
                 self.require_same_call("with Run(...)", **locations, **settings.shared())
@@ -118,6 +128,9 @@ class Job:
                 except BaseException as error:
                     if isinstance(error, Preempted):
                         self._requeue.conclude(error)
+                    # Not after a stall or a failure, whose frames keep the buffers of messages.
+                    if isinstance(error, Preempted | CheckpointError | DataError | UsageError):
+                        _clear_own_frames(error)
                     if self.saver is not None:
                         self.saver.abandon()
                     raise
@@ -264,14 +277,17 @@ class Job:
         )
         self.saver.retention.origin = self.origin
         with contextlib.closing(self.locks), self.events.closing(lambda: self.step):
-            yield self
+            try:
+                yield self
+            finally:
+                self._release()
 
     def switch_to(self, comm: Communicator, step: int) -> None:
         """Continue with the ranks of `comm`, after `step` steps.
 
         A new rank 0 takes over locks, files and messages, and writes the missing metrics.
         """
-        self.comm = comm
+        self.comm = self.events.comm = comm
         self.step = step
         self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
         self._saved_with_mark = False
@@ -345,9 +361,27 @@ class Job:
                 error.args = (_FLAG.sub(_as_keyword, str(message)), *others)
             raise
 
+    def _release(self) -> None:
+        """Free what only checkpoints need, since the client may keep this job for long."""
+        vars(self).pop("state", None)  # it may refer to the job, which makes a reference cycle
+        if self.saver is not None:
+            self.saver.release()
+
     def _lock(self) -> str:
         self.locks.take()
         return self.locks.token
+
+
+def _clear_own_frames(error: BaseException) -> None:
+    """Drop the variables of hpcai's functions that an error has left.
+
+    A function that relays an error between ranks has it in a variable. That is a reference cycle
+    with the traceback, which would keep the program's frames and models alive.
+    """
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if frame.f_globals.get("__name__", "").startswith("hpcai."):
+            with contextlib.suppress(RuntimeError):  # it is still running
+                frame.clear()
 
 
 def _as_keyword(flag: re.Match[str]) -> str:

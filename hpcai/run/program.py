@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
@@ -16,7 +17,7 @@ from hpcai.core.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
 from hpcai.run.data_loaders import samples_of
-from hpcai.run.epoch_loop import DECIDE_LATER_ADVICE, EpochLoop
+from hpcai.run.epoch_loop import DECIDE_LATER_ADVICE, EpochItems, EpochLoop
 from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.file_order import FileOrder
@@ -77,6 +78,7 @@ class LoopProgram:
             arrays differ from the program's own.
         has_guard: whether the program has read `Run.is_catching_up`.
         outer: the open loops of `Run.epochs`, the outermost first.
+        epoch_items: the results of `Run.epochs` that the program still has.
     """
 
     def __init__(self, job: Job, epochs: Epochs):
@@ -85,6 +87,7 @@ class LoopProgram:
         self._warn = job.events.warn_once
         self._latest: Any = None  # the record of the latest loop over steps or batches
         self.outer: list[EpochLoop] = []
+        self.epoch_items: weakref.WeakSet[EpochItems] = weakref.WeakSet()
         self.steps = Steps(job, self._after_step, self._at_end)
         self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
         self._file_order: FileOrder | None = None
@@ -99,7 +102,7 @@ class LoopProgram:
     def running(self) -> Iterator[None]:
         """Enclose the body of `with Run`."""
         job = self._job
-        with job.opened():
+        with contextlib.closing(self), job.opened():
             closing = contextlib.closing
             with closing(self._epochs.wrappers), self.steps.ending(), closing(self._epochs):
                 try:
@@ -111,6 +114,20 @@ class LoopProgram:
             if job.folder is not None:
                 signals.pass_on(job.votes, job.settings.signals)
                 _finished_folders.add(self._folder_key())
+
+    def close(self) -> None:
+        """Break the reference cycles through this object and the program's frames. Not collective.
+
+        The garbage collector may not run for many runs, each of whose models would stay in memory.
+        """
+        for outer in self.outer:
+            outer.release()
+        for items in self.epoch_items:
+            items.caller = None
+        self._untracked.end()
+        self._file_order = None
+        self.steps.release()
+        self.tracked.release()
 
     def track(self, state: dict[str, Any], caller: FrameType) -> None:
         """Add and restore the new names, and replace the values of the known ones."""
@@ -231,6 +248,7 @@ class LoopProgram:
         job = self._job
         with job.errors_of_all_ranks():
             outer = self._begin_epochs(record, items, caller)
+        del caller  # that frame may hold this generator
         try:
             while outer in self.outer:
                 self._mark(f"{record.place}/")
@@ -377,7 +395,7 @@ class LoopProgram:
         outer.write_record()
         if not is_left:
             self._note_end_of_epochs(outer)
-        self.outer.pop()
+        self.outer.pop().release()
         if not self.outer:
             self.steps.is_in_epoch = False
             self._untracked.end()

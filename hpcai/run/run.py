@@ -7,6 +7,7 @@ import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 from hpcai.comm import Communicator, job
@@ -238,17 +239,18 @@ class Run:
             items = self.comm.on_all(lambda: epoch_loop.items_of(epochs))
             self._job.require_same_call(f"epochs({len(items)})", name=name)
             _require_name(name)
-        caller = sys._getframe(1)
-        rounds = self._program.rounds_around(caller)
+        rounds = self._program.rounds_around(sys._getframe(1))
 
-        def begin() -> Iterator[Any]:
+        def begin(caller: FrameType) -> Iterator[Any]:
             with self._calling("epochs"):
                 self._steps.require_between_steps("epochs")
             record = epoch_loop.new_record(items, name or None)
             record.outer = rounds
             return self._program.each_epoch(record, items, caller)
 
-        return epoch_loop.EpochItems(begin, len(items))
+        result = epoch_loop.EpochItems(begin, len(items), sys._getframe(1))
+        self._program.epoch_items.add(result)
+        return result
 
     def batches(
         self,

@@ -202,6 +202,11 @@ class Saver:
                 task.ends_within(ABANDON_S)
         self._stop_looking.set()
 
+    def release(self) -> None:
+        """End the thread and free the copy of the state, after the run. Not collective."""
+        self._thread.close()
+        self._writer.release()
+
     def for_new_group(self, comm: Communicator) -> Saver:
         """Return a saver for the new group of ranks after a failure. Not collective.
 

@@ -87,6 +87,11 @@ class Steps:
             else:
                 self._end()
 
+    def release(self) -> None:
+        """Drop the callbacks and the recovery, which refer to the client, after the job's end."""
+        del self._after_step, self._at_end
+        self._recovery = None
+
     def until(self, total: int | None, expected: int | None = None) -> Iterator[int]:
         """Begin a loop as `Run.steps`. The progress line shows `expected` as its end."""
         job = self.job

@@ -75,6 +75,7 @@ class UntrackedWarnings:
         """Let go of the frames, after the outermost loop."""
         self.is_watching = False
         self._objects = []
+        self._in_first_step = []
         self._between_epochs = []
 
     def _warn(self, warnings: Iterable[str]) -> None:

@@ -98,7 +98,11 @@ def resumed_or_fresh(
         else:
             WorkGroup(comm).on_root(warn_of_changes, "comparing the inputs")
 
-    with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
+    with (
+        contextlib.closing(training),
+        undo.on_refusal(lambda: training.has_begun),
+        training.reporter.closing(),
+    ):
         folders = settings.origins.folder.local_folders()
         if replica.dataset.context:
             foreign = comm.on_root(lambda: outputs.foreign_files(tokenizer_files, folders))

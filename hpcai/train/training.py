@@ -185,6 +185,11 @@ class Training:
         self.replica.votes = self.job.votes
         self.job.state = ReplicaState(self.settings, self.replica, self.progress)
 
+    def close(self) -> None:
+        """Drop the callbacks, which refer to this object: a cycle would keep the replica alive."""
+        self.callbacks = []
+        self.decide_step = None
+
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples of a batch."""
         batch = self.settings.full_batch

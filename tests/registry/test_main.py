@@ -133,7 +133,6 @@ def test_reproduce_takes_overrides_and_names_a_parent_and_code_that_changed(comm
             "surroundings",
             lambda: current | {"code": {"commit": commit, "changes": ""}},
         )
-        provenance.for_options.cache_clear()
 
     current = provenance.surroundings()
     set_commit("abc")
@@ -145,7 +144,6 @@ def test_reproduce_takes_overrides_and_names_a_parent_and_code_that_changed(comm
     fit("mlp", "digits", run_dir="other", seed=1, **TINY)
     set_commit("def")
     message = command("reproduce", "ash", "weights=other", "--run-dir", "again", code=1)
-    provenance.for_options.cache_clear()
     assert "--weights other (was" in message
     assert "from which it began" in message
     assert "the code: def (was abc)" in message

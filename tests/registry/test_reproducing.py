@@ -66,7 +66,6 @@ def test_a_difference_names_another_version_of_hpcai(registry, monkeypatch, trai
             "surroundings",
             lambda: current | {"versions": current["versions"] | {"hpcai": trained_by}},
         )
-        provenance.for_options.cache_clear()
         registered(registry)
     reproduced = reproduce(registry, "mlp", hpcai.init())
     assert "is reproduced" in require_same(reproduced)

@@ -449,6 +449,12 @@ class TrackedState:
         about["has_new_nan"] = self._had_nan and not self._began_with_nan
         return layout.capture(step, about_names, about | self._about_run())
 
+    def release(self) -> None:
+        """Keep only `values`, after the run: no copy of them, and no callback of the program."""
+        del self._resume, self._about_run
+        self._copy = self._resumption = None
+        self._restored.clear()
+
     def remember(self) -> None:
         """Keep a copy of the present values for `recover`. Not collective."""
         self.gpus.wait()

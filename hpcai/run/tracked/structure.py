@@ -80,15 +80,15 @@ def _describe_object(node: StateNode) -> str:
 @advisory(dict)
 def settings_of(tree: StateNode, name: str) -> dict[str, str]:
     """Return a tree's first plain values as texts, by path; those of random generators left out."""
+    return dict(itertools.islice(_settings(tree, name), MAX_SETTINGS))
 
-    def walk(node: StateNode, path: str) -> Iterator[tuple[str, str]]:
-        if node.kind == PLAIN or isinstance(node.content, list):
-            yield path.replace("['state_dict']", ""), short_repr(node.content)
-        elif not merging.is_random(node):
-            for key, member in node.members.items():
-                yield from walk(member, path_of(path, key))
 
-    return dict(itertools.islice(walk(tree, name), MAX_SETTINGS))
+def _settings(node: StateNode, path: str) -> Iterator[tuple[str, str]]:
+    if node.kind == PLAIN or isinstance(node.content, list):
+        yield path.replace("['state_dict']", ""), short_repr(node.content)
+    elif not merging.is_random(node):
+        for key, member in node.members.items():
+            yield from _settings(member, path_of(path, key))
 
 
 def objects_of(tree: StateNode) -> str:

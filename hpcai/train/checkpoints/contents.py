@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any, TypeVar
 
 import numpy as np
@@ -34,6 +35,10 @@ class ReplicaState:
         self._progress = progress
         self._layouts: list[FlatLayout] = []
 
+    @functools.cached_property
+    def _provenance(self) -> dict[str, Any]:
+        return provenance.for_options(self._settings)
+
     def capture(self, step: int) -> Capture:
         """Return this rank's part of a checkpoint. Collective."""
         replica = self._replica
@@ -49,6 +54,7 @@ class ReplicaState:
         is_pruned = any(entry.name == "pruned" and entry.counter for entry in replica.persistent())
         runs = arrays.runs(replica) + replica.generators.runs(replica.mesh)
         if world.rank == 0:
+            meta["provenance"] = self._provenance
             of_cells = cells.arrays(replica.dataset.encoding)
             runs += [ArrayRun(name, 0, array) for name, array in of_cells.items()]
         return Capture(
@@ -102,7 +108,6 @@ def _meta(
         meta["encoding"] = replica.dataset.encoding
     meta["inputs"] = replica.inputs | {"own_model": settings.own_model}
     if rank == 0:  # rank 0 writes the manifest
-        meta["provenance"] = provenance.for_options(settings)
         meta["parents"] = progress.parents
         # A forward pass may leave private samples in the model.
         if meta["inputs"]["own_model"] and progress.privacy is None:

@@ -24,11 +24,10 @@ GIT_S = 5.0
 """The timeout of git, which is slow on some file systems. After it, no commit is recorded."""
 
 
-@functools.lru_cache(maxsize=1)
 def for_options(settings: TrainingSettings) -> dict[str, Any]:
     """Return the provenance of a run with these options, as JSON.
 
-    Only a run's first call takes time.
+    Only the first call takes long. A cache here would keep the user's model and data alive.
     """
     option_values = json.loads(strict_json.dumps(settings.by_name()))
     recorded = {"options": option_values} | surroundings()

@@ -3,6 +3,7 @@
 import os
 import random
 import signal
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.errors import Preempted
 from hpcai.train.state import generators
+from tests.support import command
 
 X = np.random.default_rng(0).normal(size=(64, 6))
 Y = X.sum(1, keepdims=True)
@@ -97,3 +99,31 @@ def test_a_checkpoint_without_seeds_continues_and_its_branches_are_warned(monkey
     fit(with_numpy(0), "old", steps=5, resume="auto")  # as the warning advises
     assert fit(with_numpy(1), "b", resume="old") != fit(with_numpy(2), "c", resume="old")
     assert "recorded no seeds" not in capsys.readouterr().err
+
+
+ON_RANKS = """
+import sys
+import hpcai
+from tests.train.state.test_generators import X, Y, with_numpy
+
+comm = hpcai.init()
+
+
+def fit(seeds, name, steps=12, **options):
+    model = with_numpy(seeds[comm.rank])
+    options |= {"batch": 16, "lr": 0.05, "steps": steps, "run_dir": f"{sys.argv[1]}/{name}"}
+    return hpcai.fit(model, (X, Y, X, Y), **options).parameters.popitem()[1].tolist()
+
+
+fit((0, 1), "parent", steps=4)
+parent = f"{sys.argv[1]}/parent"
+assert fit((0, 1), "same", resume=parent) == fit((0, 1), "undisturbed")
+assert fit((0, 2), "a", resume=parent) != fit((0, 3), "b", resume=parent)
+"""
+
+
+@pytest.mark.slow
+def test_each_rank_of_a_branch_keeps_its_own_seed(tmp_path):
+    root = str(Path(__file__).parents[3])
+    code, _, errors = command.run(2, tmp_path, program=("-c", ON_RANKS), PYTHONPATH=root)
+    assert code == 0, errors
