@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import os
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
@@ -16,12 +18,12 @@ from hpcai.core.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
 from hpcai.run.data_loaders import samples_of
-from hpcai.run.epoch_loop import DECIDE_LATER_ADVICE, EpochLoop
+from hpcai.run.epoch_loop import DECIDE_LATER_ADVICE, EpochItems, EpochLoop
 from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.file_order import FileOrder
 from hpcai.run.job import Job
-from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, LoopRecord, content_of
+from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, LoopRecord, content_of, shortened
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState
@@ -55,6 +57,15 @@ _COUNTS_AGAIN_WARNING = (
     "indices or pairs. Use run.epoch as the index, and put zip inside: run.epochs(zip(a, b))."
 )
 
+MANY_RECORDS_BYTES = 1 << 20
+"""The loops' records get a warning at this size, about a tenth of a manifest's limit."""
+
+_MANY_RECORDS_WARNING = (
+    "Each checkpoint lists the finished iterations of your outer loop, and that list has reached 1 "
+    "MiB. Checkpoints get slower, and at about ten times this size they fail. For so many "
+    "iterations, start a new run whose outer loop is `for item in run.epochs(all_items)`."
+)
+
 _finished_folders: set[tuple[str, int]] = set()
 """The checkpoints' location and the rank of each Run that has ended in order in this process."""
 
@@ -68,6 +79,7 @@ class LoopProgram:
             arrays differ from the program's own.
         has_guard: whether the program has read `Run.is_catching_up`.
         outer: the open loops of `Run.epochs`, the outermost first.
+        epoch_items: the results of `Run.epochs` that the program still has.
     """
 
     def __init__(self, job: Job, epochs: Epochs):
@@ -76,6 +88,7 @@ class LoopProgram:
         self._warn = job.events.warn_once
         self._latest: Any = None  # the record of the latest loop over steps or batches
         self.outer: list[EpochLoop] = []
+        self.epoch_items: weakref.WeakSet[EpochItems] = weakref.WeakSet()
         self.steps = Steps(job, self._after_step, self._at_end)
         self.loops = LoopHistory(self._warn, is_saved=job.folder is not None)
         self._file_order: FileOrder | None = None
@@ -90,7 +103,7 @@ class LoopProgram:
     def running(self) -> Iterator[None]:
         """Enclose the body of `with Run`."""
         job = self._job
-        with job.opened():
+        with contextlib.closing(self), job.opened():
             closing = contextlib.closing
             with closing(self._epochs.wrappers), self.steps.ending(), closing(self._epochs):
                 try:
@@ -102,6 +115,20 @@ class LoopProgram:
             if job.folder is not None:
                 signals.pass_on(job.votes, job.settings.signals)
                 _finished_folders.add(self._folder_key())
+
+    def close(self) -> None:
+        """Break the reference cycles through this object and the program's frames. Not collective.
+
+        The garbage collector may not run for many runs, each of whose models would stay in memory.
+        """
+        for outer in self.outer:
+            outer.release()
+        for items in self.epoch_items:
+            items.caller = None
+        self._untracked.end()
+        self._file_order = None
+        self.steps.release()
+        self.tracked.release()
 
     def track(self, state: dict[str, Any], caller: FrameType) -> None:
         """Add and restore the new names, and replace the values of the known ones."""
@@ -222,6 +249,7 @@ class LoopProgram:
         job = self._job
         with job.errors_of_all_ranks():
             outer = self._begin_epochs(record, items, caller)
+        del caller  # that frame may hold this generator
         try:
             while outer in self.outer:
                 self._mark(f"{record.place}/")
@@ -289,7 +317,7 @@ class LoopProgram:
         site = job.comm.on_root(lambda: call_site.of_loop(caller, self.entered))
         loop.place = loop.name or site.place
         loop.outer = list(site.outer)
-        loop.labels = list(site.labels)
+        loop.labels = [shortened(label) for label in site.labels]
         if loop.paths and (job.folder or loops.ahead):
             loops.contents |= self._contents_of(loop.paths)
         may_save = loops.calls and not loop.name and forgotten.saves_files(caller)
@@ -369,7 +397,7 @@ class LoopProgram:
         outer.write_record()
         if not is_left:
             self._note_end_of_epochs(outer)
-        self.outer.pop()
+        self.outer.pop().release()
         if not self.outer:
             self.steps.is_in_epoch = False
             self._untracked.end()
@@ -465,7 +493,7 @@ class LoopProgram:
         if contents is None:  # version 0.5 has recorded none, but its files may still exist
             paths = {x for record in records for x in record.get("labels", ()) if "/" in x}
             contents = self._contents_of(paths)
-        self.loops.resume(records, contents, job.step, is_branch=bool(job.source.origin))
+        self.loops.resume(saved.about, contents, job.step, is_branch=bool(job.source.origin))
         if not job.source.origin:
             self._file_order = FileOrder(self.loops, self._contents_of, self._warn)
         if records and "lines" in records[-1] and not records[-1]["has_batches"]:
@@ -483,13 +511,23 @@ class LoopProgram:
         records = self.loops.records
         paths = [path for loop in records for path in loop.paths]
         fills = {"fills": self._epochs.fills} if self._epochs.fills else {}
-        return fills | {
-            "origin": self._job.origin,
+        of_loops = {
             "loops": [vars(loop).copy() for loop in records],
+            "merged_loops": self.loops.counted.state(records),
             "contents": {path: self.loops.contents.get(path, "") for path in paths},
+        }
+        self._warn_of_size(of_loops)
+        return fills | {
+            **of_loops,
+            "origin": self._job.origin,
             "plans": dict(self._epochs.plans),
             "wrapper_rule": self._epochs.wrappers.rule,
         }
+
+    @advisory()
+    def _warn_of_size(self, of_loops: dict[str, Any]) -> None:
+        if self._job.comm.rank == 0 and len(json.dumps(of_loops)) > MANY_RECORDS_BYTES:
+            self._warn(_MANY_RECORDS_WARNING)
 
     def _after_step(self, made: int, is_last: bool) -> None:
         """Note the end of a loop. After its first steps, find faults now and not minutes later."""
