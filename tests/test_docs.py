@@ -191,7 +191,8 @@ def test_pages_name_no_option_that_there_is_not():
     for path in pages.pages():
         if "notes" in path.parts:
             continue
-        text = re.sub(r"<!-- table: zoo -->\n(\|.*\n)*", "", path.read_text())  # its commands run
+        # The commands of the zoo's tables run.
+        text = re.sub(r"<!-- table: zoo(-resumes)? -->\n(\|.*\n)*", "", path.read_text())
         for name in COMMAND.findall(re.sub(r"<!--.*?-->", "", text)):
             assert name in known, (
                 f"{path.name}: "
@@ -205,7 +206,7 @@ OTHERS = {
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
         "cpus-per-rank gpus-per-rank max-parallel scheduler sbatch qsub select queue partition "
-        "checkpoints restart-args save-signal save-command resubmit log-dir restart pt"
+        "checkpoints restart-args save-signal save-command resubmit log-dir restart pt check-time"
     ),
     "hpcai bench": (
         "seconds json collectives forecast batch-per-rank link-gbit latency-us link-file compute-ms "
@@ -222,9 +223,10 @@ OTHERS = {
     "hpcai recommend": "users items user l2",
     "hpcai report": "text",
     "hpcai torch": "compare threads symmetric cuda-as-cpu backend pass-local-rank local "
-    "private-buckets fsdp-prefetch mpi-world no-python no-local-rank",
+    "private-buckets fsdp-prefetch mpi-world no-python no-local-rank check-resume check-at "
+    "check-steps",
     "examples/burgers": "group-size",
-    "users' programs": "devices out",
+    "users' programs": "devices out checkpoint load-epoch",
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to map-by",

@@ -54,7 +54,7 @@ def test_readme_runs(tmp_path):
     ids=lambda path: str(path.relative_to(pages.ROOT)),
 )
 def test_a_page_runs(path, tmp_path):
-    if path.stem in ("torch", "horovod", "own-loop"):
+    if path.stem in ("torch", "torch-preemption", "horovod", "own-loop"):
         pytest.importorskip("torch")
     (tmp_path / "examples").symlink_to(EXAMPLES)
     assert not (failed := pages.run_page(path, tmp_path)), failed

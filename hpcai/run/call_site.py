@@ -1,8 +1,8 @@
 """The one look at a program's frames on which a resume depends.
 
 It only serves programs that were written before `Run.epochs`, and that leave out finished epochs
-and batches themselves, or pass an early stop. Teach it nothing more. docs/reference/run.md
-describes the rule.
+and batches themselves, or pass an early stop. Teach it nothing more.
+docs/reference/run-guesses.md describes the rule.
 """
 
 from __future__ import annotations

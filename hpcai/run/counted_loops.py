@@ -12,12 +12,10 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hpcai.errors import CheckpointError
-
-if TYPE_CHECKING:
-    from hpcai.run.loops import LoopRecord
+from hpcai.run.loop_record import LoopRecord
 
 KEPT_ITERATIONS = 8
 """So many of the latest finished iterations of a counter keep their records."""

@@ -18,7 +18,7 @@ from hpcai.run.exchange import STOP
 from hpcai.run.feeds import BatchFeed
 from hpcai.run.job import Job
 from hpcai.run.loader_parts import epoch_of, epoch_takers
-from hpcai.run.loops import LoopRecord
+from hpcai.run.loop_record import LoopRecord
 from hpcai.run.replayed_feeds import ReplayFeed, Replays, WrapperFeed
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import arrays, forgotten, generators

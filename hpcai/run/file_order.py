@@ -10,7 +10,8 @@ import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
 from hpcai.errors import CheckpointError
-from hpcai.run.loops import NEW_FILE_WARNING, TEMPORARY_NAME, LoopHistory, LoopRecord
+from hpcai.run.loop_record import LoopRecord
+from hpcai.run.loops import NEW_FILE_WARNING, TEMPORARY_NAME, LoopHistory
 
 _FILE_NAME = re.compile(r"/|\.[A-Za-z]\w*$")
 

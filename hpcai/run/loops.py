@@ -1,7 +1,7 @@
 """The loops of a program, as its checkpoints record them.
 
 A resumed program starts at its top. It catches up by passing the loops that have ended, until it
-arrives at the loop of its checkpoint. docs/reference/run.md states the rules.
+arrives at the loop of its checkpoint. docs/reference/run.md and run-guesses.md state the rules.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import itertools
 import os
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Any
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.counted_loops import CountedLoops
+from hpcai.run.loop_record import LoopRecord
 
 MAX_LEFT_OUT = 10_000
 """The rounds that a resume passes after an early stop. The outer loop may be endless."""
@@ -53,90 +53,6 @@ COMPARED_FILES = 8
 
 TEMPORARY_NAME = re.compile(r"tmp(\w{8}|\.\w{10})(\..*)?")
 """The names that Python's tempfile and the command mktemp give by default."""
-
-
-@dataclass(eq=False)
-class LoopRecord:
-    """One call of `Run.steps`, `repeat`, `batches` or `epochs`.
-
-    Attributes:
-        total: the steps of the whole run; for `batches`, those of this loop.
-        place, outer, labels: as in a LoopSite. The place of a loop with a name is that name.
-        number: how many loops the program has called before, in this start.
-        end: the step after which a request or the end of its data has stopped it.
-        first_step, first_epoch: where `batches` began.
-        data, batch_index: its position in the data, and the batches of that epoch so far.
-            For `epochs`, `data` is the state of its EpochLoop.
-    """
-
-    has_batches: bool
-    total: int | None
-    epochs: int | None
-    name: str | None = None
-    place: str = ""
-    outer: list[int] = field(default_factory=list)
-    labels: list[str] = field(default_factory=list)
-    number: int = 0
-    end: int | None = None
-    first_step: int = 0
-    first_epoch: int = 0
-    data: dict[str, Any] | None = None
-    batch_index: int | None = None
-
-    def __str__(self) -> str:
-        return f"loop {self.number + 1:,}, {self.call}"
-
-    @property
-    def call(self) -> str:
-        """Its method and arguments, as in "steps(total=100)"."""
-        steps = "steps" if self.has_batches else "total"
-        given = {"epochs": self.epochs, steps: self.total, "name": self.name}
-        arguments = ", ".join(f"{key}={value!r}" for key, value in given.items() if value)
-        return f"{self.kind}({arguments})"
-
-    @property
-    def kind(self) -> str:
-        """The method of Run that makes it; "steps" also for `repeat`."""
-        if self.data and "done" in self.data:
-            return "epochs"
-        return "batches" if self.has_batches else "steps"
-
-    @property
-    def words(self) -> list[str]:
-        """Its labels that are no paths."""
-        return [label for label in self.labels if "/" not in label]
-
-    @property
-    def paths(self) -> list[str]:
-        """Its other labels."""
-        return [label for label in self.labels if "/" in label]
-
-    @property
-    def round(self) -> Hashable:
-        """What tells it from other calls of its statement."""
-        return self.place, (*self.outer, *self.labels), None if self.has_batches else self.total
-
-    @property
-    def limits(self) -> tuple[int | None, int | None]:
-        """Its steps and its epochs."""
-        return self.total, self.epochs
-
-    def continue_from(self, saved: LoopRecord, keeps_end: bool) -> None:
-        """Take the position of a checkpoint's record, and its end unless the limits are new."""
-        self.first_step = saved.first_step
-        self.first_epoch = saved.first_epoch
-        self.data = saved.data
-        self.batch_index = saved.batch_index
-        if keeps_end or self.limits == saved.limits:
-            self.end = saved.end
-
-    def is_behind(self, step: int) -> bool:
-        """Return whether it counts the run's steps, and to fewer than these."""
-        return not self.has_batches and self.total is not None and self.total < step
-
-    def has_ended(self, step: int) -> bool:
-        """Return whether it makes no step after so many of the run."""
-        return self.end is not None or self.is_behind(step + 1)
 
 
 class LoopHistory:

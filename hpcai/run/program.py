@@ -23,7 +23,8 @@ from hpcai.run.epochs import Epochs
 from hpcai.run.exchange import STOP, StepExchange
 from hpcai.run.file_order import FileOrder
 from hpcai.run.job import Job
-from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, LoopRecord, content_of, shortened
+from hpcai.run.loop_record import LoopRecord
+from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, content_of, shortened
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState

@@ -19,7 +19,7 @@ from hpcai.monitor import Sink
 from hpcai.run import call_site, epoch_loop, exchange
 from hpcai.run.epochs import Epochs
 from hpcai.run.job import Job
-from hpcai.run.loops import LoopRecord
+from hpcai.run.loop_record import LoopRecord
 from hpcai.run.program import LoopProgram
 from hpcai.run.settings import DEFAULT_MINUTES, RunSettings
 from hpcai.run.sinks import Monitoring

@@ -14,22 +14,15 @@ import itertools
 import json
 import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support import command, owned
-from tests.support.pytorch import fork_server
-from tests.support.tied import tied
-from tests.torch import test_lightning_resumes as lightning_table
-from tests.torch import test_trainer_resumes as trainer_table
+from tests.support.pytorch import forked_ranks, lightning_table, trainer_table
 
 pytestmark = pytest.mark.skipif("RESUME_CHECKS" not in os.environ, reason="run make resume-checks")
 
 PROGRAM = Path(__file__).with_name("programs") / "one_set_up.py"
-VARIABLES = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 # Lightning makes fsspec import those that are installed, which takes as long as a training.
 FILE_SYSTEMS = [name for name in ("s3fs", "gcsfs") if importlib.util.find_spec(name)]
 IMPORTS = {
@@ -91,25 +84,10 @@ def socket_of():
 
     @functools.cache
     def serve(framework):
-        path = owned.folder("forks") / framework
-        line = [sys.executable, "-P", fork_server.__file__, "serve", path, *IMPORTS[framework]]
-        variables = command.environment(**VARIABLES)
-        server = subprocess.Popen(tied(line), stdout=subprocess.PIPE, env=variables)
-        servers.enter_context(server)
-        servers.callback(command.end, server)
-        assert server.stdout.readline() == b"ready\n"
-        return path
+        return servers.enter_context(forked_ranks.serving(*IMPORTS[framework]))
 
     with contextlib.ExitStack() as servers:
         yield serve
-
-
-def start(socket, ranks, program, folder, *options, **variables):
-    """Run the program in a directory, and return the exit code, stdout and stderr."""
-    folder.mkdir(exist_ok=True)
-    stand_in = ("-IS", fork_server.__file__, "rank", socket)
-    with contextlib.chdir(folder):
-        return command.run(ranks, *options, *program, program=stand_in, **VARIABLES, **variables)
 
 
 def weights_by_step(launch, folder, **variables):
@@ -148,7 +126,8 @@ def check(launch, folder, *options):
 @pytest.mark.parametrize("framework, name, ranks, step", cases())
 def test_the_verdict_agrees_with_a_real_restart(socket_of, tmp_path, framework, name, ranks, step):
     set_up = f"{framework}-{name}"
-    launch = functools.partial(start, socket_of(framework), ranks, [PROGRAM, framework, name, step])
+    program = [PROGRAM, framework, name, step]
+    launch = functools.partial(forked_ranks.start, socket_of(framework), ranks, program)
     options = [f"--check-at={step}", f"--save-signal={OTHER_SIGNALS.get(set_up, 'USR1')}"]
     code, verdict = check(launch, tmp_path / "check", *options)
     print(f"{set_up} on {ranks}: {verdict.partition('. ')[0]}")

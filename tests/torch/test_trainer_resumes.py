@@ -16,6 +16,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from tests.support import command, shared_launch
+from tests.support.pytorch.trainer_table import TABLE
 from tests.support.submit.slurm_cluster import Cluster, refused
 
 LIBRARIES = ("torch", "accelerate", "transformers")
@@ -31,46 +32,6 @@ PROGRAMS = Path(__file__).with_name("programs")
 VARIABLES = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 STEPS = range(1, 7)
 
-# Each set-up of programs/trainer_setups.py, with words of its warning, or None if it is exact.
-TABLE = {
-    "manual": None,
-    "cosine": None,
-    "accumulation": None,
-    "uneven_epochs": None,
-    "bf16": None,
-    "lora": None,
-    "own_train": None,
-    "no_saves": None,
-    "save_only_model": None,
-    "save_total_limit": None,
-    "best_by_steps": None,
-    "best_by_epoch": None,
-    "only_best": None,
-    "plateau": None,
-    "early_stopping": None,
-    "on_save": None,
-    "restored_on_save": None,
-    "hub": None,
-    "workers": None,
-    "sized_stream": None,
-    "seeded_noise": None,
-    "on_step_begin": None,
-    "batch_sampler": None,
-    "mixed_batch_samplers": None,
-    "wrapped_batch_sampler": None,
-    "ignore_data_skip": "ignore_data_skip=False",
-    "forgetful_stopping": "restore_callback_states_from_checkpoint=True",
-    "eval_on_start": "eval_on_start=False",
-    "on_epoch_begin": "move its code to on_step_begin",
-    "group_by_length": "no group_by_length",
-    "unsaved_average": "Save them in the callback's on_save",
-    "short_epoch": "should_epoch_stop",
-    "stream": "__len__",
-    "torch_noise": "manual_seed(index)",
-    "python_noise": "manual_seed(index)",
-    "noise_in_workers": "manual_seed(index)",
-    "persistent_workers": "dataloader_persistent_workers=False",
-}
 PROMISED = ("manual", "accumulation", "restored_on_save", "save_only_model", "only_best", "stream")
 
 SET_UPS = [

@@ -26,15 +26,28 @@ def of_optimizer(optimizer: Any, comm: Communicator) -> Array:
     """Return the sketch of an optimizer's parameters. A rank reads only its shards. Collective."""
     sketch = np.zeros(LENGTH)
     digest = 0
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            if not torch.nn.parameter.is_lazy(parameter):
-                values = arrays.host(parameter.to_dense() if parameter.is_sparse else parameter)
-                # A sum ignores the order, which changes with each start if it comes from a set.
-                digest += _digest(values, comm.rank)
-                sketch[1:] += _bucket_sums(values.reshape(-1))
+    for values in map(_local_values, _parameters_of(optimizer)):
+        # A sum ignores the order, which changes with each start if it comes from a set.
+        digest += _digest(values, comm.rank)
+        sketch[1:] += _bucket_sums(values.reshape(-1))
     sketch[0] = digest % 2**32  # float64 adds these up without rounding
     return comm.allreduce(sketch)
+
+
+def has_zero_gradients(optimizer: Any, comm: Communicator) -> bool:
+    """Return whether an optimizer has gradients, and all are 0 on all ranks. Collective."""
+    gradients = [one.grad for one in _parameters_of(optimizer) if one.grad is not None]
+    are_zero = bool(gradients) and not any(_local_values(one).any() for one in gradients)
+    return comm.allreduce(int(are_zero)) == comm.size
+
+
+def _parameters_of(optimizer: Any) -> list[Any]:
+    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    return [one for one in parameters if not torch.nn.parameter.is_lazy(one)]
+
+
+def _local_values(tensor: Any) -> Array:
+    return arrays.host(tensor.to_dense() if tensor.is_sparse else tensor)
 
 
 def _digest(values: Array, rank: int) -> int:

@@ -21,6 +21,7 @@ import signal
 import sys
 import time
 import traceback
+import weakref
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, NoReturn
@@ -61,7 +62,7 @@ LEFT_OVER_WARNING = (
 
 
 @dataclasses.dataclass
-class Progress:
+class CheckProgress:
     """What a start leaves for the next, beside the sketches.
 
     Attributes:
@@ -101,6 +102,7 @@ class ResumeCheck:
         self._files = CheckFiles(self._folder, node, len(world.layout.nodes), self._refuse)
         self._step = 0
         self._depth = 0  # an optimizer may call another one's `step`
+        self._optimizers = weakref.WeakSet[Any]()  # those that have made a step
         self._before = np.zeros(sketches.LENGTH)
         self._sketches: list[Array] = []
         self._earlier = np.zeros((0, 2, sketches.LENGTH))  # those of the start before
@@ -135,16 +137,16 @@ class ResumeCheck:
             if not self._is_orderly(error):
                 self._fail(error)
 
-    def _take_progress(self) -> Progress:
+    def _take_progress(self) -> CheckProgress:
         """Read the progress, and delete it: after a start that is killed, the check begins anew."""
-        progress = Progress()
+        progress = CheckProgress()
         path = self._folder / "progress.json"
         try:
             self._folder.mkdir(exist_ok=True)
             (self._folder / "elected").unlink(missing_ok=True)
             self._files.clear_journals()
             if path.exists():
-                progress = Progress(**json.loads(path.read_text()))
+                progress = CheckProgress(**json.loads(path.read_text()))
                 progress.kept = [KeptPath(*fields) for fields in progress.kept]
                 self._earlier = np.load(self._folder / "sketches.npy")
                 path.unlink()
@@ -185,6 +187,11 @@ class ResumeCheck:
         self._depth -= 1
         if self._depth or os.getpid() != self._pid:
             return
+        if optimizer not in self._optimizers:
+            self._optimizers.add(optimizer)
+            # torch.distributed.checkpoint makes such a step to allocate the state that it loads.
+            if sketches.has_zero_gradients(optimizer, ready_for_call(self._comm)):
+                return
         after = sketches.of_optimizer(optimizer, ready_for_call(self._comm))
         self._step += 1
         self._verdict = self._comm.on_root(lambda: self._judge(self._before, after))

@@ -1,0 +1,135 @@
+"""Programs for `hpcai torch --check-resume`. Each trains 4 epochs of 6 steps, and saves into out/.
+
+    checked.py SAVING [FAULT] [--fsdp] [--spawn] [--resume FILE]
+
+SAVING is how it saves: "run" by hpcai.Run, "periodic" after every third step, "handler" in a signal
+handler that exits, "flag" after the step in which the signal came, or "never".
+"""
+
+import argparse
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.state_dict import (
+    StateDictOptions,
+    get_state_dict,
+    set_state_dict,
+)
+from torch.distributed.fsdp import fully_shard
+
+import hpcai
+
+STEPS_IN_EPOCH = 6
+STEPS = 4 * STEPS_IN_EPOCH
+FAULTS = ("optimizer", "epoch", "one_rank", "unreadable", "unseeded", "crash")
+"""The checkpoint lacks the optimizer, the number of decays, or a value of rank 1; and so on."""
+
+parser = argparse.ArgumentParser()
+parser.add_argument("saving", choices=("run", "periodic", "handler", "flag", "never"))
+parser.add_argument("fault", nargs="?", choices=FAULTS)
+parser.add_argument("--fsdp", action="store_true")
+parser.add_argument("--spawn", action="store_true")
+parser.add_argument("--resume", default="out/last.pt")
+parser.add_argument("--numbered", action="store_true")
+args = parser.parse_args()
+
+
+class Training:
+    def __init__(self):
+        dist.init_process_group("gloo")
+        if args.fault == "unseeded":
+            torch.seed()
+        else:
+            torch.manual_seed(0)
+        layers = [torch.nn.Linear(30, 50), torch.nn.Tanh(), torch.nn.Linear(50, 3)]
+        wrap = fully_shard if args.fsdp else torch.nn.parallel.DistributedDataParallel
+        self.model = wrap(torch.nn.Sequential(*layers))
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+        self.step = self.decays = 0
+        self.scale = 1.0
+
+    def train_step(self):
+        if args.fault == "crash" and self.step == 2 and dist.get_rank() == 1:
+            raise ValueError("a damaged sample")
+        if self.step % STEPS_IN_EPOCH == 0:
+            self.decays += 1
+            self.optimizer.param_groups[0]["lr"] = 0.01 / self.decays
+        generator = torch.Generator().manual_seed(1000 * dist.get_rank() + self.step)
+        x = torch.randn(8, 30, generator=generator) * self.scale
+        self.optimizer.zero_grad()
+        (self.model(x) - x[:, :3]).square().mean().backward()
+        if args.fault == "one_rank" and dist.get_rank() == 1:
+            self.scale *= 1.1
+        self.step += 1  # before the optimizer's step, at whose end the signal comes
+        self.optimizer.step()
+
+    def save(self):
+        whole = StateDictOptions(full_state_dict=True)
+        weights, moments = get_state_dict(self.model, self.optimizer, options=whole)
+        if dist.get_rank() == 0:
+            os.makedirs("out", exist_ok=True)
+            path = f"out/step-{self.step}.pt" if args.numbered else "out/last.pt"
+            torch.save([weights, moments, self.step, self.decays], path)
+
+    def load(self):
+        weights, moments, self.step, decays = torch.load(args.resume)
+        if args.fault == "unreadable":
+            raise KeyError("scheduler")
+        if args.fault != "epoch":
+            self.decays = decays
+        set_state_dict(
+            self.model,
+            self.optimizer,
+            model_state_dict=weights,
+            optim_state_dict=moments,
+            options=StateDictOptions(full_state_dict=True),
+        )
+        if args.fault == "optimizer":
+            self.optimizer.state.clear()
+
+
+def with_run(training):
+    with hpcai.Run("out", quiet=True) as run:
+        run.track(model=training.model, optimizer=training.optimizer)
+        for step in run.steps(STEPS):
+            training.step = step
+            training.decays = -(-step // STEPS_IN_EPOCH)
+            training.train_step()
+
+
+def with_own_checkpoints(training):
+    def save_and_exit(*_):
+        training.save()
+        sys.exit(85)
+
+    signals = []
+    handlers = {"handler": save_and_exit, "flag": lambda number, _: signals.append(number)}
+    if args.saving in handlers:
+        signal.signal(signal.SIGUSR1, handlers[args.saving])
+    if Path(args.resume).exists():
+        training.load()
+    while training.step < STEPS:
+        training.train_step()
+        if signals:
+            save_and_exit()
+        if args.saving == "periodic" and training.step % 3 == 0:
+            training.save()
+
+
+def main(rank=None):
+    if rank is not None:
+        os.environ.update(RANK=str(rank), WORLD_SIZE="2")
+    loop = with_run if args.saving == "run" else with_own_checkpoints
+    loop(Training())
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    if args.spawn:
+        torch.multiprocessing.spawn(main, nprocs=2)
+    else:
+        main()

@@ -1,0 +1,177 @@
+"""`hpcai torch --check-resume` gives the right verdict, and harms no real run."""
+
+import functools
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from hpcai.core import torch_options
+from hpcai.errors import UsageError
+from tests.support import command
+from tests.support.pytorch import forked_ranks
+from tests.support.submit.slurm_cluster import Cluster, refused
+
+pytest.importorskip("torch")
+
+pytestmark = [command.needs_mpirun, pytest.mark.slow]
+
+PROGRAMS = Path(__file__).with_name("programs")
+PROGRAM = PROGRAMS / "checked.py"
+REQUEUE = 85
+
+
+@pytest.fixture(scope="module")
+def socket():
+    modules = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.checkpoint.state_dict")
+    with forked_ranks.serving(*modules) as path:
+        yield path
+
+
+@pytest.fixture
+def launch(socket, tmp_path):
+    def launch(words, *options, ranks=2, **variables):
+        program = [PROGRAM, *words.split()]
+        return forked_ranks.start(socket, ranks, program, tmp_path, *options, **variables)
+
+    return launch
+
+
+def check(launch, words, *options, **more):
+    """Repeat the check while it asks for that. Return its exit codes, and its last message."""
+    codes = []
+    while codes[-1:] in ([], [REQUEUE]) and len(codes) < 4:
+        code, _, err = launch(words, "--check-resume", *options, **more)
+        said = re.findall(r"--check-resume: (.*)", err)
+        assert len(said) == 1, err[-4000:]
+        codes.append(code)
+    return codes, said[0]
+
+
+def contents(folder):
+    return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+
+def promised(*values):
+    return pytest.param(*values, marks=pytest.mark.promise)
+
+
+@pytest.mark.parametrize(
+    ("words", "codes", "verdict"),
+    [
+        promised("run", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        promised("run --fsdp", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("handler", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("handler --spawn", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("flag", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("periodic", [85, 0], "exact: it resumed after step 3, and 12 steps .* lost 2 steps"),
+        ("periodic --fsdp", [85, 0], "exact: it resumed after step 3"),
+        promised("never", [85, 3], "begins again at step 0.* --check-at STEP .* --restart-args"),
+        ("never unseeded", [85, 3], "begins again at step 0"),
+        promised("handler unreadable", [85, 4], "cannot load: the resumed start failed"),
+        promised("handler optimizer", [85, 5], r"differs from step 6, by 0\.\d+ \("),
+        ("handler optimizer --fsdp", [85, 5], "differs from step 6, by"),
+        ("handler one_rank", [85, 5], "differs from step 6, by"),
+        ("handler epoch", [85, 5], "differs from step 7, by"),
+        ("flag unseeded", [85, 2], "no verdict: two starts without a resume differ from step 1"),
+        ("periodic crash", [2], "no verdict: the program failed .* before any resume"),
+    ],
+)
+def test_verdict(launch, tmp_path, words, codes, verdict):
+    found, said = check(launch, words)
+    assert re.match(verdict, said), said
+    assert found == codes
+    assert not contents(tmp_path)
+
+
+def test_only_steps_that_cross_an_epochs_end_show_its_fault(launch):
+    checked = functools.partial(check, launch, "handler epoch", "--check-at=8")
+    assert "after step 8, and 4 steps gave the same" in checked("--check-steps=4")[1]
+    assert checked("--check-steps=5")[1].startswith("differs from step 13")
+
+
+def test_the_training_may_end_within_the_compared_steps_but_not_before_them(launch):
+    assert "after step 20, and 4 steps gave" in check(launch, "handler", "--check-at=20")[1]
+    codes, said = check(launch, "handler", "--check-at=24")
+    assert (codes, "Pass an earlier --check-at" in said) == ([2], True)
+
+
+def test_a_restart_gets_the_checkpoint_that_was_newest_at_the_preemption(launch):
+    options = ("--check-at=10", "--checkpoints=out/step-*.pt")
+    assert check(launch, "periodic --numbered", *options)[0] == [85, 3]
+    _, said = check(launch, "periodic --numbered", *options, "--restart-args=--resume {checkpoint}")
+    assert said.startswith("exact: it resumed after step 9")
+
+
+def test_uneven_shards_on_two_nodes(launch):
+    more = {"ranks": 4, "HPCAI_RANKS_PER_NODE": "2"}
+    assert check(launch, "run --fsdp", **more)[0] == [85, 0]
+    assert check(launch, "handler one_rank --fsdp", **more)[0] == [85, 5]
+
+
+@pytest.mark.parametrize("saving", [promised("periodic"), "run"])
+def test_a_real_run_in_the_same_directory_keeps_its_files(launch, tmp_path, saving):
+    assert launch(saving)[0] == 0
+    before = contents(tmp_path)
+    codes, said = check(launch, f"{saving} --resume nothing.pt")
+    assert codes == [2]
+    assert "may belong to a real run" in said
+    assert contents(tmp_path) == before
+
+
+def test_a_real_run_between_the_starts_neither_sees_the_check_nor_is_harmed(launch, tmp_path):
+    assert launch("periodic", "--check-resume")[0] == REQUEUE
+    assert [path.name[:12] for path in tmp_path.iterdir()] == ["hpcai-check-"]
+    assert launch("periodic")[0] == 0
+    before = contents(tmp_path / "out")
+    code, _, err = launch("periodic", "--check-resume")
+    assert (code, "another run has written it since" in err) == (2, True)
+    assert contents(tmp_path / "out") == before
+
+
+def test_without_the_option_no_hook_is_registered(socket, tmp_path):
+    (tmp_path / "plain.py").write_text(
+        "import sys\n"
+        "from torch.optim.optimizer import _global_optimizer_post_hooks as hooks\n"
+        "assert not hooks and 'hpcai.torch.resume_check' not in sys.modules\n"
+    )
+    code, _, err = forked_ranks.start(socket, 1, ["plain.py"], tmp_path)
+    assert code == 0, err
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--check-at 3", "--check-at belongs to --check-resume"),
+        ("--check-resume --check-at 0", "--check-at"),
+        ("--check-resume --check-steps 50001", "--check-steps"),
+        ("--check-resume --save-signal KILL", "--save-signal"),
+        ("--check-resume --restart-args={checkpoint}", "needs a pattern"),
+        ("--check-resume --restart-args='", "close its quotes"),
+    ],
+)
+def test_wrong_options_are_refused(words, message):
+    with pytest.raises(UsageError, match=message):
+        torch_options.parse([*words.split(), str(PROGRAM)], None, prints_help=True)
+
+
+@pytest.mark.promise
+def test_submit_makes_both_starts_in_one_short_job(tmp_path):
+    if why := refused():
+        pytest.skip(why)
+    submit = [sys.executable, "-m", "hpcai.submit", "--nodes=2", "--time=2:00:00", "--check-resume"]
+    words = ["--check-at=4", "--", "hpcai", "torch", PROGRAM, "handler", "optimizer"]
+    slurm = Cluster()
+    try:
+        variables = command.environment(**forked_ranks.VARIABLES)
+        job = slurm.say(*submit, *words, env=variables, cwd=tmp_path).split()[1].strip(",")
+        assert slurm.ends(job, 200) == "FAILED"
+        record = slurm.say("scontrol", "show", "job", job)
+    finally:
+        slurm.close()
+    for field in ("ExitCode=5:0", "Restarts=0", "TimeLimit=00:30:00"):
+        assert field in record
+    (log,) = tmp_path.rglob("*.log")
+    assert "--check-resume: differs from step 5, by" in log.read_text()
+    assert not [*tmp_path.glob("hpcai-check-*"), *tmp_path.glob("out")]
