@@ -62,6 +62,8 @@ def this_command() -> CommandLine:
             with contextlib.suppress(OSError), open(path, "rb") as file:
                 inputs.update(file.read(MAX_INPUT_BYTES))
     program, *arguments = sys.argv
+    if program == "-m":  # as long as Python imports the packages above the module
+        program = sys.orig_argv[-len(sys.argv) :][0]
     # The program's own path may lead into a staged copy, which each job names anew.
     return CommandLine(
         os.getcwd(), (os.path.basename(program), *arguments), inputs.hexdigest(), os.getpid()

@@ -180,3 +180,15 @@ def test_a_folder_that_cannot_be_read_is_not_taken_for_one_without_records(start
     monkeypatch.setattr(os, "listdir", fail)
     with pytest.raises(OSError, match="Input/output error"):
         Ownership(Path("root"))
+
+
+def test_two_modules_of_a_package_are_two_commands(tmp_path):
+    """A package that imports Lightning makes hpcai read the command before its module has begun."""
+    package = tmp_path / "package"
+    package.mkdir()
+    (package / "__init__.py").write_text(
+        "from hpcai.run import ownership\nprint(*ownership.this_command().words)"
+    )
+    (package / "pretrain.py").touch()
+    line = [sys.executable, "-m", "package.pretrain", "--fast"]
+    assert subprocess.check_output(line, cwd=tmp_path, text=True) == "package.pretrain --fast\n"

@@ -91,7 +91,7 @@ PACKAGE = Package(
         check_at=5,
         restart_args="--load {checkpoint} --restore_opt",
         checkpoints="runs/region/checkpoints/*.ckpt",
-        verdict="cannot load",
+        verdict="exact",
     ),
     # It leaves the number of devices to Lightning, which takes one CPU on each node.
     oracle_nodes=2,
