@@ -75,6 +75,9 @@ def promised(*values):
         ("handler one_rank", [85, 5], "differs from step 6, by"),
         ("handler epoch", [85, 5], "differs from step 7, by"),
         ("flag unseeded", [85, 2], "no verdict: two starts without a resume differ from step 1"),
+        ("flag --sgd", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("periodic --sgd", [85, 0], "exact: it resumed after step 3, and 12 steps gave"),
+        ("flag --wrapped", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
         ("periodic crash", [2], "no verdict: the program failed .* before any resume"),
     ],
 )

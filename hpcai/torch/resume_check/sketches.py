@@ -34,11 +34,19 @@ def of_optimizer(optimizer: Any, comm: Communicator) -> Array:
     return comm.allreduce(sketch)
 
 
-def has_zero_gradients(optimizer: Any, comm: Communicator) -> bool:
-    """Return whether an optimizer has gradients, and all are 0 on all ranks. Collective."""
+def is_empty_step(optimizer: Any, comm: Communicator) -> bool:
+    """Return whether the learning rates and the gradients are 0 on all ranks. Collective.
+
+    torch.distributed.checkpoint makes such a step to allocate an optimizer's state. It does so at
+    each save and load if the optimizer has no state, as plain SGD.
+    """
     gradients = [one.grad for one in _parameters_of(optimizer) if one.grad is not None]
-    are_zero = bool(gradients) and not any(_local_values(one).any() for one in gradients)
-    return comm.allreduce(int(are_zero)) == comm.size
+    is_empty = (
+        bool(gradients)
+        and not any(group.get("lr") for group in optimizer.param_groups)
+        and not any(_local_values(one).any() for one in gradients)
+    )
+    return comm.allreduce(int(is_empty)) == comm.size
 
 
 def _parameters_of(optimizer: Any) -> list[Any]:

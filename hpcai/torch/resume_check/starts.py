@@ -21,7 +21,6 @@ import signal
 import sys
 import time
 import traceback
-import weakref
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, NoReturn
@@ -101,8 +100,7 @@ class ResumeCheck:
         node, _ = world.layout.locate(world.rank)
         self._files = CheckFiles(self._folder, node, len(world.layout.nodes), self._refuse)
         self._step = 0
-        self._depth = 0  # an optimizer may call another one's `step`
-        self._optimizers = weakref.WeakSet[Any]()  # those that have made a step
+        self._is_empty_step = False
         self._before = np.zeros(sketches.LENGTH)
         self._sketches: list[Array] = []
         self._earlier = np.zeros((0, 2, sketches.LENGTH))  # those of the start before
@@ -176,22 +174,18 @@ class ResumeCheck:
         return [word.replace(PLACEHOLDER, newest) for word in words]
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
-        self._depth += 1
-        if self._depth > 1 or os.getpid() != self._pid:
+        if _is_inner_step() or os.getpid() != self._pid:
+            return
+        self._is_empty_step = sketches.is_empty_step(optimizer, ready_for_call(self._comm))
+        if self._is_empty_step:
             return
         if self._keeps_before_next_step:  # only now the code after the last step has run
             self._keep_files()
         self._before = sketches.of_optimizer(optimizer, ready_for_call(self._comm))
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
-        self._depth -= 1
-        if self._depth or os.getpid() != self._pid:
+        if _is_inner_step() or self._is_empty_step or os.getpid() != self._pid:
             return
-        if optimizer not in self._optimizers:
-            self._optimizers.add(optimizer)
-            # torch.distributed.checkpoint makes such a step to allocate the state that it loads.
-            if sketches.has_zero_gradients(optimizer, ready_for_call(self._comm)):
-                return
         after = sketches.of_optimizer(optimizer, ready_for_call(self._comm))
         self._step += 1
         self._verdict = self._comm.on_root(lambda: self._judge(self._before, after))
@@ -359,6 +353,15 @@ class ResumeCheck:
         if self._comm.size == 1:
             ending.exit_alone(verdict.code)
         ending.abort(verdict.code, "the check has ended")
+
+
+def _is_inner_step() -> bool:
+    """Return whether the calling hook's step lies within another, as in a wrapped optimizer.
+
+    A counter would not do: no hook follows a step that raises, and programs catch such errors.
+    """
+    step = sys._getframe(2)
+    return sum(frame.f_code is step.f_code for frame, _ in traceback.walk_stack(step)) > 1
 
 
 def _announce(verdict: Verdict) -> None:

@@ -7,6 +7,7 @@ handler that exits, "flag" after the step in which the signal came, or "never".
 """
 
 import argparse
+import contextlib
 import os
 import signal
 import sys
@@ -34,6 +35,8 @@ parser.add_argument("fault", nargs="?", choices=FAULTS)
 parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--spawn", action="store_true")
 parser.add_argument("--resume", default="out/last.pt")
+parser.add_argument("--sgd", action="store_true", help="an optimizer without state")
+parser.add_argument("--wrapped", action="store_true", help="a step within a step, which may fail")
 parser.add_argument("--numbered", action="store_true")
 args = parser.parse_args()
 
@@ -48,7 +51,8 @@ class Training:
         layers = [torch.nn.Linear(30, 50), torch.nn.Tanh(), torch.nn.Linear(50, 3)]
         wrap = fully_shard if args.fsdp else torch.nn.parallel.DistributedDataParallel
         self.model = wrap(torch.nn.Sequential(*layers))
-        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+        kind = torch.optim.SGD if args.sgd else torch.optim.Adam
+        self.optimizer = kind(self.model.parameters(), 0.01)
         self.step = self.decays = 0
         self.scale = 1.0
 
@@ -60,12 +64,17 @@ class Training:
             self.optimizer.param_groups[0]["lr"] = 0.01 / self.decays
         generator = torch.Generator().manual_seed(1000 * dist.get_rank() + self.step)
         x = torch.randn(8, 30, generator=generator) * self.scale
-        self.optimizer.zero_grad()
         (self.model(x) - x[:, :3]).square().mean().backward()
         if args.fault == "one_rank" and dist.get_rank() == 1:
             self.scale *= 1.1
         self.step += 1  # before the optimizer's step, at whose end the signal comes
-        self.optimizer.step()
+        if args.wrapped:
+            with contextlib.suppress(ZeroDivisionError):
+                self.optimizer.step(lambda: 1 / 0)
+            self.optimizer.step(torch.optim.SGD([torch.zeros(1)]).step)
+        else:
+            self.optimizer.step()
+        self.optimizer.zero_grad()
 
     def save(self):
         whole = StateDictOptions(full_state_dict=True)
@@ -86,7 +95,7 @@ class Training:
             self.optimizer,
             model_state_dict=weights,
             optim_state_dict=moments,
-            options=StateDictOptions(full_state_dict=True),
+            options=StateDictOptions(full_state_dict=not args.sgd),  # PyTorch needs a state for it
         )
         if args.fault == "optimizer":
             self.optimizer.state.clear()
