@@ -107,6 +107,12 @@ def test_a_restart_gets_the_checkpoint_that_was_newest_at_the_preemption(launch)
     assert said.startswith("exact: it resumed after step 9")
 
 
+@pytest.mark.parametrize("clock", ["getmtime", "getctime"])
+def test_the_newest_checkpoint_is_still_the_newest_at_the_resume(launch, clock):
+    _, said = check(launch, f"periodic --newest {clock}", "--check-at=13")
+    assert said.startswith("exact: it resumed after step 12")
+
+
 def test_uneven_shards_on_two_nodes(launch):
     more = {"ranks": 4, "HPCAI_RANKS_PER_NODE": "2"}
     assert check(launch, "run --fsdp", **more)[0] == [85, 0]

@@ -18,6 +18,7 @@ import shutil
 import stat
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -30,6 +31,9 @@ _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 _NO_FILES = ("/dev/null", "/dev/shm/sem.", "/dev/shm/torch_", "/proc/", "/sys/")
 
+CLOCK_TICK_S = 0.01
+"""The longest time for which Linux gives files the same time stamp."""
+
 OTHER_DIRECTORY_ADVICE = (
     "Give the program a new local output directory for the check, or run it in an empty directory"
 )
@@ -39,6 +43,7 @@ class KeptPath(NamedTuple):
     """A path at the moment of the save. `link` has the file, and is empty for a directory."""
 
     path: str
+    modified_ns: int
     link: str = ""
     size: int = 0
 
@@ -99,10 +104,10 @@ class CheckFiles:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                     status = os.lstat(path)
                     if stat.S_ISDIR(status.st_mode):
-                        kept.append(KeptPath(path))
+                        kept.append(KeptPath(path, status.st_mtime_ns))
                     else:
                         link = self._link(path, f"kept-{number}", own)
-                        kept.append(KeptPath(path, link, status.st_size))
+                        kept.append(KeptPath(path, status.st_mtime_ns, link, status.st_size))
         return kept
 
     def put_back(self, kept: Sequence[KeptPath]) -> None:
@@ -113,7 +118,7 @@ class CheckFiles:
                     f"expected no {one.path}, where the check's first start had saved, but another "
                     f"run has written it since. {OTHER_DIRECTORY_ADVICE}"
                 )
-        for path, link, size in kept:
+        for path, _, link, size in kept:
             self._note_if_new(path)
             if not link:
                 os.makedirs(path, exist_ok=True)
@@ -121,6 +126,7 @@ class CheckFiles:
             if not os.path.islink(link) and os.path.getsize(link) > size:
                 os.truncate(link, size)  # a log that was open has grown since
             os.rename(link, path)
+        _restore_times(kept)
 
     def discard(self, kept: Sequence[KeptPath]) -> None:
         """Delete the kept files that were not put back."""
@@ -256,6 +262,19 @@ class CheckFiles:
 
     def _read_journals(self) -> set[str]:
         return set().union(*map(_paths_in, self._journals))
+
+
+def _restore_times(kept: Sequence[KeptPath]) -> None:
+    """Give the paths their times again, since programs take the newest for their checkpoint.
+
+    A ctime cannot be set. So the paths are touched in their order, each in a tick of its own.
+    """
+    previous_ns = 0
+    for one in sorted(kept, key=lambda one: one.modified_ns):
+        time.sleep(min((one.modified_ns - previous_ns) / 1e9, CLOCK_TICK_S))
+        with contextlib.suppress(PermissionError):  # some file systems set no times
+            os.utime(one.path, ns=(one.modified_ns, one.modified_ns), follow_symlinks=False)
+        previous_ns = one.modified_ns
 
 
 def _paths_in(journal: Path) -> set[str]:

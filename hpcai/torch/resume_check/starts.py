@@ -380,6 +380,6 @@ def _folder_of(options: TorchOptions, ranks: int) -> Path:
 
 
 def _written_at(path: str) -> int:
-    """Return when a checkpoint was last written. A directory's own time is that of `put_back`."""
+    """Return when a checkpoint was last written. A directory's own time misses an overwrite."""
     inner = [one for one in Path(path).glob("**/*") if one.is_file()] or [Path(path)]
     return max(one.stat().st_mtime_ns for one in inner)

@@ -11,6 +11,7 @@ import contextlib
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -35,6 +36,7 @@ parser.add_argument("fault", nargs="?", choices=FAULTS)
 parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--spawn", action="store_true")
 parser.add_argument("--resume", default="out/last.pt")
+parser.add_argument("--newest", choices=("getmtime", "getctime"), help="a directory for each save")
 parser.add_argument("--sgd", action="store_true", help="an optimizer without state")
 parser.add_argument("--wrapped", action="store_true", help="a step within a step, which may fail")
 parser.add_argument("--numbered", action="store_true")
@@ -82,6 +84,10 @@ class Training:
         if dist.get_rank() == 0:
             os.makedirs("out", exist_ok=True)
             path = f"out/step-{self.step}.pt" if args.numbered else "out/last.pt"
+            if args.newest:
+                time.sleep(0.02)
+                os.mkdir(f"out/{self.step}")
+                path = f"out/{self.step}/last.pt"
             torch.save([weights, moments, self.step, self.decays], path)
 
     def load(self):
@@ -119,6 +125,8 @@ def with_own_checkpoints(training):
     handlers = {"handler": save_and_exit, "flag": lambda number, _: signals.append(number)}
     if args.saving in handlers:
         signal.signal(signal.SIGUSR1, handlers[args.saving])
+    if args.newest and Path("out").exists():
+        args.resume = max(Path("out").iterdir(), key=getattr(os.path, args.newest)) / "last.pt"
     if Path(args.resume).exists():
         training.load()
     while training.step < STEPS:
