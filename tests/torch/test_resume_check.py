@@ -78,6 +78,8 @@ def promised(*values):
         ("flag --sgd", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
         ("periodic --sgd", [85, 0], "exact: it resumed after step 3, and 12 steps gave"),
         ("flag --wrapped", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("exit", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("exit optimizer", [85, 85, 5], "differs from step 6, by"),
         ("periodic crash", [2], "no verdict: the program failed .* before any resume"),
     ],
 )

@@ -56,9 +56,13 @@ class CheckFiles:
         node, nodes: this rank's node, and their number. Each node has a journal of its own, since
             NFS loses lines that several nodes append to one file.
         refuse: ends the check, since the program is about to change this file of somebody else.
+
+    Attributes:
+        changes: how often this rank's program has changed one of the check's own files.
     """
 
     def __init__(self, folder: Path, node: int, nodes: int, refuse: Callable[[str], NoReturn]):
+        self.changes = 0
         self._folder = folder
         self._journals = [folder / f"journal-{number}" for number in range(nodes)]
         self._journal = self._journals[node]
@@ -239,6 +243,7 @@ class CheckFiles:
             if journal is None:
                 self._refuse(path)
             self._own |= _paths_in(journal)
+        self.changes += 1
         return True
 
     def _note_if_new(self, path: str) -> None:

@@ -237,15 +237,19 @@ class ResumeCheck:
         self._has_own_handler = self._progress.was_answered
         self._keeps_before_next_step = True
         had_group = dist.is_initialized()
+        changes = self._files.changes
         stop = None
         try:
             if is_handled:
                 signal.raise_signal(number)
         except (SystemExit, ending.ImmediateExit) as error:
             stop = error
-        ended = np.array([stop is not None, had_group and not dist.is_initialized()], int)
-        exits, lost_groups = ready_for_call(self._comm).allreduce(ended)
-        if exits and lost_groups:
+        lost_group = had_group and not dist.is_initialized()
+        has_saved = self._files.changes > changes
+        facts = np.array([stop is not None, lost_group, has_saved], int)
+        exits, lost_groups, saves = ready_for_call(self._comm).allreduce(facts)
+        # A handler that only exits leaves the save to a `finally` or an exit function.
+        if exits and (lost_groups or not saves):
             raise stop or SystemExit(0)
         if exits:  # the handler has saved, and the program goes on in place of that exit
             self._has_own_handler = False

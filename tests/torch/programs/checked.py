@@ -3,10 +3,12 @@
     checked.py SAVING [FAULT] [--fsdp] [--spawn] [--resume FILE]
 
 SAVING is how it saves: "run" by hpcai.Run, "periodic" after every third step, "handler" in a signal
-handler that exits, "flag" after the step in which the signal came, or "never".
+handler that exits, "flag" after the step in which the signal came, "exit" in an exit function, or
+"never".
 """
 
 import argparse
+import atexit
 import contextlib
 import os
 import signal
@@ -31,7 +33,7 @@ FAULTS = ("optimizer", "epoch", "one_rank", "unreadable", "unseeded", "crash")
 """The checkpoint lacks the optimizer, the number of decays, or a value of rank 1; and so on."""
 
 parser = argparse.ArgumentParser()
-parser.add_argument("saving", choices=("run", "periodic", "handler", "flag", "never"))
+parser.add_argument("saving", choices=("run", "periodic", "handler", "flag", "exit", "never"))
 parser.add_argument("fault", nargs="?", choices=FAULTS)
 parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--spawn", action="store_true")
@@ -123,6 +125,7 @@ def with_own_checkpoints(training):
 
     signals = []
     handlers = {"handler": save_and_exit, "flag": lambda number, _: signals.append(number)}
+    handlers["exit"] = lambda *_: (atexit.register(training.save), sys.exit(85))
     if args.saving in handlers:
         signal.signal(signal.SIGUSR1, handlers[args.saving])
     if args.newest and Path("out").exists():
