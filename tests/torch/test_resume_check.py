@@ -80,6 +80,8 @@ def promised(*values):
         ("flag --wrapped", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
         ("exit", [85, 85, 0], "exact: it resumed after step 5, and 10 steps gave"),
         ("exit optimizer", [85, 85, 5], "differs from step 6, by"),
+        ("handler nan", [85, 2], "no verdict: weights become NaN or infinite in step 6"),
+        ("never skip", [85, 2], "no verdict: .* stopped after step 5, but goes on after step 8"),
         ("periodic crash", [2], "no verdict: the program failed .* before any resume"),
     ],
 )
@@ -113,6 +115,13 @@ def test_a_restart_gets_the_checkpoint_that_was_newest_at_the_preemption(launch)
 def test_the_newest_checkpoint_is_still_the_newest_at_the_resume(launch, clock):
     _, said = check(launch, f"periodic --newest {clock}", "--check-at=13")
     assert said.startswith("exact: it resumed after step 12")
+
+
+def test_the_next_start_names_the_files_of_a_killed_one(launch, tmp_path):
+    start = functools.partial(launch, "periodic killed", "--check-resume", ranks=1)
+    assert "was killed" not in start()[2]
+    assert f"was killed, and has left 1 file, first {tmp_path}/out/last.pt" in start()[2]
+    assert (tmp_path / "out/last.pt").exists()
 
 
 def test_uneven_shards_on_two_nodes(launch):

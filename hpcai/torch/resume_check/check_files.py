@@ -84,10 +84,17 @@ class CheckFiles:
             TRAINING_EVENT: self._before_training,
         }
 
-    def clear_journals(self) -> None:
-        """Begin a start. What a killed start has left may since have become a real run's."""
+    def clear_journals(self) -> list[str]:
+        """Begin a start, and return the files of the start before that still exist.
+
+        They are not deleted: what a killed start has left may since have become a real run's.
+        """
+        for journal in self._journals:
+            journal.touch()
+        left = sorted(filter(os.path.isfile, self._read_journals()))
         for journal in self._journals:
             journal.write_bytes(b"")
+        return left
 
     def watch(self) -> None:
         """Look at each change of a file from now on, also in forked workers."""

@@ -80,6 +80,11 @@ def are_equal(a: Array, b: Array) -> Any:
     return a[..., 0] == b[..., 0]
 
 
+def is_finite(a: Array) -> Any:
+    """Return whether no weight is NaN or infinite. `a` may be a stack of sketches."""
+    return np.isfinite(a).all(axis=-1)
+
+
 def distance(a: Array, b: Array) -> Any:
     """Return an estimate of the weights' Euclidean distance. `a` may be a stack of sketches."""
     return np.linalg.norm(a[..., 1:] - b[..., 1:], axis=-1)

@@ -58,6 +58,10 @@ LEFT_OVER_WARNING = (
     "warning: the check leaves {files} whose writer it has not seen, first {first}. A real run may "
     "take such a file for a checkpoint. Delete it after the check, unless it is another run's"
 )
+KILLED_WARNING = (
+    "warning: a start of the check was killed, and has left {files}, first {first}. This check or "
+    "a real run may resume from such a file. Delete it, unless a real run has written it since"
+)
 
 
 @dataclasses.dataclass
@@ -142,7 +146,9 @@ class ResumeCheck:
         try:
             self._folder.mkdir(exist_ok=True)
             (self._folder / "elected").unlink(missing_ok=True)
-            self._files.clear_journals()
+            left = self._files.clear_journals()
+            if left and not path.exists():
+                backends.say(KILLED_WARNING.format(files=counted(len(left), "file"), first=left[0]))
             if path.exists():
                 progress = CheckProgress(**json.loads(path.read_text()))
                 progress.kept = [KeptPath(*fields) for fields in progress.kept]

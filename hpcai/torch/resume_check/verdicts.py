@@ -109,6 +109,12 @@ class Comparison:
         else:
             # No checkpoint is later than the save, though changed weights may be nearest to one.
             self._step = int(distances[: self._saved_step + 1].argmin())
+        if self._step > self._saved_step:
+            return no_verdict(
+                f"the program was stopped after step {self._saved_step:,}, but goes on after step "
+                f"{self._step:,}. If it skips unfinished work, mend that. Otherwise it has loaded "
+                "a later checkpoint, whose writer the check cannot see; let it save on the signal"
+            )
         self._resumed_step = self._step
         if self._step == 0 or distances[self._step] > UNRELATED * sketches.norm(loaded):
             return self._begins_again()
@@ -136,10 +142,12 @@ class Comparison:
             "Let it load its newest checkpoint. If it needs arguments for that, add them by "
             "--restart-args='--YOUR-OPTION FILE'"
         )
-        if not self._was_answered:
+        if self._was_answered:
+            advice += ". If it saves long after the signal, raise --check-steps N"
+        else:
             advice = (
                 "It does not save on the signal, so put --check-at STEP after its first regular "
-                f"checkpoint. {advice}"
+                f"checkpoint, or name its signal, as in --save-signal TERM. {advice}"
             )
         return Verdict(
             BEGINS_AGAIN,
@@ -151,6 +159,13 @@ class Comparison:
         first = self._resumed_step or 0
         if sketches.are_equal(self._before[first:], self._after[first:]).all():
             return no_verdict("the compared steps change no weight. Pass a later --check-at STEP")
+        # NaN equals NaN, whatever was loaded. A mask of -inf is not finite from the beginning.
+        diverged = sketches.is_finite(self._before) & ~sketches.is_finite(self._after)
+        if diverged.any():
+            return no_verdict(
+                f"weights become NaN or infinite in step {diverged.argmax() + 1:,}, also without "
+                "a resume. Mend that, and check again"
+            )
         text = (
             f"exact: it resumed after step {first:,}, and {counted(self._step - first, 'step')} "
             "gave the same weights, bit for bit"

@@ -29,7 +29,17 @@ import hpcai
 
 STEPS_IN_EPOCH = 6
 STEPS = 4 * STEPS_IN_EPOCH
-FAULTS = ("optimizer", "epoch", "one_rank", "unreadable", "unseeded", "crash")
+FAULTS = (
+    "optimizer",
+    "epoch",
+    "one_rank",
+    "unreadable",
+    "unseeded",
+    "crash",
+    "nan",
+    "skip",
+    "killed",
+)
 """The checkpoint lacks the optimizer, the number of decays, or a value of rank 1; and so on."""
 
 parser = argparse.ArgumentParser()
@@ -46,12 +56,11 @@ args = parser.parse_args()
 
 
 class Training:
-    def __init__(self):
-        dist.init_process_group("gloo")
+    def __init__(self, seed=0):
         if args.fault == "unseeded":
             torch.seed()
         else:
-            torch.manual_seed(0)
+            torch.manual_seed(seed)
         layers = [torch.nn.Linear(30, 50), torch.nn.Tanh(), torch.nn.Linear(50, 3)]
         wrap = fully_shard if args.fsdp else torch.nn.parallel.DistributedDataParallel
         self.model = wrap(torch.nn.Sequential(*layers))
@@ -63,6 +72,8 @@ class Training:
     def train_step(self):
         if args.fault == "crash" and self.step == 2 and dist.get_rank() == 1:
             raise ValueError("a damaged sample")
+        if args.fault == "killed" and self.step == 4:
+            os.kill(os.getpid(), signal.SIGKILL)
         if self.step % STEPS_IN_EPOCH == 0:
             self.decays += 1
             self.optimizer.param_groups[0]["lr"] = 0.01 / self.decays
@@ -71,6 +82,9 @@ class Training:
         (self.model(x) - x[:, :3]).square().mean().backward()
         if args.fault == "one_rank" and dist.get_rank() == 1:
             self.scale *= 1.1
+        if args.fault == "nan" and self.step == 5:
+            for one in self.model.parameters():
+                one.grad.fill_(torch.nan)
         self.step += 1  # before the optimizer's step, at whose end the signal comes
         if args.wrapped:
             with contextlib.suppress(ZeroDivisionError):
@@ -105,7 +119,7 @@ class Training:
             optim_state_dict=moments,
             options=StateDictOptions(full_state_dict=not args.sgd),  # PyTorch needs a state for it
         )
-        if args.fault == "optimizer":
+        if args.fault in ("optimizer", "nan"):
             self.optimizer.state.clear()
 
 
@@ -140,11 +154,26 @@ def with_own_checkpoints(training):
             training.save()
 
 
+def two_trainings():
+    """Train two models in turn, but take one that has begun for finished."""
+    for seed in (0, 1):
+        has_begun = os.path.exists(f"fold-{seed}")
+        training = Training(seed)
+        dist.barrier()
+        Path(f"fold-{seed}").touch()
+        while training.step < 8 and not has_begun:
+            training.train_step()
+
+
 def main(rank=None):
     if rank is not None:
         os.environ.update(RANK=str(rank), WORLD_SIZE="2")
+    dist.init_process_group("gloo")
     loop = with_run if args.saving == "run" else with_own_checkpoints
-    loop(Training())
+    if args.fault == "skip":
+        two_trainings()
+    else:
+        loop(Training())
     dist.destroy_process_group()
 
 
