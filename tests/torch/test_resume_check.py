@@ -82,6 +82,9 @@ def promised(*values):
         ("exit optimizer", [85, 85, 5], "differs from step 6, by"),
         ("handler nan", [85, 2], "no verdict: weights become NaN or infinite in step 6"),
         ("never skip", [85, 2], "no verdict: .* stopped after step 5, but goes on after step 8"),
+        ("handler --trial", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
+        ("handler optimizer --trial", [85, 5], "differs from step 6, by"),
+        ("never --trial", [85, 3], "begins again at step 0"),
         ("periodic crash", [2], "no verdict: the program failed .* before any resume"),
     ],
 )

@@ -77,8 +77,12 @@ class Comparison:
 
     def add(self, before: Array, after: Array) -> Verdict | None:
         """Compare the next step. Return the verdict, once there is one."""
-        if self._resumed_step is None and (verdict := self._find_step(before)):
-            return verdict
+        if self._resumed_step is None:
+            if self._repeats_next_step(before):
+                self._step += 1
+                return self._begins_again() if self._step == self._saved_step else None
+            if verdict := self._find_step(before):
+                return verdict
         step = self._step
         if step == len(self._after):
             return self._differs(", since the program goes on where it had ended")
@@ -91,15 +95,27 @@ class Comparison:
 
     def at_end(self) -> Verdict:
         """Return the verdict on a program that has ended by itself."""
+        if self._resumed_step is None and self._step:
+            return cannot_load(f"repeated its first {counted(self._step, 'step')}, and then ended")
         if self._resumed_step is None:
             return cannot_load("ended without an optimizer's step")
         if self._step < len(self._after):
             return self._differs(", since the program ends before that step")
         return self._exact()
 
+    def _repeats_next_step(self, before: Array) -> bool:
+        """Return whether the start is still repeating the reference from its first step on.
+
+        A program may do so before it loads, as in a search for the learning rate.
+        """
+        is_next, is_saved = sketches.are_equal(self._before[[self._step, self._saved_step]], before)
+        return bool(is_next and not is_saved)
+
     def _find_step(self, loaded: Array) -> Verdict | None:
         """Find the step that began with these weights. Return a verdict unless it is a resume."""
         equal_steps = np.flatnonzero(sketches.are_equal(self._before, loaded)).tolist()
+        if self._step and not equal_steps:  # it began as at first, and then drew other numbers
+            return self._begins_again()
         distances = np.nan_to_num(sketches.distance(self._before, loaded), nan=np.inf)
         # Several steps begin with the same weights if the learning rate is 0, as in a warm-up.
         if self._saved_step in equal_steps:

@@ -49,6 +49,7 @@ parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--spawn", action="store_true")
 parser.add_argument("--resume", default="out/last.pt")
 parser.add_argument("--newest", choices=("getmtime", "getctime"), help="a directory for each save")
+parser.add_argument("--trial", action="store_true", help="each start first trains another model")
 parser.add_argument("--sgd", action="store_true", help="an optimizer without state")
 parser.add_argument("--wrapped", action="store_true", help="a step within a step, which may fail")
 parser.add_argument("--numbered", action="store_true")
@@ -170,6 +171,10 @@ def main(rank=None):
         os.environ.update(RANK=str(rank), WORLD_SIZE="2")
     dist.init_process_group("gloo")
     loop = with_run if args.saving == "run" else with_own_checkpoints
+    if args.trial:
+        trial = Training(seed=1)
+        trial.train_step()
+        trial.train_step()
     if args.fault == "skip":
         two_trainings()
     else:
