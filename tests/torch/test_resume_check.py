@@ -85,6 +85,7 @@ def promised(*values):
         ("handler --trial", [85, 0], "exact: it resumed after step 5, and 10 steps gave"),
         ("handler optimizer --trial", [85, 5], "differs from step 6, by"),
         ("never --trial", [85, 3], "begins again at step 0"),
+        ("never busy", [2], "no verdict: the program failed .* before any resume"),
         ("periodic crash", [2], "no verdict: the program failed .* before any resume"),
     ],
 )

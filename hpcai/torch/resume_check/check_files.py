@@ -31,6 +31,9 @@ _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 _NO_FILES = ("/dev/null", "/dev/shm/sem.", "/dev/shm/torch_", "/proc/", "/sys/")
 
+CALLS_UNDER_WAY_S = 0.2
+"""The time in which another rank creates a file that it has just entered into its journal."""
+
 CLOCK_TICK_S = 0.01
 """The longest time for which Linux gives files the same time stamp."""
 
@@ -64,6 +67,7 @@ class CheckFiles:
     def __init__(self, folder: Path, node: int, nodes: int, refuse: Callable[[str], NoReturn]):
         self.changes = 0
         self._folder = folder
+        self._elected = folder / "elected"
         self._journals = [folder / f"journal-{number}" for number in range(nodes)]
         self._journal = self._journals[node]
         self._refuse = refuse
@@ -89,6 +93,7 @@ class CheckFiles:
 
         They are not deleted: what a killed start has left may since have become a real run's.
         """
+        self._elected.unlink(missing_ok=True)
         for journal in self._journals:
             journal.touch()
         left = sorted(filter(os.path.isfile, self._read_journals()))
@@ -148,6 +153,16 @@ class CheckFiles:
             for store in {link.parent for link in links} - {self._folder}:
                 with contextlib.suppress(OSError):
                     store.rmdir()
+
+    def stop_all_ranks(self) -> bool:
+        """Forbid all ranks to change files. Return whether this rank is the first to do so."""
+        try:
+            with self.unwatched():
+                self._elected.touch(exist_ok=False)
+        except (FileExistsError, FileNotFoundError):
+            return False
+        time.sleep(CALLS_UNDER_WAY_S)
+        return True
 
     def delete_own(self) -> None:
         """Delete what this start has created. From then on only this thread changes files."""
@@ -256,7 +271,11 @@ class CheckFiles:
     def _note_if_new(self, path: str) -> None:
         if self._is_deleting:
             threading.Event().wait()  # the process is about to exit
-        if path in self._own or os.path.lexists(path) or self._is_shared(path):
+        if self._is_shared(path):
+            return
+        if self._elected.exists() or not self._folder.exists():
+            raise PermissionError(f"the resume check has ended, and would leave {path} behind")
+        if path in self._own or os.path.lexists(path):
             return
         self._own.add(path)
         with self._journal.open("ab", buffering=0) as journal:

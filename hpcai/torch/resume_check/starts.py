@@ -145,7 +145,6 @@ class ResumeCheck:
         path = self._folder / "progress.json"
         try:
             self._folder.mkdir(exist_ok=True)
-            (self._folder / "elected").unlink(missing_ok=True)
             left = self._files.clear_journals()
             if left and not path.exists():
                 backends.say(KILLED_WARNING.format(files=counted(len(left), "file"), first=left[0]))
@@ -351,10 +350,7 @@ class ResumeCheck:
 
     def _end_job(self, verdict: Verdict, error: BaseException | None = None) -> NoReturn:
         """End all ranks. Of several that call this, one cleans up and prints."""
-        try:
-            with self._files.unwatched():
-                (self._folder / "elected").touch(exist_ok=False)
-        except (FileExistsError, FileNotFoundError):
+        if not self._files.stop_all_ranks():
             time.sleep(ELECTED_RANK_S)
         if isinstance(error, Exception):
             traceback.print_exception(error)

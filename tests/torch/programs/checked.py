@@ -39,6 +39,7 @@ FAULTS = (
     "nan",
     "skip",
     "killed",
+    "busy",
 )
 """The checkpoint lacks the optimizer, the number of decays, or a value of rank 1; and so on."""
 
@@ -73,6 +74,8 @@ class Training:
     def train_step(self):
         if args.fault == "crash" and self.step == 2 and dist.get_rank() == 1:
             raise ValueError("a damaged sample")
+        if args.fault == "busy" and self.step == 2:
+            fail_while_rank_0_writes()
         if args.fault == "killed" and self.step == 4:
             os.kill(os.getpid(), signal.SIGKILL)
         if self.step % STEPS_IN_EPOCH == 0:
@@ -122,6 +125,15 @@ class Training:
         )
         if args.fault in ("optimizer", "nan"):
             self.optimizer.state.clear()
+
+
+def fail_while_rank_0_writes():
+    if dist.get_rank():
+        time.sleep(0.1)
+        raise ValueError("a damaged sample")
+    while True:
+        Path("status").write_text("saving")
+        time.sleep(0.001)
 
 
 def with_run(training):
