@@ -18,6 +18,7 @@ import shutil
 import stat
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -30,6 +31,12 @@ _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 _NO_FILES = ("/dev/null", "/dev/shm/sem.", "/dev/shm/torch_", "/proc/", "/sys/")
 
+CALLS_UNDER_WAY_S = 0.2
+"""The time in which another rank creates a file that it has just entered into its journal."""
+
+CLOCK_TICK_S = 0.01
+"""The longest time for which Linux gives files the same time stamp."""
+
 OTHER_DIRECTORY_ADVICE = (
     "Give the program a new local output directory for the check, or run it in an empty directory"
 )
@@ -39,6 +46,7 @@ class KeptPath(NamedTuple):
     """A path at the moment of the save. `link` has the file, and is empty for a directory."""
 
     path: str
+    modified_ns: int
     link: str = ""
     size: int = 0
 
@@ -51,10 +59,15 @@ class CheckFiles:
         node, nodes: this rank's node, and their number. Each node has a journal of its own, since
             NFS loses lines that several nodes append to one file.
         refuse: ends the check, since the program is about to change this file of somebody else.
+
+    Attributes:
+        changes: how often this rank's program has changed one of the check's own files.
     """
 
     def __init__(self, folder: Path, node: int, nodes: int, refuse: Callable[[str], NoReturn]):
+        self.changes = 0
         self._folder = folder
+        self._elected = folder / "elected"
         self._journals = [folder / f"journal-{number}" for number in range(nodes)]
         self._journal = self._journals[node]
         self._refuse = refuse
@@ -75,10 +88,18 @@ class CheckFiles:
             TRAINING_EVENT: self._before_training,
         }
 
-    def clear_journals(self) -> None:
-        """Begin a start. What a killed start has left may since have become a real run's."""
+    def clear_journals(self) -> list[str]:
+        """Begin a start, and return the files of the start before that still exist.
+
+        They are not deleted: what a killed start has left may since have become a real run's.
+        """
+        self._elected.unlink(missing_ok=True)
+        for journal in self._journals:
+            journal.touch()
+        left = sorted(filter(os.path.isfile, self._read_journals()))
         for journal in self._journals:
             journal.write_bytes(b"")
+        return left
 
     def watch(self) -> None:
         """Look at each change of a file from now on, also in forked workers."""
@@ -99,10 +120,10 @@ class CheckFiles:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                     status = os.lstat(path)
                     if stat.S_ISDIR(status.st_mode):
-                        kept.append(KeptPath(path))
+                        kept.append(KeptPath(path, status.st_mtime_ns))
                     else:
                         link = self._link(path, f"kept-{number}", own)
-                        kept.append(KeptPath(path, link, status.st_size))
+                        kept.append(KeptPath(path, status.st_mtime_ns, link, status.st_size))
         return kept
 
     def put_back(self, kept: Sequence[KeptPath]) -> None:
@@ -113,7 +134,7 @@ class CheckFiles:
                     f"expected no {one.path}, where the check's first start had saved, but another "
                     f"run has written it since. {OTHER_DIRECTORY_ADVICE}"
                 )
-        for path, link, size in kept:
+        for path, _, link, size in kept:
             self._note_if_new(path)
             if not link:
                 os.makedirs(path, exist_ok=True)
@@ -121,6 +142,7 @@ class CheckFiles:
             if not os.path.islink(link) and os.path.getsize(link) > size:
                 os.truncate(link, size)  # a log that was open has grown since
             os.rename(link, path)
+        _restore_times(kept)
 
     def discard(self, kept: Sequence[KeptPath]) -> None:
         """Delete the kept files that were not put back."""
@@ -131,6 +153,16 @@ class CheckFiles:
             for store in {link.parent for link in links} - {self._folder}:
                 with contextlib.suppress(OSError):
                     store.rmdir()
+
+    def stop_all_ranks(self) -> bool:
+        """Forbid all ranks to change files. Return whether this rank is the first to do so."""
+        try:
+            with self.unwatched():
+                self._elected.touch(exist_ok=False)
+        except (FileExistsError, FileNotFoundError):
+            return False
+        time.sleep(CALLS_UNDER_WAY_S)
+        return True
 
     def delete_own(self) -> None:
         """Delete what this start has created. From then on only this thread changes files."""
@@ -233,12 +265,17 @@ class CheckFiles:
             if journal is None:
                 self._refuse(path)
             self._own |= _paths_in(journal)
+        self.changes += 1
         return True
 
     def _note_if_new(self, path: str) -> None:
         if self._is_deleting:
             threading.Event().wait()  # the process is about to exit
-        if path in self._own or os.path.lexists(path) or self._is_shared(path):
+        if self._is_shared(path):
+            return
+        if self._elected.exists() or not self._folder.exists():
+            raise PermissionError(f"the resume check has ended, and would leave {path} behind")
+        if path in self._own or os.path.lexists(path):
             return
         self._own.add(path)
         with self._journal.open("ab", buffering=0) as journal:
@@ -256,6 +293,19 @@ class CheckFiles:
 
     def _read_journals(self) -> set[str]:
         return set().union(*map(_paths_in, self._journals))
+
+
+def _restore_times(kept: Sequence[KeptPath]) -> None:
+    """Give the paths their times again, since programs take the newest for their checkpoint.
+
+    A ctime cannot be set. So the paths are touched in their order, each in a tick of its own.
+    """
+    previous_ns = 0
+    for one in sorted(kept, key=lambda one: one.modified_ns):
+        time.sleep(min((one.modified_ns - previous_ns) / 1e9, CLOCK_TICK_S))
+        with contextlib.suppress(PermissionError):  # some file systems set no times
+            os.utime(one.path, ns=(one.modified_ns, one.modified_ns), follow_symlinks=False)
+        previous_ns = one.modified_ns
 
 
 def _paths_in(journal: Path) -> set[str]:
