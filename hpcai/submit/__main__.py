@@ -263,7 +263,9 @@ def _resume_check(args: SubmitOptions, command: list[str]) -> _Submission:
     flags = [f"{flag(name)}={value}" for name, value in given.items() if value]
     command = ["-m", module, "--check-resume", *flags, *words]
     time = args.check_time or min(args.time, CHECK_TIME, key=seconds)
-    args = dataclasses.replace(args, time=time, checkpoints=None)
+    # The real job's signal may come earlier before the end than the whole check lasts.
+    lead_s = min(args.signal_seconds, 1 + seconds(time, "--check-time") // 10)
+    args = dataclasses.replace(args, time=time, signal_seconds=lead_s, checkpoints=None)
     submission = _program(args, command)
     note = f"the check may take {time}; --check-time changes that. Its verdict ends the log"
     text = script.resume_check(submission.job)

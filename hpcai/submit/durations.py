@@ -9,7 +9,7 @@ LONGEST_S = 366 * 86_400
 """The longest allocation, in seconds. Slurm's own numbers overflow at thousands of years."""
 
 
-def seconds(text: str) -> int:
+def seconds(text: str, flag: str = "--time") -> int:
     """Parse a Slurm time (M, M:S, H:M:S, D-H, D-H:M or D-H:M:S) into seconds.
 
     >>> seconds("90"), seconds("1:30:00"), seconds("2-12")
@@ -19,7 +19,7 @@ def seconds(text: str) -> int:
     """
     match = re.fullmatch(r"(?:([0-9]+)-)?([0-9]+)(?::([0-9]+))?(?::([0-9]+))?", text)
     if not match or len(text) > 40:
-        raise UsageError(f"--time: expected minutes, H:M:S or D-H:M:S, as in 1:00:00, got {text!r}")
+        raise UsageError(f"{flag}: expected minutes, H:M:S or D-H:M:S, as in 1:00:00, got {text!r}")
     days, *fields = match.groups()
     numbers = [int(field) for field in fields if field is not None]
     if days is None and len(numbers) < 3:  # M and M:S have no hours
@@ -27,10 +27,10 @@ def seconds(text: str) -> int:
     hours, minutes, secs = numbers + [0] * (3 - len(numbers))
     total = 86_400 * int(days or 0) + 3600 * hours + 60 * minutes + secs
     if not total:
-        raise UsageError(f"--time {text} is 0; expected a time above 0")
+        raise UsageError(f"{flag} {text} is 0; expected a time above 0")
     if total > LONGEST_S:
         raise UsageError(
-            f"--time {text} is longer than a year; ask for less, the job is requeued by itself"
+            f"{flag} {text} is longer than a year; ask for less, the job is requeued by itself"
         )
     return total
 

@@ -102,3 +102,35 @@ def test_the_step_time_is_the_median_of_the_last_steps(tmp_path):
 def test_two_runs_of_a_sweep_never_share_a_folder():
     with pytest.raises(UsageError, match="got 'data=csv:a_b.csv' twice"):
         sweep.runs([], ["data=csv:a/b.csv,csv:a_b.csv"])
+
+
+@pytest.mark.parametrize(
+    ("flags", "time", "lead_s"),
+    [
+        ("--time=24:00:00 --signal-seconds=1800", "0:30:00", 181),
+        ("--time=20:00", "20:00", 120),
+        ("--check-time=2:00:00", "2:00:00", 120),
+    ],
+)
+def test_the_resume_check_is_a_short_job(capsys, tmp_path, flags, time, lead_s):
+    (tmp_path / "train.py").touch()
+    words = ["--dry-run", f"--log-dir={tmp_path}", "--", "hpcai", "torch", tmp_path / "train.py"]
+    code, script, err = run(capsys, "--check-resume", *flags.split(), *words)
+    assert code == 0, err
+    assert f"#SBATCH --time={time}\n" in script
+    assert f"USR1@{lead_s}\n" in script
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--check-resume --check-time=0 -- hpcai torch -m this", "--check-time 0 is 0"),
+        ("--check-resume -- --epochs=3", "expected `hpcai torch PROGRAM`"),
+        ("--check-resume --save-command=true --checkpoints=a* -- hpcai torch -m this", "leave it"),
+        ("--check-at=3 -- hpcai torch -m this", "add --check-resume"),
+    ],
+)
+def test_a_resume_check_that_cannot_run_is_refused(capsys, words, message):
+    code, _, err = run(capsys, "--dry-run", *words.split())
+    assert code == 2
+    assert message in err
