@@ -29,7 +29,7 @@ UNREACHED = {
     *("start", "transports", "tell", "call_in_memory", "_log_codec"),  # these need HPCAI_LOG
     *("_warn_within_accumulation", "warning", "_warn_of_rise", "_differing_coordinates"),
     *("_warn", "tensors", "versions", "untested", "say", "_write_line", "fitting_job"),
-    *("probe", "describe", "sign", "_warn_of_old_shuffle", "_warn_of_same_epoch"),
+    *("probe", "describe", "sign"),
     "_has_unsaved_state",  # a part of about_training
     "report",  # of a straggler, at the exit of `hpcai torch`
     "_note_missing_gpus",  # needs a GPU

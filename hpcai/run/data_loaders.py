@@ -31,12 +31,13 @@ from hpcai.errors import DataError, UsageError
 from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
 from hpcai.run.job import Job
 from hpcai.run.loader_parts import loaders_within, set_epoch
-from hpcai.run.replayed_feeds import PreparedFeed, ReplayFeed, Replays, WrapperFeed
+from hpcai.run.replayed_feeds import PreparedFeed, ReplayFeed
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.forgotten import stored_members
 from hpcai.run.tracked.implicit import digest_of
 from hpcai.run.tracked.recovering import loader_within
 from hpcai.run.tracked.tree import digest_of_text
+from hpcai.run.wrapped_loaders import WrapperFeed, WrapperHistory
 
 ShareTask = tuple[tuple[int, ...], list[Any]]
 """The seeds and the indices of a rank's share of a batch."""
@@ -64,7 +65,7 @@ def feed_of(
     job: Job,
     data: str | None,
     start: tuple[int, int],
-    replays: Replays,
+    replays: WrapperHistory,
     before: Any = None,
 ) -> BatchFeed:
     """Return a loader's feed. Collective.

@@ -41,14 +41,13 @@ def watch(cls: Any, listener: Listener) -> None:
             _listeners[cls].append(listener)
 
 
-def watch_named(names: Collection[str], listener: Listener) -> None:
-    """Watch the classes of these names. After a resume the run has not seen their objects yet."""
-    found = {object} if names else set[type]()
-    while found:
-        found = {child for cls in found for child in type.__subclasses__(cls)}
-        for cls in found:
-            if cls.__name__ in names:
-                watch(cls, listener)
+def watch_named(names: Collection[str], listener: Listener, base: type) -> None:
+    """Watch the subclasses of these names. After a resume their objects are not known yet."""
+    subclasses: list[type] = type.__subclasses__(base)
+    for cls in subclasses:
+        if cls.__name__ in names:
+            watch(cls, listener)
+        watch_named(names, listener, cls)
 
 
 def unwatch(listener: Listener) -> None:

@@ -19,11 +19,11 @@ from hpcai.run.feeds import BatchFeed
 from hpcai.run.job import Job
 from hpcai.run.loader_parts import epoch_of, epoch_takers
 from hpcai.run.loops import LoopRecord
-from hpcai.run.replayed_feeds import ReplayFeed, Replays, WrapperFeed
+from hpcai.run.replayed_feeds import ReplayFeed
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import arrays, forgotten, generators
 from hpcai.run.tracked.recovering import loader_within
-from hpcai.run.wrapped_loaders import WrapperHistory
+from hpcai.run.wrapped_loaders import WrapperFeed, WrapperHistory
 
 COMPARED_BATCHES = 8
 
@@ -59,8 +59,7 @@ class Epochs:
         self.plans: dict[str, list[Any]] = {}  # by a loop's place, as in a checkpoint
         self._saved_plans: dict[str, list[Any]] = {}
         self.fills: str | None = None  # the older release whose rule finds missing values
-        self.wrappers = WrapperHistory(job.events.warn_once)
-        self._replays = Replays(self.wrappers)
+        self.replays = WrapperHistory()
         self._is_last: bool | None = False  # None while only the feed can tell
         self._epoch = 0
         self._highest = 0  # of the epochs that any feed has had
@@ -92,17 +91,20 @@ class Epochs:
     def state_of_rank(self) -> dict[str, Any]:
         """Return what this rank's part of a checkpoint holds of the feeds."""
         state = {
-            "wrappers": self.wrappers.state(),
+            "wrappers": self.replays.state(),
             "digests": self._feed.digests() if self._feed else [],
-            "looks_ahead": self._replays.looks_ahead,
+            "first_batches": self.replays.first_batches,
+            "looks_ahead": self.replays.looks_ahead,
         }
         return {name: value for name, value in state.items() if value}
 
     def resume_rank(self, read: Callable[[str], Any], has_same_ranks: bool) -> None:
         """Continue from a result of `state_of_rank`. `read(name)` returns one of its members."""
-        self.wrappers.resume(read("wrappers"), has_same_ranks)
-        self._replays.saved_digests = read("digests")
-        self._replays.looks_ahead = bool(read("looks_ahead"))
+        self.replays.resume(read("wrappers"), has_same_ranks)
+        self.replays.saved_digests = read("digests")
+        self.replays.first_batches = read("first_batches")
+        self.replays.saved_first_batches = dict(self.replays.first_batches)
+        self.replays.looks_ahead = bool(read("looks_ahead"))
 
     def keep_fill_rule(self, *values: Any) -> None:
         """Let the loaders among these values read as in the release that began the run."""
@@ -132,7 +134,7 @@ class Epochs:
         else:
             start = (loop.first_step, self._feed.state()["epoch"] if self._feed else 0)
             self.close()
-            self._feed = feed_of(loader, self._job, data, start, self._replays, loop.data)
+            self._feed = feed_of(loader, self._job, data, start, self.replays, loop.data)
             self._feed.check_resumable(is_tracked)
         feed: BatchFeed = self._feed
         self._loop = loop
@@ -196,7 +198,7 @@ class Epochs:
             first_step = outer.record.first_step
             occasion = generators.mixed(first_step, loop.number) if loop.number else first_step
             start = (occasion, 0)
-            feed = feed_of(loader, self._job, data, start, self._replays, loop.data or before)
+            feed = feed_of(loader, self._job, data, start, self.replays, loop.data or before)
             feed.check_resumable(is_tracked)
         self._feed = self._feeds_of_epoch[loop.number] = feed
         if loop.data is None:
@@ -319,7 +321,7 @@ class Epochs:
 
     def evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
         """Do as `Run.evaluate`."""
-        with self.wrappers.evaluating():
+        with self.replays.evaluating():
             return self._evaluate(loader, function, data)
 
     def _evaluate(self, loader: Any, function: Callable[[Any], Any], data: str | None) -> Any:
@@ -334,7 +336,7 @@ class Epochs:
                 )
             self.keep_fill_rule(loader)
             epoch = self._feed.state()["epoch"] if self._feed else 0  # they may share a data set
-            feed = feed_of(loader, job, data, (0, epoch), self._replays)
+            feed = feed_of(loader, job, data, (0, epoch), self.replays)
         totals: dict[Any, Any] = {}  # each name's sum and count
         for batch, counts in feed.whole_epoch():
             result = function(batch)

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import weakref
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from numbers import Integral
-from typing import Any
+from typing import Any, cast
 
 from hpcai.run.tracked import arrays, generators
 
@@ -23,6 +21,12 @@ MAX_DEPTH = 4
 
 MAX_WRAPPED = 64
 """A longer list holds samples, not loaders."""
+
+COUNTS_AGAIN_WARNING = (
+    "The wrapper of the DataLoader gives set_epoch() a number that an earlier epoch had, so the "
+    "order of that epoch may come again. If the wrapper counts its own loops, let it call "
+    "set_epoch(run.epoch) instead. If you meant that number, no action is needed."
+)
 
 
 def is_data_loader(loader: Any) -> bool:
@@ -99,25 +103,22 @@ def start_workers(data_loaders: Iterable[Any], epoch: int) -> None:
                 iter(loader)
 
 
-def reference_to(target: Any) -> Callable[[], Any]:
-    """Return a weak reference if there can be one: the run should keep no finished dataset."""
-    with contextlib.suppress(TypeError):
-        return weakref.ref(target)
-    return lambda: target
+@dataclass(eq=False)
+class LoaderPart:
+    """A part, whose value is a number or the state of a generator. This base is a stored one.
 
-
-@dataclass
-class History:
-    """What a checkpoint holds of a part. Its value is a number, or the state of a generator.
+    The fields are what a checkpoint holds. Version 0.7 reads them too, and refuses any other.
 
     Attributes:
-        kind: the name of its class, and for a counter ".ATTRIBUTE" after that.
-        feed: the feed of its latest pass.
+        kind: the name of its class, and for a counter "[PLACE].ATTRIBUTE" after that.
+        feed: the feed of its latest pass; empty before the first.
         first: its value before the first pass.
         start, end, now: its value at both ends of the latest pass, and at the checkpoint.
         is_set: whether the program has given it a value between two passes.
-        has_moved: whether it has got one within a pass.
+        has_moved: whether it has got one within a pass, or by a call of `set_epoch`.
+        is_left_alone: whether a resume has taken it that the program gave none before this pass.
         first_number, number: what the wrapper first gave to `set_epoch`, ever and in a pass.
+        calls, stride, is_counted: of version 0.7; see old_wrappers.py.
     """
 
     kind: str
@@ -128,60 +129,63 @@ class History:
     now: Any = None
     is_set: bool = False
     has_moved: bool = False
-    first_number: int | None = None
-    number: int | None = None
+    is_left_alone: bool = False
+    first_number: Any = None
+    number: Any = None
+    calls: int = 0
+    stride: Any = None
+    is_counted: bool = False
 
+    target = cast(Any, None)
+    """Returns its object; None if the program has dropped that."""
 
-class LoaderPart(ABC):
-    """A part in this start. `is_resumed`: whether its history comes from the checkpoint."""
+    is_called = False
+    """Whether others have called its `set_epoch` since a pass began or ended."""
 
-    def __init__(self, target: Any, history: History, is_resumed: bool):
-        self.history = history
-        self.is_resumed = is_resumed
-        self.target = reference_to(target)
-        self._is_new = True
-
-    @abstractmethod
     def read(self) -> Any:
         """Return its value; None if that is unknown."""
 
-    @abstractmethod
     def write(self, value: Any) -> None:
-        """Give it a value that it has had."""
+        """Give it a value."""
 
-    def begin(self, is_replay: bool) -> None:
-        """Choose its value at the start of a pass. `is_replay`: whether a resume repeats one."""
-        history = self.history
+    def restore(self, value: Any) -> None:
+        """Give it a value that it has had, if that is known."""
+        if value not in (None, self.read()):
+            self.write(value)
+
+    def begin(self, is_resumed: bool) -> None:
+        """Choose its value for a new pass. `is_resumed`: whether the last was before a restart."""
         value = self.read()
-        is_fresh = self._is_new and value == history.first
-        if not history.feed:
-            history.first = value
-        elif is_replay and self.is_resumed:
-            if is_fresh or value == history.now or isinstance(value, bytes):
-                value = history.start
-            history.is_set |= value != history.start
-        else:
-            is_set_in_each_epoch = history.is_set and history.now == history.end
-            if is_fresh and self.is_resumed and not is_set_in_each_epoch:
-                value = history.now
-            history.is_set |= value != history.end and not (is_fresh and self._is_made_anew())
-        history.start = value
-        self._is_new = self.is_resumed = False
+        if not self.feed:
+            self.first = self.end = self.now = value
+        is_epoch = isinstance(self, EpochPart)
+        is_fresh = self._is_fresh()
+        # A program that has set the value before will do so again, unless its calls would show.
+        is_chosen = self.is_set and self.now == self.end and not (is_epoch and self.has_moved)
+        self.is_left_alone = is_resumed and is_fresh and not is_chosen
+        self.start = self.now if self.is_left_alone else value
+        self.has_moved |= self.is_called
+        if not (is_fresh and is_epoch):  # a dataset that is made anew shows no choice of an epoch
+            self.is_set |= self.is_called or self.start != self.end
 
-    def end(self) -> None:
+    def repeat(self) -> None:
+        """Choose its value for the checkpoint's pass: the same, unless the program has another."""
+        is_known = self._is_fresh() or self.read() in (self.start, self.now)
+        if not (self.feed and (is_known or isinstance(self, GeneratorPart))):
+            self.begin(is_resumed=False)
+            self.now = None
+
+    def finish(self) -> None:
         """Note its value at the end of a pass."""
-        self.history.end = self.read()
-        self.history.has_moved |= self.history.end != self.history.start
+        self.end = self.now = self.read()
+        self.has_moved |= self.is_called or self.end != self.start
+        self.is_called = False
 
-    def state(self) -> dict[str, Any]:
-        """Return its history, for a checkpoint."""
-        if not self.is_resumed:
-            self.history.now = self.history.end if self.target() is None else self.read()
-        return dict(vars(self.history))
-
-    def _is_made_anew(self) -> bool:
-        """Return whether a first value only shows a new object, and no choice of the program."""
-        return False
+    def _is_fresh(self) -> bool:
+        """Return whether it has the value of a new object, which the program has not chosen."""
+        value = self.read()
+        is_default = isinstance(self, EpochPart) and not value
+        return not self.is_called and (value == self.first or is_default)
 
 
 class GeneratorPart(LoaderPart):
@@ -199,20 +203,17 @@ class GeneratorPart(LoaderPart):
 class CounterPart(LoaderPart):
     """An attribute of a wrapper that is an integer or an `itertools.count`."""
 
-    @property
-    def _name(self) -> str:
-        return self.history.kind.rpartition(".")[2]
-
     def read(self) -> int | None:
         """Return the number; None until the wrapper has made the attribute."""
-        return count_of(attributes_of(self.target()).get(self._name))
+        return count_of(attributes_of(self.target()).get(self.kind.partition(".")[2]))
 
-    def write(self, value: int | None) -> None:
+    def write(self, value: int) -> None:
         """Set the attribute, unless it holds something else, as a file's does until it is open."""
         attributes = attributes_of(self.target())
-        present = attributes.get(self._name, 0)
-        if value not in (None, self.read()) and count_of(present) is not None:
-            attributes[self._name] = type(present)(value)
+        name = self.kind.partition(".")[2]
+        present = attributes.get(name, 0)
+        if count_of(present) is not None:
+            attributes[name] = type(present)(value)
 
 
 def count_of(value: Any) -> int | None:
@@ -233,16 +234,12 @@ class EpochPart(LoaderPart):
         epoch = epoch_of(self.target())
         return self.given if epoch is None else epoch
 
-    def write(self, value: int | None) -> None:
+    def write(self, value: int) -> None:
         """Call `set_epoch`."""
-        if value not in (None, self.read()):
-            self.target().set_epoch(value)
+        self.target().set_epoch(value)
 
     @property
     def is_untold(self) -> bool:
         """Whether it has got no epoch from the program, from the wrapper or by itself."""
-        history = self.history
-        return not (history.is_set or history.has_moved) and (history.first or 0) <= 0
-
-    def _is_made_anew(self) -> bool:
-        return not self.is_resumed
+        is_told = self.is_set or self.has_moved or self.number is not None
+        return not is_told and (self.first or 0) <= 0

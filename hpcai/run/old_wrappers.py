@@ -15,8 +15,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.run.loader_parts import CounterPart, EpochPart, samplers_of, set_epoch
-from hpcai.run.wrapper_pass import COUNTS_AGAIN_WARNING, RULE, PassState, WrapperPass
+from hpcai.run.loader_parts import (
+    COUNTS_AGAIN_WARNING,
+    CounterPart,
+    EpochPart,
+    samplers_of,
+    set_epoch,
+)
+
+RULE = "0.7"
+"""A checkpoint's name for passes that are those of a plain loop."""
 
 PASS_STRIDE = 1_000_003
 """By the rule of 0.6, separates the numbers that a wrapper gives within one epoch of the run."""
@@ -29,86 +37,68 @@ _OLD_SHUFFLE_WARNING = (
 )
 
 
-class OldPass(WrapperPass):
-    """Args: `stored` has the fields of the parts, if version 0.7 or this class has saved them."""
+class OldPass:
+    """What such a pass needs beside the usual. `has_batch`: whether it has yielded one."""
+
+    has_batch = False
 
     def __init__(
-        self,
-        within: list[Any],
-        epoch: int,
-        warn: Callable[[str], None],
-        stored_rule: str,
-        stored: list[dict[str, Any]],
-        is_replay: bool,
+        self, within: list[Any], rule: str, epoch: int, is_replay: bool, warn: Callable[[str], None]
     ):
-        super().__init__(within, epoch, warn)
-        self.rule = stored_rule if is_replay else RULE
-        self._stored_rule = stored_rule
-        self._stored = stored
+        self._rule = rule
+        self._epoch = epoch
         self._is_replay = is_replay
-        self._numbers: dict[EpochPart, dict[int | None, int]] = {}  # each with its place in order
+        self._warn = warn
+        self._told = {"0.5": within[:1], "0.6": within}.get(rule, []) if is_replay else []
+        self._samplers = [sampler for one in within[1:] for sampler in samplers_of(one)]
+        self._rounds: dict[EpochPart, dict[int | None, int]] = {}  # each number's place in order
         self._lost: dict[EpochPart, int] = {}  # by how much the wrapper's numbers are behind
+        for one in self._told:
+            set_epoch(one, epoch)
 
-    def _set_epochs(self, told: list[EpochPart]) -> None:
-        super()._set_epochs(told if self.rule == RULE else [])
-        for one in {"0.5": self.within[:1], "0.6": self.within}.get(self.rule, ()):
-            set_epoch(one, self._epoch)
-        if self.rule == "0.5" and not self._stored:
-            has_epoch = any(part.history.start for part in self.of_type(EpochPart))
-            is_random = any(hasattr(samplers_of(one)[1], "generator") for one in self.within)
-            if is_random or not has_epoch:
-                self._warn(_OLD_SHUFFLE_WARNING)
+    def warn_of_shuffle(self, parts: list[Any]) -> None:
+        """Warn unless the program has given an epoch, from which the order of 0.5 follows."""
+        has_epoch = any(part.start for part in parts if isinstance(part, EpochPart))
+        if not has_epoch or any(hasattr(sampler, "generator") for sampler in self._samplers):
+            self._warn(_OLD_SHUFFLE_WARNING)
 
-    def after_call(self, part: EpochPart, number: int) -> None:
-        """Follow the wrapper's call with the number that the older release would have passed."""
-        if part not in self._lost:
-            self._lost[part] = self._lost_by(part, number)
-        super().after_call(part, number + self._lost[part])
-        numbers = self._numbers.setdefault(part, {})
-        place = numbers.setdefault(number, len(numbers))
-        samplers = (sampler for one in self.within[1:] for sampler in samplers_of(one))
-        if self.rule == "0.6" and any(sampler is part.target() for sampler in samplers):
-            part.write((self._epoch + PASS_STRIDE * place) % 2**31)
+    def follow(self, part: EpochPart, number: int) -> int:
+        """Follow the wrapper's call with the one that is due, and return its true count."""
+        due = number + self._lost.setdefault(part, self._lost_by(part, number))
+        # Under 0.6, a sampler's first round had the run's epoch also without a call.
+        rounds = self._rounds.setdefault(part, {None: 0} if self.has_batch else {})
+        place = rounds.setdefault(number, len(rounds))
+        part.calls = max(part.calls, len(rounds))  # in a checkpoint, it marks the pass as old
+        if self._rule == "0.6" and self._is_replay and id(part.target()) in map(id, self._samplers):
+            part.restore((self._epoch + PASS_STRIDE * place) % 2**31)
         else:
-            part.write(number + self._lost[part])
-
-    def after_first_batch(self) -> None:
-        """Under 0.6, a sampler's first round had the run's epoch also without a call."""
-        for part in self.of_type(EpochPart):
-            self._numbers.setdefault(part, {None: 0})
+            part.restore(due)
+        return due
 
     def _lost_by(self, part: EpochPart, number: int) -> int:
-        stored = dict(zip(self.parts, self._stored, strict=False)).get(part, {})
-        if stored.get("number") is None:
-            return self._epoch if self._stored_rule == "0.6" and not number else 0
-        if number > stored["first_number"]:  # the count has not started again
+        if part.number is None:
+            return self._epoch if self._rule == "0.6" and not number else 0
+        if number > part.first_number:  # the count has not started again
             return 0
         if self._is_replay:
-            return stored["number"] - number
-        if not stored.get("is_counted") or stored["stride"] == 0:
-            return 0
-        return max(0, stored["number"] + (stored["stride"] or stored["calls"] or 1) - number)
+            return part.number - number
+        if part.is_counted and part.stride != 0:
+            return max(0, part.number + (part.stride or part.calls) - number)
+        return 0
 
-    def end(self) -> None:
-        """Also move the counters on, and put back the epochs that the older rule has replaced."""
-        part = max(self._lost, key=self._lost.__getitem__, default=None)
-        if part and (lost := self._lost[part]):
-            calls = len(self._numbers[part].keys() - {None})
-            is_counted = False
-            for counter in self.of_type(CounterPart):
-                growth = (counter.read() or 0) - (counter.history.start or 0)
-                if 0 < growth <= calls:
-                    counter.write(counter.read() + lost * growth // calls)
-                    is_counted = True
-            if not is_counted:
-                self._warn(COUNTS_AGAIN_WARNING)
-        for other in self.of_type(EpochPart) if self.rule != RULE else ():
-            if other not in self._lost and other.read() == self._epoch:
-                other.write(other.history.start)
-        super().end()
-
-    def state(self) -> PassState:
-        """Until the pass has ended, its counters are not those of an undisturbed run."""
-        state = super().state()
-        state["has_counters"] = not self.within
-        return state
+    def end(self, parts: list[Any], missed_passes: int) -> None:
+        """Move the counters on, and put back the epochs that the older rule has replaced."""
+        calls = max((part.calls for part, lost in self._lost.items() if lost), default=0)
+        is_lost = calls > 0
+        for part in parts:
+            part.calls = 0
+            if isinstance(part, CounterPart):
+                count = part.read() or 0
+                growth = count - (part.start or 0)
+                if 0 < growth <= calls:  # a counter grows by 1 for a pass or for a call
+                    part.write(count + missed_passes * growth)
+                    is_lost = False
+            elif self._told and part not in self._lost and part.read() == self._epoch:
+                part.restore(part.start)
+        if is_lost:
+            self._warn(COUNTS_AGAIN_WARNING)

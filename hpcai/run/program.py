@@ -105,7 +105,7 @@ class LoopProgram:
         job = self._job
         with contextlib.closing(self), job.opened():
             closing = contextlib.closing
-            with closing(self._epochs.wrappers), self.steps.ending(), closing(self._epochs):
+            with closing(self._epochs.replays), self.steps.ending(), closing(self._epochs):
                 try:
                     yield
                 except BaseException as error:
@@ -287,7 +287,7 @@ class LoopProgram:
         job = self._job
         loops = self.loops
         self._close_left_loops()
-        self._epochs.wrappers.watch_saved()
+        self._epochs.replays.watch_saved()
         loop.first_step = job.step
         if self.outer:
             for outer in self.outer:
@@ -486,8 +486,8 @@ class LoopProgram:
         records = saved.about.get("loops", [])
         self._epochs.resume(saved.about.get("plans", {}), saved.about.get("fills"))
         contents = saved.about.get("contents")
-        wrappers = self._epochs.wrappers
-        wrappers.stored_rule = saved.about.get("wrapper_rule", "0.5" if contents is None else "0.6")
+        replays = self._epochs.replays
+        replays.stored_rule = saved.about.get("wrapper_rule", "0.5" if contents is None else "0.6")
         read_member = functools.partial(self.tracked.implicit.saved_member, saved)
         self._epochs.resume_rank(read_member, saved.ranks == job.comm.size)
         if contents is None:  # version 0.5 has recorded none, but its files may still exist
@@ -521,7 +521,7 @@ class LoopProgram:
             **of_loops,
             "origin": self._job.origin,
             "plans": dict(self._epochs.plans),
-            "wrapper_rule": self._epochs.wrappers.rule,
+            "wrapper_rule": self._epochs.replays.rule,
         }
 
     @advisory()
@@ -538,7 +538,7 @@ class LoopProgram:
         self._untracked.after_step()
         if is_last and self.outer:
             self._epochs.record_position(loop)
-            self._epochs.wrappers.end_pass()
+            self._epochs.replays.end_pass()
             self.tracked.implicit.mark(loop.place, None)
         elif is_last:
             self._untracked.end()

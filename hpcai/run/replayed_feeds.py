@@ -8,7 +8,6 @@ earlier, and for it the feed *looks ahead*: it fetches the next batch, and keeps
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -18,12 +17,22 @@ from hpcai.errors import UsageError
 from hpcai.run import batch_contents
 from hpcai.run.feeds import BatchFeed
 from hpcai.run.job import Job
-from hpcai.run.loader_parts import is_data_loader, loaders_within, set_epoch, start_workers
+from hpcai.run.loader_parts import (
+    epoch_takers,
+    is_data_loader,
+    loaders_within,
+    set_epoch,
+    start_workers,
+)
 from hpcai.run.tracked import generators
-from hpcai.run.wrapped_loaders import WrapperHistory
 
-_END = object()
+END = object()
 _UNREAD = object()
+
+MAX_FEEDS = 16
+"""The latest loops whose epochs are remembered. A program may have a loop for each of its files."""
+
+COMPARED_EPOCHS = 8
 
 _OVERWRITTEN_WARNING = (
     "The loader yields the same {} again and again, and run.ends_epoch makes it read one batch "
@@ -32,7 +41,15 @@ _OVERWRITTEN_WARNING = (
 )
 
 
-@dataclasses.dataclass
+_EPOCH_AGAIN_WARNING = (
+    "After the resume, an epoch has begun with the same batch as an earlier epoch. The "
+    "loader may have started again, so that earlier orders repeat. Let the order follow from "
+    "run.epoch alone: call set_epoch(run.epoch) or seed the loader's generator with it, and give "
+    "run.batches() the loader itself, not zip() or enumerate() of it. If you meant that order, no "
+    "action is needed."
+)
+
+
 class Replays:
     """What the replayed feeds of a run share.
 
@@ -40,11 +57,34 @@ class Replays:
         looks_ahead: whether one of several ranks has asked for `ends_epoch`. The answer needs a
             vote, and the other ranks may not ask. So from then on all vote before each step.
         saved_digests: the checkpoint's result of `ReplayFeed.digests`.
+        first_batches: by feed, the digests with which its first epochs began.
+        saved_first_batches: the checkpoint's, of the feeds that have begun no epoch since.
     """
 
-    wrappers: WrapperHistory
-    looks_ahead: bool = False
-    saved_digests: Sequence[str] = ()
+    def __init__(self) -> None:
+        self.looks_ahead = False
+        self.saved_digests: Sequence[str] = ()
+        self.first_batches: dict[str, list[str]] = {}
+        self.saved_first_batches: dict[str, list[str]] = {}
+        self._restarted_feed = ""
+        self._has_begun = False
+
+    def seems_restarted(self, feed: str, digest: str) -> bool:
+        """Note a new epoch's first batch. Return whether the resume has brought back an old one.
+
+        No replay shows that, if the checkpoint lies between two epochs. A loader that does not
+        shuffle always begins alike, so the answer waits until one of its epochs has differed.
+        """
+        saved = self.saved_first_batches.pop(feed, None)
+        # A loop that is the first after the resume may have the loader of a finished one.
+        finished = self.first_batches.values() if saved is None and not self._has_begun else ()
+        is_shared = any(one[0] == digest != one[-1] for one in finished)
+        self._has_begun = True
+        if saved and saved.count(digest) == 1:
+            self._restarted_feed = feed
+        digests = [*self.first_batches.pop(feed, ()), digest][:COMPARED_EPOCHS]
+        self.first_batches = dict([*self.first_batches.items(), (feed, digests)][-MAX_FEEDS:])
+        return is_shared or (feed == self._restarted_feed and len(set(digests)) > 1)
 
 
 class ReplayFeed(BatchFeed):
@@ -87,7 +127,7 @@ class ReplayFeed(BatchFeed):
         self._next: Any = _UNREAD
         self._held_back: batch_contents.Contents = []  # what the look ahead has written
         self._is_last: bool | None = None  # by the ranks' vote before this step
-        self._was_asked = False
+        self._was_asked = self._is_replay = False
 
     def check_resumable(self, is_tracked: bool) -> None:
         """Refuse a tracked loader, and say why the ranks do not divide this one."""
@@ -138,6 +178,8 @@ class ReplayFeed(BatchFeed):
             is_comparable = saved[:1] == [f"{self._key} {state['epoch']} {position}"]
             differs = is_comparable and saved != self.digests()
             self.replay_differs = votes.any_true(self._comm, differs)
+        if self.replay_differs:  # its warning stands for the later epochs too
+            self._replays.saved_first_batches.pop(self._key, None)
 
     def take(self) -> tuple[Any, bool | None]:
         """Return the batch that `end_step` has fetched, or else begin an epoch. Collective."""
@@ -159,11 +201,11 @@ class ReplayFeed(BatchFeed):
         """Fetch the next batch, unless a look ahead has. Collective."""
         self._present = None
         if self._next is _UNREAD:
-            self._next = next(self._iterator, _END)  # type: ignore[arg-type]
+            self._next = next(self._iterator, END)  # type: ignore[arg-type]
         elif self._held_back:
             batch_contents.exchange(self._held_back)
             self._held_back = []
-        is_last = self._vote(self._next is _END) if self._is_last is None else self._is_last
+        is_last = self._vote(self._next is END) if self._is_last is None else self._is_last
         self._is_last = None
         if is_last:
             self._epoch += 1
@@ -178,22 +220,30 @@ class ReplayFeed(BatchFeed):
 
     def _begin_pass(self) -> None:
         self._next, self._iterator = self._start_epoch()
-        if votes.any_true(self._comm, self._next is _END):
+        if votes.any_true(self._comm, self._next is END):
             raise self._no_batch_error()
         if self._is_saved:
-            self._first_digest = batch_contents.digest_of(self._next)
+            digest = self._first_digest = batch_contents.digest_of(self._next)
+            may_restart = not (self._is_replay or self._follows_epoch())
+            if may_restart and self._replays.seems_restarted(self._key, digest):
+                self._warn(_EPOCH_AGAIN_WARNING)
+
+    def _follows_epoch(self) -> bool:
+        """Return whether the run or the program gives this pass its order, and not the loader."""
+        is_told = self._data_loaders or epoch_takers(self.loader)
+        return bool(is_told) or isinstance(self.loader, Sequence)
 
     def _look_ahead(self) -> bool:
         """Return whether this rank has no further batch. The present one keeps its values."""
         if self._next is _UNREAD and self._iterator is not None:
             is_stored = type(self.loader) in (list, tuple, range)
             contents = [] if is_stored else batch_contents.contents_of(self._present)
-            self._next = next(self._iterator, _END)
+            self._next = next(self._iterator, END)
             self._held_back = batch_contents.exchange(contents)
             is_reused = self._next is self._present and hasattr(self._next, "__dict__")
             if is_reused and not (contents or is_stored):
                 self._warn(_OVERWRITTEN_WARNING.format(type(self._next).__name__))
-        return self._next is _END
+        return self._next is END
 
     def _vote(self, has_no_more: bool) -> bool:
         """Return whether any rank has its last batch. Collective."""
@@ -222,7 +272,9 @@ class ReplayFeed(BatchFeed):
             start_workers(self._data_loaders, epoch)
         self._epoch = epoch
         if position and self._iterator is None:
+            self._is_replay = True
             self._begin_pass()
+            self._is_replay = False
         while self._epoch == epoch and self.index < position:
             self.index += 1
             self._next = _UNREAD
@@ -233,7 +285,7 @@ class ReplayFeed(BatchFeed):
         set_epoch(self.loader, self._epoch)
         with self._seeding():
             batches = iter(self.loader)
-            return next(batches, _END), batches
+            return next(batches, END), batches
 
     def _seeding(self) -> contextlib.AbstractContextManager[Any]:
         """Return the context in which DataLoaders draw this epoch's order."""
@@ -241,45 +293,6 @@ class ReplayFeed(BatchFeed):
             return contextlib.nullcontext()
         seeds = [self._seed, *(generator.initial_seed() for generator in self._shuffling)]
         return generators.seeded(*seeds, self._first_step, self._epoch, others=self._shuffling)
-
-
-class WrapperFeed(ReplayFeed):
-    """An iterable that holds DataLoaders. Each pass over it is that of a plain loop."""
-
-    def __init__(
-        self, loader: Any, job: Job, start: tuple[int, int], replays: Replays, reason: str
-    ):
-        super().__init__(loader, job, start, replays, reason)
-        self._history = replays.wrappers
-        self._first_epoch = self._epoch
-        self._is_replay = False
-
-    def close(self) -> None:
-        """Also end the pass."""
-        if self._iterator is not None:
-            super().close()
-            self._history.end_pass()
-
-    def _has_setup(self, setup: list[Any]) -> bool:
-        """Only the order of 0.6 follows PyTorch's seed."""
-        return setup == self._setup if self._history.stored_rule == "0.6" else setup[0] == self.size
-
-    def _move_to(self, epoch: int, position: int) -> None:
-        self._epoch = epoch
-        if position:
-            self._is_replay = True
-            with self._history.replaying(self._key):
-                super()._move_to(epoch, position)
-            self._is_replay = False
-
-    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
-        has_moved = self._epoch > self._first_epoch
-        self._history.begin(self._key, self.loader, self._epoch, self._is_replay, has_moved)
-        with self._seeding() if self._history.rule == "0.6" else contextlib.nullcontext():
-            batches = iter(self.loader)
-            first = next(batches, _END)
-        self._history.after_first_batch()
-        return first, batches
 
 
 class PreparedFeed(ReplayFeed):

@@ -9,16 +9,17 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import Callable, Iterator, Mapping
+import weakref
+from collections.abc import Iterator, Mapping
 from numbers import Integral
 from typing import Any
 
 from hpcai.run import epoch_calls
 from hpcai.run.loader_parts import (
+    COUNTS_AGAIN_WARNING,
     CounterPart,
     EpochPart,
     GeneratorPart,
-    History,
     LoaderPart,
     attributes_of,
     count_of,
@@ -27,19 +28,17 @@ from hpcai.run.loader_parts import (
     has_workers,
     is_data_loader,
     loaders_within,
-    reference_to,
     samplers_of,
     start_workers,
 )
-from hpcai.run.old_wrappers import OldPass
+from hpcai.run.old_wrappers import RULE, OldPass
+from hpcai.run.replayed_feeds import END, MAX_FEEDS, ReplayFeed, Replays
 from hpcai.run.tracked import arrays, generators
-from hpcai.run.wrapper_pass import RULE, PassState, WrapperPass
 
-MAX_FEEDS = 16
-"""The latest loops whose parts are remembered. A program may have a loop for each of its files."""
+MAX_PARTS = 1024
+"""The latest parts that are known. Some cannot be weakly referenced, and so never seem dead."""
 
 _SHUFFLE_ONLY = "DistributedSampler.set_epoch"
-_GENERATOR = ("torch", "Generator")
 
 _UNSEEN_WARNING = (
     "run.batches() cannot tell whether your code has called set_epoch() of the {0} within the "
@@ -53,242 +52,319 @@ _REPLACED_WARNING = (
     "the first epoch: to keep one, give it in each epoch. Otherwise no action is needed."
 )
 
+_BEGINS_AGAIN_WARNING = (
+    "The resume has continued the {0} of the wrapped DataLoader, but your code seems to start it "
+    "again in each epoch. So the first epoch after the resume had another order than without a "
+    "restart. For a new order in each epoch, derive the seed or the count from run.epoch."
+)
 
-class WrapperHistory:
-    """The latest pass of each feed that has a wrapper. Nothing here is collective.
+
+@dataclasses.dataclass
+class PassRecord:
+    """What a checkpoint holds of a feed's latest pass.
+
+    Attributes:
+        has_workers: for each DataLoader, whether its persistent workers ran at the start.
+        streams: the states of the global generators at the start, until the pass ends.
+    """
+
+    parts: list[Any]
+    has_workers: list[bool]
+    streams: dict[str, Any]
+
+
+class WrapperHistory(Replays):
+    """What the feeds of a run share, with the latest pass of each wrapper. Nothing is collective.
 
     Attributes:
         stored_rule: that of the release which began the checkpoint's epoch.
+        records, saved: by feed, the latest pass of this start and of the checkpoint.
+        open: the feed whose pass has begun and not ended.
     """
 
-    def __init__(self, warn: Callable[[str], None]):
-        self.stored_rule = RULE
-        self._warn = warn
-        self._passes: dict[str, WrapperPass] = {}
-        self._saved: dict[str, PassState] = {}
-        self._open: WrapperPass | None = None
-        self._is_calling = False  # whether a call of `set_epoch` is the run's own
-        # By id, the objects that the program has called before their first pass, with the number.
-        self._early_calls: dict[int, tuple[Callable[[], Any], int | None]] = {}
+    stored_rule = RULE
+    open: WrapperFeed | None = None
+    _is_calling = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.records: dict[str, PassRecord] = {}
+        self.saved: dict[str, PassRecord] = {}
+        self._parts: dict[tuple[int, str], Any] = {}  # by their object's id, and their kind
         self._unwatched_names: set[str] = set()
 
     @property
     def rule(self) -> str:
         """The release by whose rule a resume must finish the present epoch."""
-        return self._open.rule if self._open else RULE
+        return self.open.rule if self.open else RULE
 
-    def resume(self, saved: Mapping[str, PassState], has_same_ranks: bool) -> None:
-        """Take a result of `state`. Another rank's generators would repeat its numbers."""
-        self._saved = dict(saved)
-        for state in saved.values():
-            self._unwatched_names |= {fields["kind"] for fields in state["parts"]}
-            if not has_same_ranks:
-                state["streams"] = {}
-                state["parts"] = [x for x in state["parts"] if not isinstance(x["start"], bytes)]
+    def resume(self, saved: Mapping[str, Any], has_same_ranks: bool) -> None:
+        """Take a result of `state`."""
+        for feed, fields in saved.items():
+            record = self.saved[feed] = PassRecord(**fields)
+            record.parts = [LoaderPart(**part) for part in record.parts]
+            if not has_same_ranks:  # another rank's generators would repeat its numbers
+                record.streams = {}
+                record.parts = [part for part in record.parts if type(part.start) is not bytes]
+            self._unwatched_names |= {part.kind for part in record.parts}
 
     def watch_saved(self) -> None:
         """Observe the checkpoint's parts, from where the first start had seen them: its loops."""
-        epoch_calls.watch_named(self._unwatched_names, self._after_call)
-        self._unwatched_names = set()
+        if self._unwatched_names:
+            epoch_calls.watch_named(self._unwatched_names, self.after_call, object)
+            self._unwatched_names = set()
 
-    def state(self) -> dict[str, PassState]:
+    def state(self) -> dict[str, Any]:
         """Return what this rank's part of a checkpoint holds."""
-        self._add_counters()
-        saved = dict([*self._saved.items()][-MAX_FEEDS:])
-        return saved | {feed: one.state() for feed, one in self._passes.items()}
+        if self.open:
+            self.open.find_parts()
+        for part in self.live_parts():
+            part.now = part.read()
+        records = [*self.saved.items(), *self.records.items()][-MAX_FEEDS:]
+        return {feed: dataclasses.asdict(record) for feed, record in records}
 
-    def begin(self, feed: str, loader: Any, epoch: int, is_replay: bool, has_moved: bool) -> None:
-        """Begin a feed's next pass. `has_moved`: whether the feed was made for an earlier epoch."""
-        self.end_pass()
-        saved = self._saved.pop(feed, None)
-        former = self._passes.get(feed)
-        within = loaders_within(loader) or [loader]
-        has_skipped_epochs = (has_moved or is_replay) and former is None
-        is_old = self.stored_rule != RULE if saved is None else not saved.get("has_counters")
-        one = WrapperPass(within, epoch, self._warn)
-        if has_skipped_epochs and is_old:
-            stored = saved["parts"] if saved else []
-            one = OldPass(within, epoch, self._warn, self.stored_rule, stored, is_replay)
-        one.parts = self._parts_of(within, former, saved)
-        self._passes.pop(feed, None)
-        self._passes = dict([*self._passes.items(), (feed, one)][-MAX_FEEDS:])
+    def part_of(self, cls: type, target: Any, kind: str = "") -> Any:
+        """Return the part for an object or its counter. Loops that share the object share it."""
+        kind = kind or type(target).__name__
+        part = self._parts.get((id(target), kind))
+        if part is None or part.target() is not target:
+            self.live_parts()  # drops the dead ones
+            part = self._parts[id(target), kind] = cls(kind)
+            part.target = lambda: target
+            with contextlib.suppress(TypeError):  # the run should keep no finished dataset alive
+                part.target = weakref.ref(target)
+        return part
 
-        # A finished loop may share its parts with a later one.
-        one.active = [x for x in one.parts if not is_replay or x.history.feed in ("", feed)]
-        for part in one.active:
-            part.begin(is_replay)
-            part.history.feed = feed
-        counters = [part.history for part in one.of_type(CounterPart)]
-        has_gone_on = any(history.start != history.first for history in counters)
-        one.may_count_again = bool(saved) and not (is_replay or has_gone_on)
-        data_loaders = [*filter(is_data_loader, within)]
-        if has_skipped_epochs and epoch:
-            had_workers = saved["has_workers"] if saved and is_replay else itertools.repeat(True)
-            start_workers(itertools.compress(data_loaders, had_workers), epoch)
-        one.has_workers = [*map(has_workers, data_loaders)]
+    def live_parts(self, cls: type = LoaderPart) -> list[Any]:
+        """Return the parts of a class whose objects the program still has."""
+        latest = [*self._parts.items()][-MAX_PARTS:]
+        self._parts = {key: part for key, part in latest if part.target() is not None}
+        return [part for part in self._parts.values() if isinstance(part, cls)]
 
-        untold = [part for part in one.of_type(EpochPart) if part.is_untold]
-        told = [part for part in untold if self._takes_epoch(part, loader, epoch, is_replay)]
-        for part in one.of_type(EpochPart):
-            epoch_calls.watch(type(part.target()), self._after_call)
-        with self._calling():
-            one.begin(told, saved["streams"] if saved and is_replay else {})
-        self._open = one
-
-    def after_first_batch(self) -> None:
-        """Note that the open pass has yielded a batch."""
-        if isinstance(self._open, OldPass):
-            self._open.after_first_batch()
-
-    def _takes_epoch(self, part: EpochPart, loader: Any, epoch: int, is_replay: bool) -> bool:
-        """Return whether a part gets the run's epoch, which no call is known to have given it."""
-        target = part.target()
-        if any(target is own for own in epoch_takers(loader)):
-            return True  # a wrapper's own dataset and samplers are told as a DataLoader's are
-        if is_replay or part.read() == epoch:
-            return False
-        is_watched = epoch_calls.is_watched(type(target), self._after_call)
-        # An unseen set_epoch(0) is no loss to a sampler that only shuffles.
-        only_shuffles = getattr(target.set_epoch, "__qualname__", "") == _SHUFFLE_ONLY
-        is_unset = attributes_of(target).get("epoch", 0) is None or (part.read() or 0) < 0
-        if not (is_watched or only_shuffles or is_unset or self.stored_rule == "0.6"):
-            if epoch:
-                self._warn(_UNSEEN_WARNING.format(part.history.kind))
-            return False
-        if epoch and epoch_of(target) is None:
-            self._warn(_REPLACED_WARNING.format(part.history.kind))
-        return True
-
-    def _after_call(self, target: Any, epoch: Any) -> None:
-        number = int(epoch) if isinstance(epoch, Integral) else None
-        part = self._live_parts().get((id(target), type(target).__name__))
-        if not isinstance(part, EpochPart):
-            if not self._is_calling:
-                self._early_calls[id(target)] = (reference_to(target), number)
-            return
-        part.given = number
-        if self._is_calling:
-            return
-        if self._open and part in self._open.active:
-            part.history.has_moved = True
-            if number is not None:
-                with self._calling():
-                    self._open.after_call(part, number)
-        else:
-            part.history.is_set = True
+    def after_call(self, target: Any, epoch: Any) -> None:
+        """Note a call of `set_epoch`."""
+        part = self.part_of(EpochPart, target)
+        part.given = int(epoch) if isinstance(epoch, Integral) else None
+        if not self._is_calling:
+            if self.open and part in self.open.record.parts and part.given is not None:
+                self.open.after_call(part, part.given)
+            part.is_called = True
 
     @contextlib.contextmanager
-    def _calling(self) -> Iterator[None]:
-        was_calling, self._is_calling = self._is_calling, True
+    def calling(self) -> Iterator[None]:
+        """Within this context the calls of `set_epoch` are the run's own."""
+        self._is_calling = True
         try:
             yield
         finally:
-            self._is_calling = was_calling
-
-    @contextlib.contextmanager
-    def replaying(self, feed: str) -> Iterator[None]:
-        """Enclose a replay, after which the generators are as the checkpoint has them."""
-        is_saved = feed in self._saved
-        put_back = generators.keep(generators.global_ones().values())
-        yield
-        if is_saved and feed in self._passes:
-            put_back()
-            for part in self._passes[feed].of_type(GeneratorPart):
-                part.write(part.history.now or part.read())
+            self._is_calling = False
 
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
         """Enclose an evaluation, whose calls for a shared dataset are not the program's."""
-        epochs = {part: part.read() for part in self._epoch_parts()}
-        with self._calling():
+        epochs = {part: part.read() for part in self.live_parts(EpochPart)}
+        with self.calling():
             yield
             for part, epoch in epochs.items():
-                part.write(epoch)
+                part.restore(epoch)
 
     def end_pass(self) -> None:
         """End the pass that is open, if there is one."""
-        if self._open:
-            self._add_counters()
-            with self._calling():
-                self._open.end()
-            self._open = None
+        feed, self.open = self.open, None
+        if feed:
+            with self.calling():
+                feed.end_pass()
 
     def close(self) -> None:
         """Take back the run's epochs, which a later Run would take for the program's."""
-        try:
-            self.end_pass()
-        finally:
-            epoch_calls.unwatch(self._after_call)
-        for part in self._epoch_parts():
-            if part.is_untold and part.read() == part.history.end and part.history.start:
+        epoch_calls.unwatch(self.after_call)
+        for part in self.live_parts(EpochPart):
+            if part.is_untold and part.start and not part.is_called and part.read() == part.end:
                 part.write(0)
-        self._passes = {}
-        self._early_calls = {}
-
-    def _live_parts(self) -> dict[tuple[int, str], LoaderPart]:
-        parts = (part for one in self._passes.values() for part in one.parts)
-        return {(id(x.target()), x.history.kind): x for x in parts if x.target() is not None}
-
-    def _epoch_parts(self) -> list[EpochPart]:
-        return [part for part in self._live_parts().values() if isinstance(part, EpochPart)]
-
-    def _add_counters(self) -> None:
-        """Add the attributes that the wrappers of the open pass have made within it."""
-        if one := self._open:
-            live = self._live_parts()
-            feed = [*self._passes][-1]
-            for wrapper, kind in _counters_of(one.within, []):
-                if (id(wrapper), kind) not in live:
-                    part = CounterPart(wrapper, History(kind, feed), is_resumed=False)
-                    one.parts.append(part)
-                    one.active.append(part)
-
-    def _parts_of(
-        self, within: list[Any], former: WrapperPass | None, saved: PassState | None
-    ) -> list[LoaderPart]:
-        """Return a wrapper's parts. A new object takes the history of the one in its place."""
-        histories = [dataclasses.replace(part.history) for part in former.parts] if former else []
-        if saved:
-            histories = list(map(_history_of, saved["parts"]))
-        holders = [holder for one in within for holder in (one, *samplers_of(one))]
-        own = [attributes_of(holder).get("generator") for holder in holders]
-        own += [value for holder in holders for value in attributes_of(holder).values()]
-        found: list[tuple[Any, Any]] = [(EpochPart, x) for one in within for x in epoch_takers(one)]
-        found += [(GeneratorPart, x) for x in own if arrays.is_subclass(type(x), *_GENERATOR)]
-        places = {(id(target), type(target).__name__): (make, target) for make, target in found}
-        for wrapper, kind in _counters_of(within, histories):
-            places[id(wrapper), kind] = (CounterPart, wrapper)
-
-        live = self._live_parts()
-        parts = []
-        for key, (make, target) in places.items():
-            history = next((one for one in histories if one.kind == key[1]), None)
-            histories = [one for one in histories if one is not history]
-            part = live.get(key) or make(
-                target, history or History(key[1]), bool(history and saved)
-            )
-            reference, number = self._early_calls.get(id(target), (lambda: None, None))
-            if isinstance(part, EpochPart) and reference() is target:
-                part.given = number
-                part.history.is_set = True
-                del self._early_calls[id(target)]
-            parts.append(part)
-        self._early_calls = {key: x for key, x in self._early_calls.items() if x[0]() is not None}
-        return parts
+        self._parts = {}
+        self.records = {}
 
 
-def _history_of(fields: dict[str, Any]) -> History:
-    """Read a part of a checkpoint. Version 0.7 has more fields, and notes a call only by `number`."""
-    history = History(*(fields[field.name] for field in dataclasses.fields(History)))
-    history.has_moved |= history.number is not None
-    return history
+class WrapperFeed(ReplayFeed):
+    """An iterable that holds DataLoaders.
 
+    Attributes:
+        record: that of its latest pass.
+        rule: the release by whose rule that pass is made.
+    """
 
-def _counters_of(within: list[Any], histories: list[History]) -> Iterator[tuple[Any, str]]:
-    """Yield the wrappers with the kind of each counter that they have, or had in an earlier pass."""
-    for wrapper in itertools.filterfalse(is_data_loader, within):
-        prefix = f"{type(wrapper).__name__}."
-        attributes = attributes_of(wrapper)
-        kinds = [prefix + name for name in attributes if count_of(attributes[name]) is not None]
-        kinds += [history.kind for history in histories if history.kind.startswith(prefix)]
-        yield from ((wrapper, kind) for kind in kinds)
+    rule = RULE
+    _replays: WrapperHistory
+    _old: OldPass | None = None
+    _skipped_epochs = 0
+
+    def close(self) -> None:
+        """Also end the pass."""
+        super().close()
+        if self._replays.open is self:
+            self._replays.end_pass()
+
+    def _has_setup(self, setup: list[Any]) -> bool:
+        """Only the order of 0.6 follows PyTorch's seed."""
+        return setup == self._setup if self._replays.stored_rule == "0.6" else setup[0] == self.size
+
+    def _follows_epoch(self) -> bool:
+        takers = (part for part in self.record.parts if isinstance(part, EpochPart))
+        return any(part.is_set or part.is_untold for part in takers)
+
+    def _move_to(self, epoch: int, position: int) -> None:
+        """After a replay, the generators and the counters are as the checkpoint has them."""
+        self._skipped_epochs = epoch - self._epoch
+        self._epoch = epoch
+        if not position:
+            return
+        put_back = generators.keep(generators.global_ones().values())
+        super()._move_to(epoch, position)
+        if self._is_resumed:
+            put_back()
+            with self._replays.calling():
+                for part in self.record.parts:
+                    part.restore(part.now)
+
+    def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
+        history = self._replays
+        history.end_pass()
+        is_first = self._key not in history.records
+        self._is_resumed = self._key in history.saved
+        records = history.saved if self._is_resumed else history.records
+        self.record = records.pop(self._key, PassRecord([], [], {}))
+        history.records = dict([*history.records.items(), (self._key, self.record)][-MAX_FEEDS:])
+        self._within = loaders_within(self.loader) or [self.loader]
+        self._choose_values()
+
+        data_loaders = [*filter(is_data_loader, self._within)]
+        if is_first and self._skipped_epochs:
+            is_known = self._is_resumed and self._is_replay
+            had_workers = self.record.has_workers if is_known else itertools.repeat(True)
+            start_workers(itertools.compress(data_loaders, had_workers), self._epoch)
+        self.record.has_workers = [*map(has_workers, data_loaders)]
+
+        self.rule = history.stored_rule if self._is_replay else RULE
+        with history.calling():
+            self._give_values()
+            is_old = history.stored_rule != RULE or any(part.calls for part in self.record.parts)
+            if is_old and (self._is_replay or (is_first and self._skipped_epochs)):
+                self._old = OldPass(
+                    self._within, history.stored_rule, self._epoch, self._is_replay, self._warn
+                )
+                if self.rule == "0.5" and not self._is_resumed:
+                    self._old.warn_of_shuffle(self.record.parts)
+        if self._is_replay:
+            generators.set_global_states(self.record.streams)
+        self.record.streams = generators.global_states()
+        history.open = self
+        with self._seeding() if self.rule == "0.6" else contextlib.nullcontext():
+            batches = iter(self.loader)
+            first = next(batches, END)
+        if self._old:
+            self._old.has_batch = True
+        return first, batches
+
+    def find_parts(self) -> list[Any]:
+        """Return the wrapper's parts. A new object takes the history of the one in its place.
+
+        A pass looks again at its end, since a wrapper may make its counter within the pass.
+        """
+        part_of = self._replays.part_of
+        former = self.record.parts
+        parts = [part_of(EpochPart, taker) for one in self._within for taker in epoch_takers(one)]
+        for one in self._within:
+            for holder in (one, *samplers_of(one)):
+                for value in attributes_of(holder).values():
+                    if arrays.is_subclass(type(value), "torch", "Generator"):
+                        parts.append(part_of(GeneratorPart, value))
+        for place, wrapper in enumerate(itertools.filterfalse(is_data_loader, self._within)):
+            prefix = f"{type(wrapper).__name__}[{place}]."
+            attributes = attributes_of(wrapper).items()
+            kinds = [prefix + name for name, value in attributes if count_of(value) is not None]
+            kinds += [part.kind for part in former if part.kind.startswith(prefix)]
+            parts += [part_of(CounterPart, wrapper, kind) for kind in kinds]
+        self.record.parts = [*dict.fromkeys(parts)]
+        for part in self.record.parts:
+            same = next((one for one in former if one.kind == part.kind), part)
+            former = [one for one in former if one is not same]
+            if not part.feed:
+                vars(part).update(dataclasses.asdict(same))
+        return self.record.parts
+
+    def _choose_values(self) -> None:
+        for part in self.find_parts():
+            was_continued = part.is_left_alone and part.start != part.first
+            if self._is_replay:
+                part.repeat()
+            else:
+                part.begin(self._is_resumed)
+            if was_continued and part.is_set and part.start == part.first and not part.is_called:
+                self._warn(_BEGINS_AGAIN_WARNING.format(part.kind))
+            part.feed = self._key
+            part.is_called = False
+
+    def _give_values(self) -> None:
+        """Give the parts their chosen values, and the run's epoch to those that nobody tells."""
+        parts = self.record.parts
+        takers = [part for part in parts if isinstance(part, EpochPart)]
+        told = [part for part in takers if part.is_untold and self._takes_epoch(part)]
+        for part in takers:
+            epoch_calls.watch(type(part.target()), self._replays.after_call)
+        for part in parts:
+            part.restore(part.start)
+        for part in told:
+            part.write(self._epoch)
+            part.start = part.read()
+        for part in parts:  # `set_epoch` may have called another part's, or used a generator
+            if self._is_replay or part in takers:
+                part.restore(part.start)
+            part.start = part.read()
+
+    def _takes_epoch(self, part: EpochPart) -> bool:
+        """Return whether a part gets the run's epoch, which no call is known to have given it."""
+        target = part.target()
+        if id(target) in map(id, epoch_takers(self.loader)):
+            return True  # a wrapper's own dataset and samplers are told as a DataLoader's are
+        if self._is_replay:
+            return False
+        if part.start or getattr(target, "epoch", 0) is None:  # -1, None or the run's last epoch
+            return True
+        if not self._epoch:
+            return False
+        # An unseen set_epoch(0) is no loss to a sampler that only shuffles.
+        only_shuffles = getattr(target.set_epoch, "__qualname__", "") == _SHUFFLE_ONLY
+        is_watched = epoch_calls.is_watched(type(target), self._replays.after_call)
+        if not (is_watched or only_shuffles or self._replays.stored_rule == "0.6"):
+            self._warn(_UNSEEN_WARNING.format(part.kind))
+            return False
+        if epoch_of(target) is None:
+            self._warn(_REPLACED_WARNING.format(part.kind))
+        return True
+
+    def after_call(self, part: EpochPart, number: int) -> None:
+        """Note a call of `set_epoch` within the pass, and warn of a count that has begun again."""
+        due = number
+        if self._old:
+            with self._replays.calling():
+                due = self._old.follow(part, number)
+        if part.is_called:
+            return
+        may_be_count = part.number != part.first_number or self._epoch == 1
+        if self._is_resumed and not self._is_replay and may_be_count and due == part.first_number:
+            self._warn(COUNTS_AGAIN_WARNING)
+        if part.first_number is None:
+            part.first_number = number
+        part.number = due
+
+    def end_pass(self) -> None:
+        """Note the parts' values, and let go of the program's objects."""
+        parts = self.find_parts()
+        if self._old:
+            self._old.end(parts, self._skipped_epochs)
+        for part in parts:
+            part.finish()
+            part.feed = self._key
+        self.record.streams = {}
+        self._old = None
+        self._within = []

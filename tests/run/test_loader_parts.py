@@ -1,179 +1,135 @@
 """What a program gives to the parts of a wrapped DataLoader arrives as in a plain loop."""
 
-import itertools
+import contextlib
+import gc
 import pickle
 import shutil
+import sys
+import weakref
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+import hpcai
+from hpcai.comm import threads
+from hpcai.run import signals
 from tests.support.run.loops import start
 
 torch = pytest.importorskip("torch")
+
+from tests.run import wrapper_programs as programs  # noqa: E402
+from tests.run.wrapper_programs import (  # noqa: E402
+    EPOCHS,
+    Levels,
+    Scheduled,
+    Telling,
+    Wrapper,
+    body_of,
+    plain_loop,
+    shuffled,
+)
+
 DataLoader = torch.utils.data.DataLoader
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
-EPOCHS = 4
+OTHER_BATCHES = "got other ones than before the checkpoint"
+EPOCH_AGAIN = "the same batch as an earlier epoch"
+COUNTS_AGAIN = "let it call set_epoch(run.epoch)"
+BEGINS_AGAIN = "seems to start it again in each epoch"
 
-
-class Scheduled:
-    """A dataset or a sampler of two items, which are its epoch."""
-
-    def __init__(self):
-        self.epoch = 0
-
-    def set_epoch(self, epoch):
-        self.epoch = epoch
-
-    def __len__(self):
-        return 2
-
-    def __getitem__(self, index):
-        return self.epoch
-
-    def __iter__(self):
-        return iter([self.epoch] * 2)
-
-
-class Levels(list):
-    def set_epoch(self, epoch):
-        self[:] = [epoch] * 2
-
-
-class Wrapper:
-    def __init__(self, *loaders):
-        self.loaders = loaders
-
-    def __iter__(self):
-        return map(torch.cat, zip(*self.loaders, strict=True))
-
-
-class Forwarding(Wrapper):
-    def __getattr__(self, name):
-        return getattr(self.loaders[0], name)
-
-
-class Telling(Wrapper):
-    """Makes a round for each of `numbers(count)`, and counts its loops unless `count` is None."""
-
-    def __init__(self, numbers, count=None, part="sampler"):
-        self.told = Scheduled()
-        sampled = DataLoader(range(2**31), sampler=self.told)
-        super().__init__(sampled if part == "sampler" else DataLoader(self.told))
-        self.numbers = numbers
-        self.count = count
-
-    def __iter__(self):
-        for number in self.numbers(self.count):
-            self.told.set_epoch(epoch=number)
-            yield from super().__iter__()
-        if self.count is not None:
-            self.count += 1
-
-
-def nothing(epoch):
-    pass
-
-
-def schedule(number_of, wrapper=Wrapper, dataset=Scheduled):
-    def make(now):
-        told = dataset()
-        return wrapper(DataLoader(told)), lambda epoch: told.set_epoch(number_of(epoch))
-
-    return make
-
-
-def shuffled(seed):
-    return DataLoader(range(8), 4, shuffle=True, generator=torch.Generator().manual_seed(seed))
-
-
-def seeded_in_each_epoch(now):
-    loader = shuffled(0)
-    return Wrapper(loader), loader.generator.manual_seed
-
-
-class Permuting(Wrapper):
-    def __iter__(self):
-        return iter(np.random.permutation(list(super().__iter__())))
-
-
-class Rebuilding(Wrapper):
-    def __iter__(self):
-        self.loaders = [shuffled(3)]
-        return iter([*super().__iter__()])
-
-
-def set_by_the_program(now):
-    """As accelerate's loader, which counts on from the number that the program gives it."""
-    loader = Telling(lambda count: [count], 0)
-    return loader, lambda epoch: setattr(loader, "count", [10, 11, 13, 13][epoch])
-
-
-SCHEDULES = {
-    "count that the program sets": set_by_the_program,
-    "from 30": schedule(lambda epoch: 30 + epoch),
-    "halves": schedule(lambda epoch: epoch // 2),
-    "in turns": schedule(lambda epoch: epoch % 2),
-    "forwarded": schedule(lambda epoch: 30 + epoch, Forwarding),
-    "no attribute": schedule(lambda epoch: 30 + epoch, dataset=Levels),
-    "seeded in each epoch": seeded_in_each_epoch,
+WARNED = {
+    "count in a dict": (2, COUNTS_AGAIN),
+    "count in a closure": (2, COUNTS_AGAIN),
+    "chain of global shuffles": (2, OTHER_BATCHES),
+    "random transforms": (3, OTHER_BATCHES),
+    "wrapper's Random": (2, EPOCH_AGAIN),
+    "endless iterator": (5, EPOCH_AGAIN),
+    "wrappers in turns": (5, EPOCH_AGAIN),
+    "count that the program resets": (2, BEGINS_AGAIN),
+    "seeded alike in each epoch": (2, BEGINS_AGAIN),
+    "new counting wrapper": (2, BEGINS_AGAIN),
+    "new equal generator": (2, BEGINS_AGAIN),
+    "zip, fabric": (5, EPOCH_AGAIN),
+    "enumerate, own generator": (2, EPOCH_AGAIN),
+    "islice, own generator": (4, OTHER_BATCHES),
 }
-"""Each takes a function for the present epoch, and returns a loader and what precedes an epoch."""
+"""The set-ups that resume differently after some step, with that step and the warning."""
 
-WRAPPERS = {
-    "two rounds": lambda now: Telling(lambda _: [2 * now(), 2 * now() + 1]),
-    "constant": lambda now: Telling(lambda _: [7]),
-    "count from 1": lambda now: Telling(lambda count: [count], 1),
-    "count of a dataset": lambda now: Telling(lambda count: [count], 0, "dataset"),
-    "count of two rounds": lambda now: Telling(lambda count: [2 * count, 2 * count + 1], 0),
-    "equal generators": lambda now: Wrapper(shuffled(1), shuffled(1)),
-    "global generator": lambda now: Wrapper(DataLoader(range(8), 4, shuffle=True)),
-    "new loaders": lambda now: Rebuilding(shuffled(3)),
-    "numpy's generator": lambda now: Permuting(DataLoader(range(4))),
-}
-SCHEDULES |= {name: lambda now, make=make: (make(now), nothing) for name, make in WRAPPERS.items()}
-
-
-def seed():
-    torch.manual_seed(0)
-    np.random.seed(0)
-
-
-def plain_loop(make_loader):
-    seed()
-    seen = []
-    loader, before = make_loader(lambda: epoch)
-    for epoch in range(EPOCHS):
-        before(epoch)
-        seen += [batch.tolist() for batch in loader]
-    return seen
-
-
-def in_run(make_loader, is_flat=False):
-    def body(run, make):
-        seed()
-        loader, before = make_loader(lambda: run.epoch)
-        for epoch in [0] if is_flat else run.epochs(EPOCHS):
-            before(epoch)
-            for batch in run.batches(loader, EPOCHS if is_flat else None, data="own"):
-                make(batch.tolist())
-
-    return body
+EXACT = [name for name in programs.SETUPS if name not in (*WARNED, "set-up at count 0")]
+FLAT = ["count", "count // 3", "itertools.count", "own generator", "untold sampler", "fabric"]
+SHARED = ["count", "count of the class", "advancing sampler", "own generator", "halves"]
 
 
 @pytest.mark.parametrize(
-    ("name", "is_flat"), [*((name, False) for name in SCHEDULES), *((x, True) for x in WRAPPERS)]
+    ("name", "loop"),
+    [
+        *((name, programs.nested) for name in EXACT),
+        *((name, programs.flat) for name in FLAT),
+        *((name, programs.twice) for name in SHARED),
+    ],
 )
-def test_a_run_and_its_resumes_equal_the_plain_loop(tmp_path, name, is_flat):
-    body = in_run(SCHEDULES[name], is_flat)
-    plain = plain_loop(SCHEDULES[name])
+def test_a_run_and_its_resumes_equal_the_plain_loop(tmp_path, capsys, name, loop):
+    body = body_of(name, loop)
+    plain = plain_loop(name, loop)
     assert start(None, body) == plain
     steps = len(plain) // EPOCHS
     for made in (steps, steps + 1, 2 * steps + 1, 3 * steps):
         assert start(tmp_path, body, leave_at=made - 1) == plain[:made]
     assert start(tmp_path, body) == plain
+    assert OTHER_BATCHES not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", WARNED)
+def test_a_resume_that_differs_is_warned_of_once(tmp_path, capsys, name):
+    step, words = WARNED[name]
+    start(tmp_path, body_of(name), leave_at=step)
+    assert "warning" not in capsys.readouterr().err
+    assert start(tmp_path, body_of(name)) != plain_loop(name)
+    assert capsys.readouterr().err.count(words) == 1
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["count", "halves", "no shuffle", "untold dataset", "untold, state_dict", "told and untold"],
+)
+def test_a_resume_after_the_code_of_the_first_epoch_is_exact_and_silent(tmp_path, capsys, name):
+    def leaving(run, make):
+        def leave(epoch):
+            run.votes[signals.LEAVE] = 1
+
+        body_of(name, after_epoch=leave)(run, make)
+
+    assert len(start(tmp_path, leaving)) == 3
+    assert start(tmp_path, body_of(name)) == plain_loop(name)
+    assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["count", "own generator"])
+def test_a_wrapper_of_two_stages_that_starts_again_is_warned_of(tmp_path, capsys, name):
+    body = body_of(name, programs.stages)
+    start(tmp_path, body, leave_at=5)
+    assert start(tmp_path, body) != plain_loop(name, programs.stages)
+    assert EPOCH_AGAIN in capsys.readouterr().err
+
+
+def test_a_hidden_count_within_an_epoch_is_warned_of(tmp_path, capsys):
+    body = body_of("count in a closure")
+    start(tmp_path, body, leave_at=3)
+    assert start(tmp_path, body)[4][0] == 0  # the wrapper's own number
+    assert capsys.readouterr().err.count(OTHER_BATCHES) == 1
+
+
+def test_a_setting_that_the_program_has_changed_is_not_restored(tmp_path):
+    def body(run, make):
+        loader = Telling()
+        loader.size = run.comm.size
+        for _ in run.batches(loader, 2, data="own"):
+            make([loader.size, loader.count])
+
+    start(tmp_path, body, leave_at=3)
+    assert start(tmp_path, body, 2)[3:] == [[1, 1], [2, 1], [2, 1]]
 
 
 def test_each_rank_continues_its_own_count(tmp_path):
@@ -182,8 +138,8 @@ def test_each_rank_continues_its_own_count(tmp_path):
         for batch in run.batches(loader, 3, data="own"):
             make(run.comm.allgather_object(batch.item()))
 
-    seen = [start(tmp_path, body, 2, leave_at=step) for step in (2, 3, None)][-1]
-    assert seen[::2] == seen[1::2] == [[0, 10], [1, 11], [2, 12]]
+    seen = [start(tmp_path, body, 2, leave_at=step) for step in (3, 5, None)][-1]
+    assert seen[::3] == seen[2::3] == [[0, 10], [1, 11], [2, 12]]
 
 
 def test_other_ranks_keep_their_own_generators(tmp_path):
@@ -204,34 +160,68 @@ def test_a_part_that_nobody_tells_gets_the_epochs_of_each_run(tmp_path, capsys):
             for batch in run.batches(loader, data="own"):
                 make(batch.item())
             run.track(epoch=told.epoch)
-            assert type(pickle.loads(pickle.dumps(told)).epoch) is int
             run.evaluate(DataLoader(told), lambda x: x)
 
     def tracking(run, make):
         run.track(epoch=0)
         body(run, make)
 
-    assert start(None, tracking) == [0, 0, 1, 1, 2, 2]
-    assert [start(tmp_path, tracking, leave_at=x) for x in (2, None)][-1] == [0, 0, 1, 1, 2, 2]
+    assert start(None, tracking) == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+    assert [start(tmp_path, tracking, leave_at=x) for x in (3, None)][-1] == [
+        0,
+        0,
+        0,
+        1,
+        1,
+        1,
+        2,
+        2,
+        2,
+    ]
     assert "set_epoch" not in capsys.readouterr().err
 
 
-def test_a_part_whose_calls_do_not_show_is_left_alone_with_a_warning(capsys):
-    body = in_run(lambda now: (Wrapper(DataLoader(Levels([9]))), nothing))
-    assert start(None, body) == [[9]] * EPOCHS
-    assert "call set_epoch(run.epoch) on the Levels" in capsys.readouterr().err
+def test_a_part_that_does_not_show_its_epoch_is_told_with_a_warning(capsys):
+    name = "untold, no attribute"
+    assert start(None, body_of(name)) == plain_loop(name)
+    assert "calls set_epoch() of the Levels" in capsys.readouterr().err
 
 
-def test_a_hidden_count_finishes_its_epoch_and_else_is_warned_of(tmp_path, capsys):
-    def make_loader(now):
-        count = itertools.count()
-        return Telling(lambda _: [next(count)]), nothing
+def test_a_part_whose_calls_cannot_be_observed_is_left_alone_with_a_warning(capsys):
+    class Unobserved(Levels):
+        def set_epoch(self, epoch, total):
+            raise AssertionError("only the program may call it")
 
-    body = in_run(make_loader)
-    assert [start(tmp_path, body, leave_at=x) for x in (2, 5)][-1][1::2] == [[0], [1], [2]]
-    assert "set_epoch" not in capsys.readouterr().err
-    assert start(tmp_path, body)[-1] == [0]
-    assert "let it call set_epoch(run.epoch)" in capsys.readouterr().err
+    def body(run, make):
+        for batch in run.batches(Wrapper(DataLoader(Unobserved())), 2, data="own"):
+            make(batch.item())
+
+    assert start(None, body) == [0] * 6
+    assert "call set_epoch(run.epoch) on the Unobserved" in capsys.readouterr().err
+
+
+def test_nothing_is_planted_in_the_programs_objects(tmp_path):
+    class Noting(Scheduled):
+        def set_epoch(self, epoch):
+            arguments.append(epoch)
+            super().set_epoch(epoch)
+
+    def body(run, make):
+        untold = Scheduled()
+        inner = Telling(lambda count: [np.int16(count // 2)], loader=DataLoader(Noting()))
+        loader = Wrapper(inner, DataLoader(untold))
+        names = [*map(list, map(vars, (untold, inner, loader)))]
+        for epoch in run.epochs(EPOCHS):
+            for _ in run.batches(loader, data="own"):
+                make(inner.loaders[0].dataset.epoch)
+            assert [*map(list, map(vars, (untold, inner, loader)))] == names
+            assert type(untold.epoch) is int
+            assert pickle.dumps(untold) == pickle.dumps(Scheduled(epoch))
+            assert type(arguments[-1]) is np.int16
+
+    arguments = []
+    seen = [start(tmp_path, body, leave_at=step) for step in (2, 7, None)][-1]
+    assert seen == [0] * 6 + [1] * 6
 
 
 def test_a_dataset_can_be_sent_to_workers_while_its_wrapper_runs():
@@ -241,19 +231,102 @@ def test_a_dataset_can_be_sent_to_workers_while_its_wrapper_runs():
             dataset.set_epoch(5)
             return iter(DataLoader(dataset))
 
-    body = in_run(lambda now: (Spawning(DataLoader(Scheduled())), nothing))
-    assert start(None, body) == [[5]] * 2 * EPOCHS
+    def body(run, make):
+        for batch in run.batches(Spawning(DataLoader(Scheduled())), 2, data="own"):
+            make(batch.item())
+
+    assert start(None, body) == [5] * 6
 
 
-def test_a_plain_dataloader_warns_if_it_replaces_a_schedule(capsys):
-    for first, is_warned in ((0, False), (30, True)):
-        start(None, in_run(schedule(lambda epoch, first=first: first + epoch, lambda x: x)))
-        assert ("Scheduled.set_epoch()" in capsys.readouterr().err) == is_warned
+@pytest.mark.parametrize(("first", "is_warned"), [(0, False), (30, True)])
+def test_a_plain_dataloader_warns_if_it_replaces_a_schedule(capsys, first, is_warned):
+    def body(run, make):
+        loader = DataLoader(Scheduled())
+        for epoch in run.epochs(2):
+            loader.dataset.set_epoch(first + epoch)
+            list(run.batches(loader, data="own"))
+
+    start(None, body)
+    assert ("Scheduled.set_epoch()" in capsys.readouterr().err) == is_warned
+
+
+class Inheriting(Scheduled):
+    pass
+
+
+class Failing(Wrapper):
+    def __iter__(self):
+        raise KeyError
+
+
+def end_in_order(run, loader):
+    list(run.batches(loader, 2, data="own"))
+
+
+def end_by_break(run, loader):
+    for _ in run.epochs(2):
+        for _ in run.batches(loader, data="own"):
+            return
+
+
+def end_by_error(run, loader):
+    for _ in run.batches(loader, 2, data="own"):
+        raise KeyError
+
+
+def end_by_error_of_the_wrapper(run, loader):
+    list(run.batches(Failing(loader), 2, data="own"))
+
+
+def end_by_error_of_an_evaluation(run, loader):
+    for _ in run.batches(loader, 2, data="own"):
+        run.evaluate([1], {}.__getitem__, data="own")
+
+
+def end_by_exit(run, loader):
+    for _ in run.batches(loader, 2, data="own"):
+        sys.exit()
+
+
+def end_by_preemption(run, loader):
+    for _ in run.epochs(3):
+        for _ in run.batches(loader, data="own"):
+            run.votes[signals.LEAVE] = run.step % 4 == 3
+
+
+def end_of_an_iterator(run, loader):
+    for _ in run.epochs(3):
+        for _ in run.batches(enumerate(loader), data="own"):
+            run.votes[signals.LEAVE] = run.step % 4 == 3
+
+
+@pytest.mark.parametrize("body", [value for name, value in vars().items() if name[:4] == "end_"])
+def test_an_ended_run_gives_set_epoch_back_and_holds_no_loader(tmp_path, body):
+    def train():
+        loader = Wrapper(Telling(), DataLoader(Inheriting()))
+        ends = (KeyError, SystemExit, hpcai.Preempted, hpcai.errors.UsageError)
+        with contextlib.suppress(*ends), hpcai.Run(tmp_path, threads.alone(), quiet=True) as run:
+            run.track(weights=np.zeros(1))
+            body(run, loader)
+        held = (loader, loader.loaders[0], loader.loaders[1].dataset, run, run.events)
+        return [*map(weakref.ref, held)]
+
+    method = Scheduled.set_epoch
+    gc.disable()
+    try:
+        for _ in ("a fresh start", "a resume"):
+            assert [reference() for reference in train()] == [None] * 5
+            assert Scheduled.set_epoch is method
+            assert "set_epoch" not in vars(Inheriting)
+            signals._unanswered.clear()
+    finally:
+        gc.enable()
 
 
 @pytest.mark.promise
 @pytest.mark.parametrize(
-    ("release", "epochs"), [("42cc7e9b", [30, 31, 32]), ("55a0848f", [0, 1, 32])]
+    ("release", "epochs"),
+    [("42cc7e9b", [30, 31, 32]), ("55a0848f", [0, 1, 32]), ("40a3314d", [30, 31, 32])],
 )
 def test_a_stored_epoch_ends_by_the_rule_of_its_release(tmp_path, release, epochs):
     from tests.run.stored_wrapper_program import SAMPLES, train
@@ -267,3 +340,5 @@ def test_a_stored_epoch_ends_by_the_rule_of_its_release(tmp_path, release, epoch
     for name, orders in seen.items():
         assert [sorted(order) for order in orders] == [list(SAMPLES)] * 3, name
         assert len(set(map(tuple, orders))) == 3, name
+    if release == "40a3314d":
+        assert train(folder) == train(tmp_path / "undisturbed")

@@ -7,6 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from tests.support.run.loops import start
 
 torch = pytest.importorskip("torch")
 
@@ -92,3 +93,30 @@ def test_each_epoch_has_its_own_order_also_after_a_resume(tmp_path, wrapper, ord
         before = train(f"{step}", [], step)
         assert len(before) < len(whole)
         assert train(f"{step}", before) == whole
+
+
+class Windows:
+    def __len__(self):
+        return 2
+
+    def __getitem__(self, index):
+        return torch.randint(10**9, ())
+
+
+@pytest.mark.promise
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("wrap", [Prefetching, lambda loader: loader], ids=["wrapped", "bare"])
+def test_persistent_workers_draw_their_ranks_own_numbers_after_a_resume(tmp_path, wrap):
+    """A run stands for each rank, since ranks that are threads would share the generators."""
+
+    def drawn(rank):
+        def body(run, make):
+            torch.manual_seed(rank)
+            loader = torch.utils.data.DataLoader(Windows(), num_workers=1, persistent_workers=True)
+            for _ in run.epochs(3):
+                for batch in run.batches(wrap(loader), data="own"):
+                    make(batch.item())
+
+        return [start(tmp_path / str(rank), body, leave_at=step) for step in (1, 3, None)][-1]
+
+    assert len({*drawn(0), *drawn(1)}) == 12

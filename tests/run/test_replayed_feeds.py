@@ -1,0 +1,110 @@
+"""A step gets the batch of a plain loop, and a replay that differs is warned of."""
+
+import dataclasses
+import itertools
+
+import numpy as np
+import pytest
+
+from tests.support.run.loops import start
+
+OTHER_BATCHES = "got other ones than before the checkpoint"
+
+
+@dataclasses.dataclass
+class Snapshot:
+    field: np.ndarray
+    time: int = 0
+
+
+class Solver:
+    """Yields its field, which the next time step overwrites, with the time."""
+
+    def __init__(self, kind):
+        self.kind = kind
+
+    def __iter__(self):
+        field = np.zeros(2)
+        members = {}
+        record = Snapshot(field)
+        for time in range(1, 4):
+            field += 1
+            members |= {"field": field, "time": time}
+            record.time = time
+            yield {"tuple": (field, time), "dict": members, "record": record}[self.kind]
+
+
+def field_and_time(batch):
+    members = vars(batch) if isinstance(batch, Snapshot) else batch
+    field, time = members.values() if isinstance(members, dict) else members
+    return [field[0].item(), time]
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize("asks", [False, True])
+@pytest.mark.parametrize(
+    "kind", [pytest.param("tuple", marks=pytest.mark.promise), "dict", "record"]
+)
+def test_a_reused_buffer_has_the_values_of_its_step(tmp_path, capsys, kind, asks, ranks):
+    def body(run, make):
+        for batch in run.batches(Solver(kind), 2, data="own"):
+            is_last = run.ends_epoch if asks else run.batch_index == 2
+            make(run.comm.allgather_object([*field_and_time(batch), is_last]))
+
+    plain = [[[time, time, time == 3]] * ranks for time in (1, 2, 3)] * 2
+    assert start(None, body, ranks) == plain
+    assert [start(tmp_path, body, ranks, leave_at=step) for step in (0, 2, 4, None)][-1] == plain
+    assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_generator_sees_what_the_step_has_changed(ranks):
+    def body(run, make):
+        policy = np.zeros(1)
+        for batch in run.batches((policy.item() for _ in range(3)), data="own"):
+            policy += 1
+            make(batch)
+
+    assert start(None, body, ranks) == [0, 1, 2]
+
+
+class Shuffling:
+    def __init__(self):
+        self.rng = np.random.default_rng(0)
+
+    def __iter__(self):
+        return iter(self.rng.permutation(40).reshape(4, -1))
+
+
+AROUND = {
+    "zip": lambda loader: zip(loader, itertools.count()),
+    "enumerate": enumerate,
+    "islice": lambda loader: itertools.islice(loader, 4),
+}
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("around", AROUND)
+@pytest.mark.parametrize(("step", "warnings"), [(1, 0), (5, 1), (7, 1)])
+def test_only_a_resume_with_other_batches_warns(tmp_path, capsys, around, ranks, step, warnings):
+    def body(run, make):
+        loader = Shuffling()
+        for _ in run.epochs(3):
+            for batch in run.batches(AROUND[around](loader), data="own"):
+                make(repr(batch))
+
+    start(tmp_path, body, ranks, leave_at=step)
+    seen = start(tmp_path, body, ranks)
+    assert capsys.readouterr().err.count("warning") == warnings
+    assert (seen == start(None, body, ranks)) == (not warnings)
+
+
+def test_a_replay_that_differs_on_another_rank_warns(tmp_path, capsys):
+    def body(run, make):
+        offset = run.comm.rank * run.step
+        for _ in run.batches(iter(range(offset, offset + 4)), data="own"):
+            make(0)
+
+    start(tmp_path, body, 2, leave_at=1)
+    start(tmp_path, body, 2)
+    assert capsys.readouterr().err.count(OTHER_BATCHES) == 1
