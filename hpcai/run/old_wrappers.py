@@ -94,7 +94,7 @@ class OldPass:
             part.calls = 0
             if isinstance(part, CounterPart):
                 count = part.read() or 0
-                growth = count - (part.start or 0)
+                growth = (count or 1) if part.start is None else count - part.start
                 if 0 < growth <= calls:  # a counter grows by 1 for a pass or for a call
                     part.write(count + missed_passes * growth)
                     is_lost = False

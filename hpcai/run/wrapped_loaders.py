@@ -78,11 +78,12 @@ class WrapperHistory(Replays):
 
     Attributes:
         stored_rule: that of the release which began the checkpoint's epoch.
+        rule: that by which the open pass is made, and by which a resume must finish it.
         records, saved: by feed, the latest pass of this start and of the checkpoint.
         open: the feed whose pass has begun and not ended.
     """
 
-    stored_rule = RULE
+    stored_rule = rule = RULE
     open: WrapperFeed | None = None
     _is_calling = False
 
@@ -92,11 +93,6 @@ class WrapperHistory(Replays):
         self.saved: dict[str, PassRecord] = {}
         self._parts: dict[tuple[int, str], Any] = {}  # by their object's id, and their kind
         self._unwatched_names: set[str] = set()
-
-    @property
-    def rule(self) -> str:
-        """The release by whose rule a resume must finish the present epoch."""
-        return self.open.rule if self.open else RULE
 
     def resume(self, saved: Mapping[str, Any], has_same_ranks: bool) -> None:
         """Take a result of `state`."""
@@ -128,7 +124,6 @@ class WrapperHistory(Replays):
         kind = kind or type(target).__name__
         part = self._parts.get((id(target), kind))
         if part is None or part.target() is not target:
-            self.live_parts()  # drops the dead ones
             part = self._parts[id(target), kind] = cls(kind)
             part.target = lambda: target
             with contextlib.suppress(TypeError):  # the run should keep no finished dataset alive
@@ -136,10 +131,11 @@ class WrapperHistory(Replays):
         return part
 
     def live_parts(self, cls: type = LoaderPart) -> list[Any]:
-        """Return the parts of a class whose objects the program still has."""
-        latest = [*self._parts.items()][-MAX_PARTS:]
-        self._parts = {key: part for key, part in latest if part.target() is not None}
-        return [part for part in self._parts.values() if isinstance(part, cls)]
+        """Return the parts of a class that have had a pass, and forget those of dropped objects."""
+        for key, part in [*self._parts.items()]:  # a copy, since any thread may call `set_epoch`
+            if part.target() is None or len(self._parts) > MAX_PARTS:
+                del self._parts[key]
+        return [part for part in [*self._parts.values()] if part.feed and isinstance(part, cls)]
 
     def after_call(self, target: Any, epoch: Any) -> None:
         """Note a call of `set_epoch`."""
@@ -171,6 +167,7 @@ class WrapperHistory(Replays):
     def end_pass(self) -> None:
         """End the pass that is open, if there is one."""
         feed, self.open = self.open, None
+        self.rule = RULE
         if feed:
             with self.calling():
                 feed.end_pass()
@@ -186,17 +183,11 @@ class WrapperHistory(Replays):
 
 
 class WrapperFeed(ReplayFeed):
-    """An iterable that holds DataLoaders.
+    """An iterable that holds DataLoaders. `record` is that of its latest pass."""
 
-    Attributes:
-        record: that of its latest pass.
-        rule: the release by whose rule that pass is made.
-    """
-
-    rule = RULE
     _replays: WrapperHistory
     _old: OldPass | None = None
-    _skipped_epochs = 0
+    _skipped_epochs = 0  # those of its loop that an earlier start has made
 
     def close(self) -> None:
         """Also end the pass."""
@@ -229,41 +220,73 @@ class WrapperFeed(ReplayFeed):
     def _start_epoch(self) -> tuple[Any, Iterator[Any]]:
         history = self._replays
         history.end_pass()
-        is_first = self._key not in history.records
+        history.live_parts()
+        if self._key in history.records:  # this start has made the epochs before
+            self._skipped_epochs = 0
         self._is_resumed = self._key in history.saved
         records = history.saved if self._is_resumed else history.records
         self.record = records.pop(self._key, PassRecord([], [], {}))
         history.records = dict([*history.records.items(), (self._key, self.record)][-MAX_FEEDS:])
         self._within = loaders_within(self.loader) or [self.loader]
         self._choose_values()
-
-        data_loaders = [*filter(is_data_loader, self._within)]
-        if is_first and self._skipped_epochs:
-            is_known = self._is_resumed and self._is_replay
-            had_workers = self.record.has_workers if is_known else itertools.repeat(True)
-            start_workers(itertools.compress(data_loaders, had_workers), self._epoch)
-        self.record.has_workers = [*map(has_workers, data_loaders)]
-
-        self.rule = history.stored_rule if self._is_replay else RULE
+        self._start_workers()
         with history.calling():
             self._give_values()
-            is_old = history.stored_rule != RULE or any(part.calls for part in self.record.parts)
-            if is_old and (self._is_replay or (is_first and self._skipped_epochs)):
-                self._old = OldPass(
-                    self._within, history.stored_rule, self._epoch, self._is_replay, self._warn
-                )
-                if self.rule == "0.5" and not self._is_resumed:
-                    self._old.warn_of_shuffle(self.record.parts)
+            if self._is_replay or self._skipped_epochs:
+                self._begin_old_pass()
         if self._is_replay:
+            history.rule = history.stored_rule
             generators.set_global_states(self.record.streams)
         self.record.streams = generators.global_states()
+
         history.open = self
-        with self._seeding() if self.rule == "0.6" else contextlib.nullcontext():
+        try:
+            return self._first_batch()
+        except (AttributeError, TypeError):
+            if not self._is_resumed:
+                raise
+        self._make_up_for_set_up()
+        return self._first_batch()
+
+    def _make_up_for_set_up(self) -> None:
+        """Begin a first pass and drop it. A wrapper may set itself up only while it counts 0.
+
+        The restored counter has then skipped that, and an attribute is missing or None. Any other
+        error comes again.
+        """
+        with self._replays.calling():
+            for part in self.record.parts:
+                if isinstance(part, CounterPart):
+                    part.restore(part.first or 0)
+            next(iter(self.loader), END)
+            for part in self.record.parts:
+                part.restore(part.start)
+        generators.set_global_states(self.record.streams)
+
+    def _first_batch(self) -> tuple[Any, Iterator[Any]]:
+        with self._seeding() if self._replays.rule == "0.6" else contextlib.nullcontext():
             batches = iter(self.loader)
             first = next(batches, END)
         if self._old:
             self._old.has_batch = True
         return first, batches
+
+    def _start_workers(self) -> None:
+        """Start the persistent workers that an undisturbed run would have at this point."""
+        data_loaders = [*filter(is_data_loader, self._within)]
+        if self._skipped_epochs:
+            is_known = self._is_resumed and self._is_replay
+            had_workers = self.record.has_workers if is_known else itertools.repeat(True)
+            start_workers(itertools.compress(data_loaders, had_workers), self._epoch)
+        self.record.has_workers = [*map(has_workers, data_loaders)]
+
+    def _begin_old_pass(self) -> None:
+        """If the checkpoint is an older release's. Of this one's, no part has `calls`."""
+        rule = self._replays.stored_rule
+        if rule != RULE or any(part.calls for part in self.record.parts):
+            self._old = OldPass(self._within, rule, self._epoch, self._is_replay, self._warn)
+            if rule == "0.5" and self._is_replay and not self._is_resumed:
+                self._old.warn_of_shuffle(self.record.parts)
 
     def find_parts(self) -> list[Any]:
         """Return the wrapper's parts. A new object takes the history of the one in its place.
@@ -351,7 +374,9 @@ class WrapperFeed(ReplayFeed):
         if part.is_called:
             return
         may_be_count = part.number != part.first_number or self._epoch == 1
-        if self._is_resumed and not self._is_replay and may_be_count and due == part.first_number:
+        is_first_again = self._is_resumed and may_be_count and due == part.first_number
+        is_behind = part.is_counted and due <= part.number  # a count of 0.7 that was not moved on
+        if (is_first_again or is_behind) and not self._is_replay:
             self._warn(COUNTS_AGAIN_WARNING)
         if part.first_number is None:
             part.first_number = number

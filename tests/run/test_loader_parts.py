@@ -57,7 +57,7 @@ WARNED = {
 }
 """The set-ups that resume differently after some step, with that step and the warning."""
 
-EXACT = [name for name in programs.SETUPS if name not in (*WARNED, "set-up at count 0")]
+EXACT = [name for name in programs.SETUPS if name not in WARNED]
 FLAT = ["count", "count // 3", "itertools.count", "own generator", "untold sampler", "fabric"]
 SHARED = ["count", "count of the class", "advancing sampler", "own generator", "halves"]
 
@@ -119,6 +119,17 @@ def test_a_hidden_count_within_an_epoch_is_warned_of(tmp_path, capsys):
     start(tmp_path, body, leave_at=3)
     assert start(tmp_path, body)[4][0] == 0  # the wrapper's own number
     assert capsys.readouterr().err.count(OTHER_BATCHES) == 1
+
+
+def test_an_error_of_a_resumed_wrapper_is_raised(tmp_path):
+    def body(run, make):
+        loader = Telling(None) if run.step else Telling()
+        for batch in run.batches(loader, 2, data="own"):
+            make(batch.item())
+
+    start(tmp_path, body, leave_at=3)
+    with pytest.raises(TypeError, match="not callable"):
+        start(tmp_path, body)
 
 
 def test_a_setting_that_the_program_has_changed_is_not_restored(tmp_path):
