@@ -201,7 +201,8 @@ class WrapperFeed(ReplayFeed):
 
     def _follows_epoch(self) -> bool:
         takers = (part for part in self.record.parts if isinstance(part, EpochPart))
-        return any(part.is_set or part.is_untold for part in takers)
+        # A sampler that counts by itself seems untold until its first pass ends.
+        return any(x.is_set or (x.is_untold and x.read() == x.start) for x in takers)
 
     def _move_to(self, epoch: int, position: int) -> None:
         """After a replay, the generators and the counters are as the checkpoint has them."""

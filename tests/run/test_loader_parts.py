@@ -106,7 +106,7 @@ def test_a_resume_after_the_code_of_the_first_epoch_is_exact_and_silent(tmp_path
     assert "warning" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name", ["count", "own generator"])
+@pytest.mark.parametrize("name", ["count", "own generator", "advancing sampler"])
 def test_a_wrapper_of_two_stages_that_starts_again_is_warned_of(tmp_path, capsys, name):
     body = body_of(name, programs.stages)
     start(tmp_path, body, leave_at=5)
