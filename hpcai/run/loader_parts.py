@@ -110,7 +110,7 @@ class LoaderPart:
     The fields are what a checkpoint holds. Version 0.7 reads them too, and refuses any other.
 
     Attributes:
-        kind: the name of its class, and for a counter "[PLACE].ATTRIBUTE" after that.
+        kind: the name of its class, and for a counter "[PLACE].DICT.NAME" after that.
         feed: the feed of its latest pass; empty before the first.
         first: its value before the first pass.
         start, end, now: its value at both ends of the latest pass, and at the checkpoint.
@@ -201,19 +201,30 @@ class GeneratorPart(LoaderPart):
 
 
 class CounterPart(LoaderPart):
-    """An attribute of a wrapper that is an integer or an `itertools.count`."""
+    """An integer or an `itertools.count` that is a wrapper's attribute, or an item of its dict."""
 
     def read(self) -> int | None:
         """Return the number; None until the wrapper has made the attribute."""
-        return count_of(attributes_of(self.target()).get(self.kind.partition(".")[2]))
+        members, name = self._place()
+        return count_of(members.get(name))
 
     def write(self, value: int) -> None:
         """Set the attribute, unless it holds something else, as a file's does until it is open."""
-        attributes = attributes_of(self.target())
-        name = self.kind.partition(".")[2]
-        present = attributes.get(name, 0)
+        members, name = self._place()
+        present = members.get(name, 0)
         if count_of(present) is not None:
-            attributes[name] = type(present)(value)
+            members[name] = type(present)(value)
+
+    def _place(self) -> tuple[dict[str, Any], str]:
+        _, holder, name = self.kind.split(".", 2)
+        return namespaces_of(self.target()).get(holder, {}), name
+
+
+def namespaces_of(wrapper: Any) -> dict[str, dict[Any, Any]]:
+    """Return a wrapper's attributes under "", and each small dict among them under its name."""
+    attributes = attributes_of(wrapper)
+    dicts = {name: value for name, value in attributes.items() if type(value) is dict}
+    return {"": attributes} | {name: one for name, one in dicts.items() if len(one) <= MAX_WRAPPED}
 
 
 def count_of(value: Any) -> int | None:

@@ -28,6 +28,7 @@ from hpcai.run.loader_parts import (
     has_workers,
     is_data_loader,
     loaders_within,
+    namespaces_of,
     samplers_of,
     start_workers,
 )
@@ -304,8 +305,12 @@ class WrapperFeed(ReplayFeed):
                         parts.append(part_of(GeneratorPart, value))
         for place, wrapper in enumerate(itertools.filterfalse(is_data_loader, self._within)):
             prefix = f"{type(wrapper).__name__}[{place}]."
-            attributes = attributes_of(wrapper).items()
-            kinds = [prefix + name for name, value in attributes if count_of(value) is not None]
+            kinds = [
+                f"{prefix}{holder}.{name}"
+                for holder, members in namespaces_of(wrapper).items()
+                for name, value in members.items()
+                if isinstance(name, str) and count_of(value) is not None
+            ]
             kinds += [part.kind for part in former if part.kind.startswith(prefix)]
             parts += [part_of(CounterPart, wrapper, kind) for kind in kinds]
         self.record.parts = [*dict.fromkeys(parts)]

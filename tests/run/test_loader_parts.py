@@ -40,7 +40,6 @@ COUNTS_AGAIN = "let it call set_epoch(run.epoch)"
 BEGINS_AGAIN = "seems to start it again in each epoch"
 
 WARNED = {
-    "count in a dict": (2, COUNTS_AGAIN),
     "count in a closure": (2, COUNTS_AGAIN),
     "chain of global shuffles": (2, OTHER_BATCHES),
     "random transforms": (3, OTHER_BATCHES),

@@ -26,15 +26,36 @@ def of_optimizer(optimizer: Any, comm: Communicator) -> Array:
     """Return the sketch of an optimizer's parameters. A rank reads only its shards. Collective."""
     sketch = np.zeros(LENGTH)
     digest = 0
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            if not torch.nn.parameter.is_lazy(parameter):
-                values = arrays.host(parameter.to_dense() if parameter.is_sparse else parameter)
-                # A sum ignores the order, which changes with each start if it comes from a set.
-                digest += _digest(values, comm.rank)
-                sketch[1:] += _bucket_sums(values.reshape(-1))
+    for values in map(_local_values, _parameters_of(optimizer)):
+        # A sum ignores the order, which changes with each start if it comes from a set.
+        digest += _digest(values, comm.rank)
+        sketch[1:] += _bucket_sums(values.reshape(-1))
     sketch[0] = digest % 2**32  # float64 adds these up without rounding
     return comm.allreduce(sketch)
+
+
+def is_empty_step(optimizer: Any, comm: Communicator) -> bool:
+    """Return whether the learning rates and the gradients are 0 on all ranks. Collective.
+
+    torch.distributed.checkpoint makes such a step to allocate an optimizer's state. It does so at
+    each save and load if the optimizer has no state, as plain SGD.
+    """
+    gradients = [one.grad for one in _parameters_of(optimizer) if one.grad is not None]
+    is_empty = (
+        bool(gradients)
+        and not any(group.get("lr") for group in optimizer.param_groups)
+        and not any(_local_values(one).any() for one in gradients)
+    )
+    return comm.allreduce(int(is_empty)) == comm.size
+
+
+def _parameters_of(optimizer: Any) -> list[Any]:
+    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    return [one for one in parameters if not torch.nn.parameter.is_lazy(one)]
+
+
+def _local_values(tensor: Any) -> Array:
+    return arrays.host(tensor.to_dense() if tensor.is_sparse else tensor)
 
 
 def _digest(values: Array, rank: int) -> int:
@@ -57,6 +78,11 @@ def _bucket_sums(values: Array) -> Array:
 def are_equal(a: Array, b: Array) -> Any:
     """Return whether the weights have the same bits. `a` may be a stack of sketches."""
     return a[..., 0] == b[..., 0]
+
+
+def is_finite(a: Array) -> Any:
+    """Return whether no weight is NaN or infinite. `a` may be a stack of sketches."""
+    return np.isfinite(a).all(axis=-1)
 
 
 def distance(a: Array, b: Array) -> Any:

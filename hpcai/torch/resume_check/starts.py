@@ -58,10 +58,14 @@ LEFT_OVER_WARNING = (
     "warning: the check leaves {files} whose writer it has not seen, first {first}. A real run may "
     "take such a file for a checkpoint. Delete it after the check, unless it is another run's"
 )
+KILLED_WARNING = (
+    "warning: a start of the check was killed, and has left {files}, first {first}. This check or "
+    "a real run may resume from such a file. Delete it, unless a real run has written it since"
+)
 
 
 @dataclasses.dataclass
-class Progress:
+class CheckProgress:
     """What a start leaves for the next, beside the sketches.
 
     Attributes:
@@ -100,7 +104,7 @@ class ResumeCheck:
         node, _ = world.layout.locate(world.rank)
         self._files = CheckFiles(self._folder, node, len(world.layout.nodes), self._refuse)
         self._step = 0
-        self._depth = 0  # an optimizer may call another one's `step`
+        self._is_empty_step = False
         self._before = np.zeros(sketches.LENGTH)
         self._sketches: list[Array] = []
         self._earlier = np.zeros((0, 2, sketches.LENGTH))  # those of the start before
@@ -135,16 +139,17 @@ class ResumeCheck:
             if not self._is_orderly(error):
                 self._fail(error)
 
-    def _take_progress(self) -> Progress:
+    def _take_progress(self) -> CheckProgress:
         """Read the progress, and delete it: after a start that is killed, the check begins anew."""
-        progress = Progress()
+        progress = CheckProgress()
         path = self._folder / "progress.json"
         try:
             self._folder.mkdir(exist_ok=True)
-            (self._folder / "elected").unlink(missing_ok=True)
-            self._files.clear_journals()
+            left = self._files.clear_journals()
+            if left and not path.exists():
+                backends.say(KILLED_WARNING.format(files=counted(len(left), "file"), first=left[0]))
             if path.exists():
-                progress = Progress(**json.loads(path.read_text()))
+                progress = CheckProgress(**json.loads(path.read_text()))
                 progress.kept = [KeptPath(*fields) for fields in progress.kept]
                 self._earlier = np.load(self._folder / "sketches.npy")
                 path.unlink()
@@ -174,16 +179,17 @@ class ResumeCheck:
         return [word.replace(PLACEHOLDER, newest) for word in words]
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
-        self._depth += 1
-        if self._depth > 1 or os.getpid() != self._pid:
+        if _is_inner_step() or os.getpid() != self._pid:
+            return
+        self._is_empty_step = sketches.is_empty_step(optimizer, ready_for_call(self._comm))
+        if self._is_empty_step:
             return
         if self._keeps_before_next_step:  # only now the code after the last step has run
             self._keep_files()
         self._before = sketches.of_optimizer(optimizer, ready_for_call(self._comm))
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
-        self._depth -= 1
-        if self._depth or os.getpid() != self._pid:
+        if _is_inner_step() or self._is_empty_step or os.getpid() != self._pid:
             return
         after = sketches.of_optimizer(optimizer, ready_for_call(self._comm))
         self._step += 1
@@ -236,15 +242,19 @@ class ResumeCheck:
         self._has_own_handler = self._progress.was_answered
         self._keeps_before_next_step = True
         had_group = dist.is_initialized()
+        changes = self._files.changes
         stop = None
         try:
             if is_handled:
                 signal.raise_signal(number)
         except (SystemExit, ending.ImmediateExit) as error:
             stop = error
-        ended = np.array([stop is not None, had_group and not dist.is_initialized()], int)
-        exits, lost_groups = ready_for_call(self._comm).allreduce(ended)
-        if exits and lost_groups:
+        lost_group = had_group and not dist.is_initialized()
+        has_saved = self._files.changes > changes
+        facts = np.array([stop is not None, lost_group, has_saved], int)
+        exits, lost_groups, saves = ready_for_call(self._comm).allreduce(facts)
+        # A handler that only exits leaves the save to a `finally` or an exit function.
+        if exits and (lost_groups or not saves):
             raise stop or SystemExit(0)
         if exits:  # the handler has saved, and the program goes on in place of that exit
             self._has_own_handler = False
@@ -340,10 +350,7 @@ class ResumeCheck:
 
     def _end_job(self, verdict: Verdict, error: BaseException | None = None) -> NoReturn:
         """End all ranks. Of several that call this, one cleans up and prints."""
-        try:
-            with self._files.unwatched():
-                (self._folder / "elected").touch(exist_ok=False)
-        except (FileExistsError, FileNotFoundError):
+        if not self._files.stop_all_ranks():
             time.sleep(ELECTED_RANK_S)
         if isinstance(error, Exception):
             traceback.print_exception(error)
@@ -352,6 +359,15 @@ class ResumeCheck:
         if self._comm.size == 1:
             ending.exit_alone(verdict.code)
         ending.abort(verdict.code, "the check has ended")
+
+
+def _is_inner_step() -> bool:
+    """Return whether the calling hook's step lies within another, as in a wrapped optimizer.
+
+    A counter would not do: no hook follows a step that raises, and programs catch such errors.
+    """
+    step = sys._getframe(2)
+    return sum(frame.f_code is step.f_code for frame, _ in traceback.walk_stack(step)) > 1
 
 
 def _announce(verdict: Verdict) -> None:
@@ -370,6 +386,6 @@ def _folder_of(options: TorchOptions, ranks: int) -> Path:
 
 
 def _written_at(path: str) -> int:
-    """Return when a checkpoint was last written. A directory's own time is that of `put_back`."""
+    """Return when a checkpoint was last written. A directory's own time misses an overwrite."""
     inner = [one for one in Path(path).glob("**/*") if one.is_file()] or [Path(path)]
     return max(one.stat().st_mtime_ns for one in inner)
