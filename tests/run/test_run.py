@@ -645,5 +645,5 @@ def test_a_failing_run_waits_for_its_writer_and_restores_the_handlers(tmp_path, 
     run = hpcai.Run(tmp_path, threads.alone(), checkpoint_steps=1)
     with pytest.raises(ZeroDivisionError), run:
         list(map(fails, run.steps()))
-    assert ends_within.call_count == 2  # for the shard and the manifest
+    assert ends_within.call_count == 3  # for the shard, the manifest and the thread's end
     assert signal.getsignal(signal.SIGINT) is before
