@@ -87,8 +87,9 @@ def _holds(value: Any, copy: Any) -> bool:
     if isinstance(value, list):
         return [*map(id, value)] == [*map(id, copy)]
     try:
+        differs = value != copy
         # Only a NaN differs from itself. Writing it back would spoil autograd's saved tensors.
-        return not ((value != copy) & ((value == value) | (copy == copy))).any()
+        return not (differs.any() and (differs & ((value == value) | (copy == copy))).any())
     except (TypeError, RuntimeError, ValueError):  # such as a sparse tensor
         return True
 

@@ -8,6 +8,7 @@ earlier, and for it the feed *looks ahead*: it fetches the next batch, and keeps
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -236,12 +237,12 @@ class ReplayFeed(BatchFeed):
     def _look_ahead(self) -> bool:
         """Return whether this rank has no further batch. The present one keeps its values."""
         if self._next is _UNREAD and self._iterator is not None:
-            is_stored = type(self.loader) in (list, tuple, range)
-            contents = [] if is_stored else batch_contents.contents_of(self._present)
+            is_safe = _overwrites_no_batch(self.loader)
+            contents = [] if is_safe else batch_contents.contents_of(self._present)
             self._next = next(self._iterator, END)
             self._held_back = batch_contents.exchange(contents)
             is_reused = self._next is self._present and hasattr(self._next, "__dict__")
-            if is_reused and not (contents or is_stored):
+            if is_reused and not (contents or is_safe):
                 self._warn(_OVERWRITTEN_WARNING.format(type(self._next).__name__))
         return self._next is END
 
@@ -293,6 +294,17 @@ class ReplayFeed(BatchFeed):
             return contextlib.nullcontext()
         seeds = [self._seed, *(generator.initial_seed() for generator in self._shuffling)]
         return generators.seeded(*seeds, self._first_step, self._epoch, others=self._shuffling)
+
+
+def _overwrites_no_batch(loader: Any) -> bool:
+    """Return whether a look ahead needs no copy, which for images would slow down a GPU's step."""
+    if type(loader) in (list, tuple, range):
+        return True
+    if type(loader).__module__ != "torch.utils.data.dataloader":
+        return False
+    # Workers read ahead in a plain loop too, and PyTorch's own collation stacks into new tensors.
+    is_stacked = loader.collate_fn is sys.modules["torch.utils.data"].default_collate
+    return loader.num_workers > 0 or is_stacked
 
 
 class PreparedFeed(ReplayFeed):

@@ -57,6 +57,22 @@ def test_a_reused_buffer_has_the_values_of_its_step(tmp_path, capsys, kind, asks
     assert "warning" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("how", [{"batch_size": None}, {"collate_fn": tuple}, {"batch_size": 1}])
+def test_a_dataloader_may_pass_a_reused_buffer_on(how):
+    torch = pytest.importorskip("torch")
+
+    class Fields(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return (field for field, _ in Solver("tuple"))
+
+    def body(run, make):
+        for batch in run.batches(torch.utils.data.DataLoader(Fields(), **how), data="own"):
+            make([run.ends_epoch, np.asarray(batch[0]).flat[0].item()])
+
+    assert start(None, body) == [[False, 1], [False, 2], [True, 3]]
+
+
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_generator_sees_what_the_step_has_changed(ranks):
     def body(run, make):
