@@ -26,6 +26,9 @@ SAVE_SIGNALS = ("USR1", "USR2", "TERM", "INT", "HUP", "QUIT", "ALRM", "URG", "XC
 CHECK_OPTIONS = ("check_at", "check_steps", "save_signal", "restart_args", "checkpoints")
 """The options that belong to --check-resume. `hpcai submit` has them too, and passes them on."""
 
+_CHECK_FLAGS = ("--check-at", "--check-steps")
+"""Those of them that no program has for itself."""
+
 
 def signal_name(text: str) -> str:
     """Return a signal's name as in SAVE_SIGNALS."""
@@ -176,6 +179,9 @@ def parse(arguments: Sequence[str], description: str | None, prints_help: bool) 
                 f"{flag(name)} belongs to --check-resume: add that, or if it is the program's "
                 "option, put it after the program"
             )
+    misplaced = {word.partition("=")[0] for word in options.program} & set(_CHECK_FLAGS)
+    if options.check_resume and misplaced:
+        parser.error(f"expected {min(misplaced)} before the program, which would get it otherwise")
     split_arguments(options.restart_args)
     if PLACEHOLDER in options.restart_args and not options.checkpoints:
         parser.error(f"{PLACEHOLDER} needs a pattern, as in --checkpoints 'out/*.pt'")

@@ -235,7 +235,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
             "the job is queued"
         )
     job = _job(args, command, folder, None, sweep.program_flags(args.sweep))
-    notes += checks.check_torch_program(command, job.site)
+    notes += checks.check_torch_program(command, job.site, args.check_resume)
     job, gpu_notes = _with_cores(*_with_gpus(job, []))
     text = script.program(job)
     if job.checkpoints:

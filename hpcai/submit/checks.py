@@ -173,7 +173,7 @@ def program_name(command: Sequence[str]) -> str:
     return module or Path(first_word).stem
 
 
-def check_torch_program(command: Sequence[str], site: str) -> list[str]:
+def check_torch_program(command: Sequence[str], site: str, is_resume_check: bool) -> list[str]:
     """Check what follows `hpcai torch` or `hpcai torch.horovod`, and return warnings.
 
     Raises: UsageError if the job would fail. A file may be missing here, since it may lie on the
@@ -185,6 +185,11 @@ def check_torch_program(command: Sequence[str], site: str) -> list[str]:
         return []
     if module == "hpcai.torch":
         options = torch_options.parse(words, None, prints_help=True)
+        if options.check_resume and not is_resume_check:
+            raise UsageError(
+                "--check-resume: expected it before --, got it after `hpcai torch`, where the job "
+                "would be requeued for each start; write hpcai submit --check-resume -- ..."
+            )
         words = [] if options.is_module else options.program
         prefers_command = options.no_python
     if not words or words[0] == "-m":

@@ -127,6 +127,7 @@ def test_the_resume_check_is_a_short_job(capsys, tmp_path, flags, time, lead_s):
         ("--check-resume --check-time=0 -- hpcai torch -m this", "--check-time 0 is 0"),
         ("--check-resume -- --epochs=3", "expected `hpcai torch PROGRAM`"),
         ("--check-resume --save-command=true --checkpoints=a* -- hpcai torch -m this", "leave it"),
+        ("-- hpcai torch --check-resume -m this", "expected it before --"),
         ("--check-at=3 -- hpcai torch -m this", "add --check-resume"),
     ],
 )

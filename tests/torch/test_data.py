@@ -218,6 +218,23 @@ def test_setting_the_current_epoch_keeps_the_position_and_another_resets_it():
     assert ids_of(loader) == epochs[2]
 
 
+@pytest.mark.parametrize("saved_after", [1, 3])
+def test_a_resume_within_an_epoch_leaves_the_programs_random_numbers(saved_after):
+    def draws(loader):
+        while loader.epoch < 2:
+            yield from (torch.rand(1).item() for _ in loader)
+
+    torch.manual_seed(0)
+    (loader,), (resumed,) = loaders(10, 1, 4), loaders(10, 1, 4)
+    undisturbed = draws(loader)
+    assert len([*itertools.islice(undisturbed, saved_after)]) == saved_after
+    resumed.load_state_dict(loader.state_dict())
+    generator = torch.get_rng_state()
+    expected = [*undisturbed]
+    torch.set_rng_state(generator)
+    assert [*draws(resumed)] == expected
+
+
 def test_the_last_batch_counts_the_samples_of_all_ranks():
     for loader in loaders(11, 2, 2):
         assert [loader.last_batch for _ in loader] == [4, 4, 3]

@@ -168,6 +168,7 @@ def test_without_the_option_no_hook_is_registered(socket, tmp_path):
     ("words", "message"),
     [
         ("--check-at 3", "--check-at belongs to --check-resume"),
+        ("--check-resume -m this --check-at=3", "expected --check-at before the program"),
         ("--check-resume --check-at 0", "--check-at"),
         ("--check-resume --check-steps 50001", "--check-steps"),
         ("--check-resume --save-signal KILL", "--save-signal"),

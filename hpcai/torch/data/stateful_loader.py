@@ -169,15 +169,18 @@ class StatefulDataLoader(torch_data.DataLoader):
     def _start_loading(self, resumes: bool) -> Iterator[Any]:
         """Return PyTorch's iterator, which draws a seed for its workers when it is made."""
         if self._framework_epoch is None:
-            return super().__iter__()
-        if self.num_workers:
-            source = self.generator or torch.default_generator
-            batches = self._order
-            numbers = (source.initial_seed(), batches.seed, batches.epoch, batches.rank)
-            batches.worker_seed = generators.mixed(self._framework_epoch, *numbers)
+            has_begun = self._order.state()["position"] or (self.persistent_workers and self.epoch)
+            is_extra = resumes and has_begun
+        else:
+            is_extra = resumes or self.persistent_workers
+            if self.num_workers:
+                source = self.generator or torch.default_generator
+                batches = self._order
+                numbers = (source.initial_seed(), batches.seed, batches.epoch, batches.rank)
+                batches.worker_seed = generators.mixed(self._framework_epoch, *numbers)
         put_back = generators.keep([torch.default_generator, self.generator])
         iterator = super().__iter__()
-        if resumes or self.persistent_workers:  # an undisturbed run makes no iterator here
+        if is_extra:  # an undisturbed run makes no iterator here
             put_back()
         return iterator
 

@@ -51,6 +51,8 @@ from hpcai.torch.resume_check.verdicts import Verdict
 DEFAULT_SAVE_STEP = 5
 DEFAULT_STEPS = 10
 
+FOLDER_PREFIX = "hpcai-check-"
+
 ELECTED_RANK_S = 600.0
 """How long a failed rank waits for the one that cleans up and ends the job."""
 
@@ -62,6 +64,10 @@ KILLED_WARNING = (
     "warning: a start of the check was killed, and has left {files}, first {first}. This check or "
     "a real run may resume from such a file. Delete it, unless a real run has written it since"
 )
+OTHER_CHECK_NOTICE = (
+    "{} holds the unfinished check of another command, or of this program before an edit. Delete "
+    "it unless you will finish that check"
+)
 
 
 @dataclasses.dataclass
@@ -72,14 +78,14 @@ class CheckProgress:
         start: the kind of the next start.
         saved_step: the steps that were done at the save; 0 before it.
         has_ended: whether the program has ended within the reference.
-        was_answered: whether hpcai or the program handles the signal.
+        ignored_signal: the name of the signal, if neither hpcai nor the program handles it.
         kept: the files as they were at the save.
     """
 
     start: Literal["save", "reference", "resume"] = "save"
     saved_step: int = 0
     has_ended: bool = False
-    was_answered: bool = False
+    ignored_signal: str = ""
     kept: Sequence[KeptPath] = ()
 
 
@@ -117,7 +123,7 @@ class ResumeCheck:
             self._earlier,
             self._progress.saved_step,
             self._progress.has_ended,
-            self._progress.was_answered,
+            self._progress.ignored_signal,
         )
         self._files.watch()
 
@@ -234,12 +240,12 @@ class ResumeCheck:
         is_handled = callable(handler) and handler is not signal.default_int_handler
         is_handled = is_handled and not signals.is_only_recorded(number)
         handlers = self._comm.allreduce(np.array([is_handled, is_handled and is_of_hpcai], int))
-        self._progress.was_answered = bool(handlers[0])
+        self._progress.ignored_signal = "" if handlers[0] else number.name
         if handlers[1] == self._comm.size:
             signals.rehearsals.append(self._keep_files)
             signal.raise_signal(number)
             return
-        self._has_own_handler = self._progress.was_answered
+        self._has_own_handler = bool(handlers[0])
         self._keeps_before_next_step = True
         had_group = dist.is_initialized()
         changes = self._files.changes
@@ -292,7 +298,10 @@ class ResumeCheck:
             return self._complete_reference()
         advice = "Pass an earlier --check-at STEP, or let it train longer"
         if not self._step:
-            advice = "The check needs a torch.optim.Optimizer, and a training that is not finished"
+            advice = (
+                "If it has found its finished training, give it a new output directory. Otherwise "
+                "it uses no torch.optim.Optimizer, which the check needs"
+            )
         return verdicts.no_verdict(
             f"the program has ended after {counted(self._step, 'step')}, so none follows a "
             f"preemption at step {self._save_step:,}. {advice}"
@@ -313,6 +322,8 @@ class ResumeCheck:
             verdict = verdicts.no_verdict(f"{one_line(error)}. Make room, and check again")
         if verdict.code != signals.REQUEUE:
             self._clean_up(self._progress.kept)
+            if others := sorted(self._folder.parent.glob(f"{FOLDER_PREFIX}*")):
+                backends.say(OTHER_CHECK_NOTICE.format(others[0]))
         _announce(verdict)
         rank_exit.exit_after_finalize(verdict.code)
 
@@ -382,7 +393,7 @@ def _folder_of(options: TorchOptions, ranks: int) -> Path:
     # Only the resumed start uses these two, so the user may add them after the first.
     command = dataclasses.replace(options, restart_args="", checkpoints="")
     digest = checksum(ascii((command, ranks, sys.executable)).encode() + script)
-    return Path(os.path.realpath(f"hpcai-check-{digest[:8]}"))
+    return Path(os.path.realpath(FOLDER_PREFIX + digest[:8]))
 
 
 def _written_at(path: str) -> int:

@@ -25,9 +25,10 @@ UNRELATED = 0.1
 """Weights that differ by more than this part of their norm are newly drawn, and not rounded."""
 
 FIND_CAUSE_ADVICE = (
-    "Follow hpcai's warnings in the check's first start, if there are any. Otherwise look for "
-    "state that the checkpoint lacks: the position in the data, the optimizer, the scheduler, or a "
-    "random generator. On GPUs, first try torch.use_deterministic_algorithms(True)"
+    "Follow hpcai's warnings in the check's first start, if there are any. Make sure that the "
+    "program is seeded, and builds the same data in each start. Then look for state that the "
+    "checkpoint lacks: the position in the data, the optimizer, the scheduler, or a random "
+    "generator. On GPUs, first try torch.use_deterministic_algorithms(True)"
 )
 
 
@@ -63,15 +64,15 @@ class Comparison:
     Args:
         saved_step: the number of steps that were done at the preemption.
         has_ended: whether the reference's last step was the program's last.
-        was_answered: whether anything in the program handled the signal.
+        ignored_signal: the name of the signal if nothing in the program handled it, else "".
     """
 
-    def __init__(self, reference: Array, saved_step: int, has_ended: bool, was_answered: bool):
+    def __init__(self, reference: Array, saved_step: int, has_ended: bool, ignored_signal: str):
         self._before = reference[:, 0]
         self._after = reference[:, 1]
         self._saved_step = saved_step
         self._has_ended = has_ended
-        self._was_answered = was_answered
+        self._ignored_signal = ignored_signal
         self._resumed_step: int | None = None
         self._step = 0
 
@@ -154,16 +155,13 @@ class Comparison:
         )
 
     def _begins_again(self) -> Verdict:
-        advice = (
-            "Let it load its newest checkpoint. If it needs arguments for that, add them by "
-            "--restart-args='--YOUR-OPTION FILE'"
-        )
-        if self._was_answered:
-            advice += ". If it saves long after the signal, raise --check-steps N"
-        else:
+        loading = "load its checkpoint, if need be by --restart-args='--YOUR-OPTION FILE'"
+        advice = f"Let it {loading}. If it saves long after the signal, raise --check-steps N"
+        if self._ignored_signal:
             advice = (
-                "It does not save on the signal, so put --check-at STEP after its first regular "
-                f"checkpoint, or name its signal, as in --save-signal TERM. {advice}"
+                f"Nothing in it handles {self._ignored_signal}. If it saves at intervals, choose a "
+                "--check-at STEP that is later than its first checkpoint. If it saves on another "
+                f"signal, pass --save-signal NAME. Otherwise let it save, and {loading}"
             )
         return Verdict(
             BEGINS_AGAIN,
@@ -192,5 +190,8 @@ class Comparison:
                 "program does not save on the signal"
             )
         if not self._has_ended:
-            text += ". To cross an epoch's end, choose --check-at STEP and --check-steps N"
+            text += (
+                f". Unless steps {first + 1:,} to {self._step:,} had an epoch's end and a change "
+                "of the learning rate, check these too, by --check-at STEP and --check-steps N"
+            )
         return Verdict(EXACT, text)
