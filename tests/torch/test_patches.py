@@ -109,6 +109,7 @@ LONG_SCENARIOS = {
 ELSEWHERE = {
     *("gradients of FSDP2", "nodes of lightning.pytorch", "nodes of pytorch_lightning"),
     *("world of one", "hosts of DeePMD-kit", "late CUDA variables"),
+    "files of the resume check",
 }
 """The rows that no scenario applies. The tests of their features have jobs that do."""
 

@@ -250,10 +250,18 @@ def test_a_marked_checkpoint_needs_the_files_of_the_one_before(tmp_path, before,
     folder = folder_with(tmp_path, {3: "{}", 5: None})
     (tmp_path / "checkpoint-3/extra").mkdir()
     (tmp_path / "checkpoint-3" / before).write_text("{}")
+    os.utime(tmp_path / "checkpoint-3" / before, (1, 1))
     write_marked(tmp_path / "checkpoint-5")
     (tmp_path / "checkpoint-5" / now.split()[0]).write_text("{" if "cut" in now else "{}")
     assert folder.choose_whole(True) == (is_kept or str(tmp_path / "checkpoint-3"))
     assert (tmp_path / "_half-written-checkpoint-5").exists() != is_kept
+
+
+def test_a_file_that_was_added_to_the_one_before_is_not_missed(tmp_path):
+    folder = folder_with(tmp_path, {3: "{}", 5: None})
+    write_marked(tmp_path / "checkpoint-5")
+    (tmp_path / "checkpoint-3/results.json").write_text("{}")
+    assert folder.choose_whole(True) is True
 
 
 def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monkeypatch):

@@ -136,6 +136,8 @@ class PreemptionCallback(TrainerCallback):
         self._undo_arguments.close()
         if error is None:
             self._undo.close()
+        elif isinstance(error, SystemExit):  # at which `signals.recording` lets submitit requeue
+            self._undo.__exit__(SystemExit, error, None)
         else:  # a new error, since the contexts would otherwise act on a preemption once more
             self._undo.__exit__(InterruptedError, InterruptedError(), None)
 

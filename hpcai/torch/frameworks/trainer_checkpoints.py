@@ -61,11 +61,15 @@ def is_whole(checkpoint: Path) -> bool:
 
 def lost_files(checkpoint: Path, before: Path) -> list[str]:
     """Return the files of the checkpoint before that a marked one lacks, or has only in part."""
-    if not markers_of(checkpoint):
+    markers = markers_of(checkpoint)
+    if not markers:
         return []
+    began = max(marker.stat().st_mtime_ns for marker in markers)
     present = _files_by_kind(checkpoint)
     lost = []
     for kind, earlier in _files_by_kind(before).items():
+        if earlier.stat().st_mtime_ns > began:
+            continue  # not from a save, but added since, for example by an evaluation
         path = present.get(kind)
         is_checked = earlier.suffix in CHECKED_SUFFIXES
         if path is None or (is_checked and not is_readable(path) and is_readable(earlier)):
