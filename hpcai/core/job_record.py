@@ -115,6 +115,7 @@ class TrainingRecord(NamedTuple):
         was_preempted: whether hpcai has ever stopped the training.
         links: the names of Lightning's links to its checkpoints.
         extras: Trainer's checkpoints that only a preemption has asked for.
+        file_kinds: the files in Trainer's last checkpoint when its save ended, without digits.
     """
 
     program: str = ""
@@ -133,6 +134,7 @@ class TrainingRecord(NamedTuple):
     was_preempted: bool = False
     links: tuple[str, ...] = ()
     extras: tuple[str, ...] = ()
+    file_kinds: tuple[str, ...] = ()
 
 
 class PatternRecord(NamedTuple):

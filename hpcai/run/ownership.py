@@ -241,9 +241,14 @@ class Ownership:
 
     def point_at(self, step: int, checkpoint: str | Path) -> None:
         """Make a checkpoint the record's, without writing the record yet."""
+        self.record = self.pointing_at(self.record, step, checkpoint)
+
+    def pointing_at(
+        self, record: TrainingRecord, step: int, checkpoint: str | Path
+    ) -> TrainingRecord:
+        """Return a copy of a record that has this checkpoint."""
         inode = os.stat(checkpoint).st_ino if os.path.exists(checkpoint) else 0
-        path = self.relative(checkpoint)
-        self.record = self.record._replace(step=step, checkpoint=path, inode=inode)
+        return record._replace(step=step, checkpoint=self.relative(checkpoint), inode=inode)
 
     def update(self, **changes: Any) -> bool:
         """Change fields of the record. If that fails, warn and return False."""

@@ -8,6 +8,7 @@ import importlib.util
 import json
 import os
 import re
+import shutil
 import sys
 import types
 from pathlib import Path
@@ -207,6 +208,13 @@ def write_marked(checkpoint):
     (checkpoint / "trainer_state.json").write_text("{}")
 
 
+def saved_by_a_preempted_start(path, step):
+    folder = folder_with(path, {})
+    folder.begin(step)
+    folder.note_saved(step, is_preempted=True)
+    folder.abandon(SystemExit(85))
+
+
 DAMAGES = {
     "absent": Path.unlink,
     "cut": lambda path: path.write_bytes(path.read_bytes()[:-1]),
@@ -250,7 +258,7 @@ def test_a_marked_checkpoint_needs_the_files_of_the_one_before(tmp_path, before,
     folder = folder_with(tmp_path, {3: "{}", 5: None})
     (tmp_path / "checkpoint-3/extra").mkdir()
     (tmp_path / "checkpoint-3" / before).write_text("{}")
-    os.utime(tmp_path / "checkpoint-3" / before, (1, 1))
+    saved_by_a_preempted_start(tmp_path, 3)
     write_marked(tmp_path / "checkpoint-5")
     (tmp_path / "checkpoint-5" / now.split()[0]).write_text("{" if "cut" in now else "{}")
     assert folder.choose_whole(True) == (is_kept or str(tmp_path / "checkpoint-3"))
@@ -259,9 +267,23 @@ def test_a_marked_checkpoint_needs_the_files_of_the_one_before(tmp_path, before,
 
 def test_a_file_that_was_added_to_the_one_before_is_not_missed(tmp_path):
     folder = folder_with(tmp_path, {3: "{}", 5: None})
-    write_marked(tmp_path / "checkpoint-5")
+    saved_by_a_preempted_start(tmp_path, 3)
     (tmp_path / "checkpoint-3/results.json").write_text("{}")
+    write_marked(tmp_path / "checkpoint-5")
     assert folder.choose_whole(True) is True
+
+
+def test_a_marked_checkpoint_moves_aside_with_its_record(tmp_path):
+    folder = folder_with(tmp_path, {3: "{}", 5: None})
+    record = tmp_path / "_hpcai-training-other.json"
+    record.write_text(json.dumps({"checkpoint": "checkpoint-3", "step": 3}))
+    write_marked(tmp_path / "checkpoint-5")
+    for marker in tmp_path.glob("_writing-*"):
+        marker.write_text(record.name)
+        os.utime(marker, (2, 2))
+    shutil.rmtree(tmp_path / "checkpoint-3")  # by save_total_limit
+    folder.choose_whole(None)
+    assert json.loads(record.read_text())["checkpoint"] == "_unfinished-1/checkpoint-5"
 
 
 def test_a_job_that_has_left_in_on_save_is_given_that_checkpoint(tmp_path, monkeypatch):

@@ -6,7 +6,7 @@ would need a barrier, but a program's callback may ask only some ranks to save.
 
 A marker also stays if the program ends its job in `on_save`. So a marked checkpoint is half-written
 only if Trainer has not finished its own files on the marker's rank, or if it lacks a file that the
-one before has.
+save before has written.
 
 The names of hpcai's files begin with "_", which keeps them out of uploads to the Hub.
 """
@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import re
 import zipfile
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from pathlib import Path
 
 import safetensors
@@ -59,17 +59,23 @@ def is_whole(checkpoint: Path) -> bool:
     return all(map(is_readable, large)) and all(_has_finished(checkpoint, one) for one in markers)
 
 
-def lost_files(checkpoint: Path, before: Path) -> list[str]:
-    """Return the files of the checkpoint before that a marked one lacks, or has only in part."""
-    markers = markers_of(checkpoint)
-    if not markers:
+def file_kinds(checkpoint: Path) -> tuple[str, ...]:
+    """Return the kinds of a checkpoint's files, for its training's record."""
+    return tuple(_files_by_kind(checkpoint))
+
+
+def lost_files(checkpoint: Path, before: Path, saved_kinds: Container[str]) -> list[str]:
+    """Return the files of the checkpoint before that a marked one lacks, or has only in part.
+
+    Only `saved_kinds` count, since people add files later, such as the results of an evaluation.
+    """
+    if not markers_of(checkpoint):
         return []
-    began = max(marker.stat().st_mtime_ns for marker in markers)
     present = _files_by_kind(checkpoint)
     lost = []
     for kind, earlier in _files_by_kind(before).items():
-        if earlier.stat().st_mtime_ns > began:
-            continue  # not from a save, but added since, for example by an evaluation
+        if kind not in saved_kinds:
+            continue
         path = present.get(kind)
         is_checked = earlier.suffix in CHECKED_SUFFIXES
         if path is None or (is_checked and not is_readable(path) and is_readable(earlier)):

@@ -131,7 +131,10 @@ class TrainerFolder:
         record = self._owner.record
         extras = (*record.extras, checkpoint.name) if is_extra else record.extras
         was_preempted = record.was_preempted or is_preempted
-        self._owner.note(step, checkpoint, was_preempted=was_preempted, extras=extras)
+        kinds = trainer_checkpoints.file_kinds(checkpoint)
+        self._owner.note(
+            step, checkpoint, was_preempted=was_preempted, extras=extras, file_kinds=kinds
+        )
 
     def count_extras(self) -> int:
         """Return how many checkpoints here only a preemption has asked for; 0 on other ranks."""
@@ -170,16 +173,21 @@ class TrainerFolder:
         self._owner = None
 
     def _read_records(self) -> Ownership:
-        """Return the records, with a checkpoint of this training that its record lacks."""
+        """Return the records, with the marked checkpoints that they lack."""
         owner = Ownership(self._path, self._path)
         steps = [self._step_of_0_7()] if owner.is_identified else []
         # The job may have ended in `on_save`. In version 0.7 a marker named the job's file.
         names = {owner.path.name, environment.value_of("JOB_FILE") or owner.path.name}
         for step, path in checkpoints_in(self._path).items():
             with contextlib.suppress(FileNotFoundError, ValueError):
-                is_own = any(marker.read_text() in names for marker in markers_of(path))
-                if is_own and owner.is_identified and is_whole(path):
+                writers = {marker.read_text() for marker in markers_of(path)}
+                if not writers or not is_whole(path):
+                    continue
+                if writers & names and owner.is_identified:
                     steps.append(step)
+                for other, record in owner.others.items():
+                    if other.name in writers and step > record.step:
+                        owner.others[other] = owner.pointing_at(record, step, path)
         step = max(steps, default=0)
         if step and (step > owner.record.step or not owner.checkpoint):
             owner.point_at(step, self.checkpoint(step))
@@ -267,12 +275,14 @@ class TrainerFolder:
             trainer_checkpoints.warn_if_marked(wanted)
             return asked
         candidates = [path for step, path in checkpoints.items() if step <= steps[0]]
+        records = ownership.records_in(self._path).values()
+        saved_kinds = {kind for record in records for kind in record.file_kinds}
         for index, path in enumerate(candidates):
             earlier = candidates[index + 1 :]
             lost = []
             if is_whole(path):
                 before = next(filter(is_whole, earlier), None) if markers_of(path) else None
-                lost = trainer_checkpoints.lost_files(path, before) if before else []
+                lost = trainer_checkpoints.lost_files(path, before, saved_kinds) if before else []
                 if not lost:
                     self._warn_of_gaps(path)
                     return os.fspath(path) if index else asked
