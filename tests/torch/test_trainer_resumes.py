@@ -273,6 +273,16 @@ def test_a_file_that_was_added_to_the_one_before_is_not_missed(tmp_path):
     assert folder.choose_whole(True) is True
 
 
+def test_a_checkpoint_that_cannot_be_listed_is_recorded(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError("a stale file handle")
+
+    folder_with(tmp_path, {3: "{}"})
+    monkeypatch.setattr(Path, "rglob", fail)
+    saved_by_a_preempted_start(tmp_path, 3)
+    assert folder_with(tmp_path, {}).own_checkpoint() == str(tmp_path / "checkpoint-3")
+
+
 def test_a_marked_checkpoint_moves_aside_with_its_record(tmp_path):
     folder = folder_with(tmp_path, {3: "{}", 5: None})
     record = tmp_path / "_hpcai-training-other.json"

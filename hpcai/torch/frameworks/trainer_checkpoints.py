@@ -89,7 +89,7 @@ def _files_by_kind(checkpoint: Path) -> dict[str, Path]:
     return {
         re.sub("[0-9]+", "#", name): path
         for name, path in names.items()
-        if path.is_file() and not OF_SET_UP.match(name)
+        if not OF_SET_UP.match(name) and path.is_file()  # no stat of each rank's files
     }
 
 

@@ -131,7 +131,9 @@ class TrainerFolder:
         record = self._owner.record
         extras = (*record.extras, checkpoint.name) if is_extra else record.extras
         was_preempted = record.was_preempted or is_preempted
-        kinds = trainer_checkpoints.file_kinds(checkpoint)
+        kinds = record.file_kinds
+        with contextlib.suppress(OSError):  # other ranks may still write and rename in it
+            kinds = trainer_checkpoints.file_kinds(checkpoint)
         self._owner.note(
             step, checkpoint, was_preempted=was_preempted, extras=extras, file_kinds=kinds
         )
