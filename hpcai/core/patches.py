@@ -55,13 +55,13 @@ class Patch(NamedTuple):
     formerly: Mapping[str, str] = {}
 
 
-PYTHON = Versions("Python 3.11 to 3.14", "use one of these")
+PYTHON = Versions("Python 3.11 to 3.15", "use one of these")
 MPI4PY = Versions("mpi4py 4.0 to 4.1", "pip install 'mpi4py==4.1.*'")
 ONE_CUDA = "(in a new environment if this one has CUDA 12)"
 """Follows advice to install a newer PyTorch, whose NCCL for CUDA 13 would overwrite the other."""
 
-TORCH = Versions("PyTorch 2.6 to 2.15", f"pip install 'torch>=2.6,<2.16' {ONE_CUDA}")
-FSDP2_TORCH = Versions("PyTorch 2.13 to 2.15", f"pip install 'torch>=2.13,<2.16' {ONE_CUDA}")
+TORCH = Versions("PyTorch 2.6 to 2.16", f"pip install 'torch>=2.6,<2.17' {ONE_CUDA}")
+FSDP2_TORCH = Versions("PyTorch 2.13 to 2.16", f"pip install 'torch>=2.13,<2.17' {ONE_CUDA}")
 LIGHTNING = Versions(
     "Lightning 2.4 and 2.6", "pip install 'lightning==2.6.*' 'pytorch-lightning==2.6.*'"
 )

@@ -2,7 +2,7 @@
 
     python -m tests.support.dist [--to FOLDER] [PYTHON ...]
 
-builds the sdist of this tree and from it a wheel for each Python (3.11 to 3.14, if installed),
+builds the sdist of this tree and from it a wheel for each Python (3.11 to 3.15, if installed),
 checks their lists of files, and lets auditwheel give them their manylinux tag. It installs each
 wheel into its own environment, and trains the digits on 2 ranks: by mpirun with no compiler on PATH,
 and by the batch script that hpcai.submit writes, from a staged copy. Wheels are built and installed
@@ -24,7 +24,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 GENERATED = ("PKG-INFO", "setup.cfg", "hpcai.egg-info/")
 """What setuptools adds to an sdist."""
 LEFT_OUT = (".ci/", ".github/", ".gitignore")
@@ -42,7 +42,7 @@ def main():
         "--to", type=Path, default=ROOT / "dist", help="where the sdist and wheels go (dist)"
     )
     parser.add_argument(
-        "pythons", nargs="*", help="interpreters (python3.11 to python3.14 that run)"
+        "pythons", nargs="*", help="interpreters (python3.11 to python3.15 that run)"
     )
     chosen = parser.parse_args()
     pythons = chosen.pythons or [
