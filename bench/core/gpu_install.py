@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 SIMULATED = "simulated"
 
 OLDEST_DRIVER = {"13": 580, "12": 525}
-TORCH = {"13": "torch>=2.11,<2.16", "12": "torch>=2.6,<2.11"}
+TORCH = {"13": "torch>=2.11", "12": "torch>=2.6,<2.11"}
 """The supported releases whose wheels on PyPI are built for each CUDA."""
 
 NEW_PIP = "pip>=25.3"

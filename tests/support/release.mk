@@ -3,7 +3,7 @@
 GCC_9 := $(abspath build/gcc-9)/bin/x86_64-conda-linux-gnu-g++
 FUZZ_MINUTES ?= 30
 SEED ?= 0
-TORCH ?= 2.6.0 2.15.0
+TORCH ?= 2.6.0 2.16.0
 COMPILERS ?= $(GCC_9) clang++
 FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and collectives, each way
 KILLS ?= 300
@@ -165,7 +165,7 @@ resolve-test: $(VENV)/dev-$(MPI)
 	build/resolvers/bin/pip install -q --upgrade pip uv
 	RESOLVERS=$(abspath build/resolvers/bin) pytest -q -n 4 tests/test_install.py -k resolves
 
-# The backend under other versions of PyTorch (TORCH="2.6.0 2.15.0"), each installed into build/.
+# The backend under other versions of PyTorch (TORCH="2.6.0 2.16.0"), each installed into build/.
 torch-versions: $(VENV)/dev-$(MPI)
 	for version in $(TORCH); do \
 	    folder=$(abspath build)/torch-$$version && packages=$$folder/lib/python$$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])'); \

@@ -17,12 +17,13 @@ def test_the_tested_range_includes_both_ends():
         assert "is not tested" in versions.untested(f"{major}.{minor + outwards}.0")
 
 
-def test_an_untested_version_is_warned_of_once(monkeypatch, capsys):
+def test_an_untested_version_gets_one_quiet_line(monkeypatch, capsys):
     monkeypatch.setattr(torch, "__version__", "99.1.0+cpu")
     for _ in range(2):
         versions.check(threads.alone())
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("hpcai.torch: warning: PyTorch 99.1.0 is not tested")
+    assert line.startswith("hpcai.torch: PyTorch 99.1.0 is not tested")
+    assert "warning" not in line
 
 
 def test_ranks_may_have_other_builds_but_no_other_releases(monkeypatch):
@@ -46,7 +47,7 @@ def test_ranks_may_have_other_builds_but_no_other_releases(monkeypatch):
 def test_versions_outside_the_tested_range_are_named():
     assert [
         bool(versions.untested(version))
-        for version in ("2.5.1", "2.6.0", "2.10.0a0", "2.15.1", "2.16.0.dev1", "3.0")
+        for version in ("2.5.1", "2.6.0", "2.10.0a0", "2.16.1", "2.17.0.dev1", "3.0")
     ] == [
         1,
         0,
@@ -55,4 +56,4 @@ def test_versions_outside_the_tested_range_are_named():
         1,
         1,
     ]
-    assert "PyTorch 2.16.0 is not tested" in versions.untested("2.16.0")
+    assert "PyTorch 2.17.0 is not tested" in versions.untested("2.17.0")

@@ -16,6 +16,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 import numpy as np
+import torch
 import torch.distributed as dist
 
 from hpcai.comm import Communicator, descriptors, ended_peers, job, queued, tagged, timeouts, votes
@@ -405,12 +406,10 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
     world.on_root(lambda: _allow_connections(world.size))
     address = reachable_address(world)
     open_store = functools.partial(
-        dist.TCPStore,
-        world_size=world.size,
-        timeout=timeout,
-        wait_for_workers=False,
-        use_libuv=False,
+        dist.TCPStore, world_size=world.size, timeout=timeout, wait_for_workers=False
     )
+    if torch.__version__ < "2.16":  # which has only libuv's server, and warns of the argument
+        open_store = functools.partial(open_store, use_libuv=False)
     endpoint = ("", 0)
     server = None
     if world.rank == 0:

@@ -21,7 +21,7 @@ from hpcai.core.log import advisory
 from hpcai.errors import LaunchError
 
 OLDEST = (2, 6)
-NEWEST = (2, 15)
+NEWEST = (2, 16)
 """The oldest and the newest version. `make torch-versions` tests both."""
 
 CALLED_BY_TORCH_2_6 = (
@@ -38,7 +38,7 @@ CALLED_BY_TORCH_2_6 = (
 
 
 def check(world: Communicator) -> None:
-    """Warn on rank 0 of a version outside the tested range. Collective.
+    """Name on rank 0 a version outside the tested range. Collective.
 
     Raises: LaunchError if the ranks' releases differ.
     """
@@ -51,27 +51,21 @@ def check(world: Communicator) -> None:
         )
         error.everywhere = True
         raise error
-    warning = untested(release)
-    if warning and world.rank == 0:
-        _warn_once(warning)
-
-
-@functools.cache
-def _warn_once(warning: str) -> None:
-    log.warn(warning, "hpcai.torch")
+    if world.rank == 0 and (line := untested(release)):
+        log.notice_once(line, "hpcai.torch")
 
 
 @advisory(str)
 def untested(version: str) -> str:
-    """Return the warning for a version outside the tested range; else ""."""
+    """Return the line about a version outside the tested range; else ""."""
     major_minor = tuple(int(number) for number in re.findall(r"[0-9]+", version)[:2])
     if OLDEST <= major_minor <= NEWEST:
         return ""
     oldest, newest = (f"{major}.{minor}" for major, minor in (OLDEST, NEWEST))
     return (
-        f"PyTorch {version} is not tested with this hpcai, which is written for {oldest} to "
-        f"{newest}. "
-        f"If the program fails, run pip install 'torch=={newest}.*' {patches.ONE_CUDA}"
+        f"PyTorch {version} is not tested with this hpcai, which knows {oldest} to {newest}, so "
+        "FSDP2's reductions do not overlap. If the program fails, run "
+        f"pip install 'torch=={newest}.*' {patches.ONE_CUDA}"
     )
 
 

@@ -27,11 +27,12 @@ import torch.distributed as dist
 from torch.utils._python_dispatch import _disable_current_modes
 
 from hpcai.core import log, patches
+from hpcai.torch.backend import versions
 from hpcai.torch.backend.group import exclude_from_tracing
 from hpcai.torch.gradients.fsdp import ShardedHook
 from hpcai.torch.sharded.gathers import overlaps
 
-VERSIONS = ("2.13.", "2.14.", "2.15.")
+VERSIONS = ("2.13.", "2.14.", "2.15.", "2.16.")
 """Those of PyTorch whose `foreach_reduce` is known to give the same bits in two halves."""
 
 ONE_REPLICA = SimpleNamespace(size=lambda: 1)
@@ -124,6 +125,8 @@ class BlockReduction:
                 "reduce_scatter_group": None,
                 "all_reduce_group": None,
                 "gradient_divide_factor": None,
+                # Without a hook, 2.16 takes a shortcut that expects gradients without padding.
+                "all_reduce_hook": lambda _: None,
             }
             self._reduce(**vars(call) | alone)
 
@@ -173,6 +176,7 @@ def _can_defer(call: Call) -> bool:
     runs_program_code = (
         type(call.reduce_scatter_comm) not in (DefaultReduceScatter, ShardedHook)
         or call.all_reduce_hook is not None
+        or _has_own_steps(call)
         or any(type(x) is not DTensor or x._post_accumulate_grad_hooks for x in parameters)
         or torch._C._len_torch_dispatch_stack()
         or torch._C._len_torch_function_stack()
@@ -185,16 +189,27 @@ def _can_defer(call: Call) -> bool:
     return patches.apply("gradients of FSDP2", grad=_finishing_first, _grad=_finishing_first)
 
 
+def _has_own_steps(call: Call) -> bool:
+    """Return whether the program has replaced the all-reduce or the copy-in, as 2.16 allows."""
+    from torch.distributed.fsdp._fully_shard import _fsdp_collectives
+
+    fsdp2: Any = _fsdp_collectives
+    return hasattr(call, "all_reduce_comm") and (
+        type(call.all_reduce_comm) is not fsdp2.DefaultAllReduce
+        or call.prepare_reduce_scatter_inputs is not fsdp2._default_reduce_scatter_input_fn
+    )
+
+
 @functools.cache
 def _is_known_version() -> bool:
     is_known = torch.__version__.startswith(VERSIONS)
     if is_known:
         log.info("FSDP2's reductions overlap with the backward pass", program="hpcai.torch")
-    else:
+    elif not versions.untested(torch.__version__):  # or the start has said it
         log.notice_once(
             f"under PyTorch {torch.__version__}, FSDP2 waits for each reduction of gradients, so "
             "steps on several nodes may be slower. For the overlap, run "
-            f"pip install 'torch==2.13.*' {patches.ONE_CUDA}"
+            f"pip install 'torch==2.16.*' {patches.ONE_CUDA}"
         )
     return is_known
 

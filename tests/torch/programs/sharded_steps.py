@@ -17,7 +17,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
+from torch.distributed.fsdp import (
+    FSDPModule,
+    MixedPrecisionPolicy,
+    fully_shard,
+    register_fsdp_forward_method,
+)
+from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -63,7 +69,7 @@ CHOICES = {
     "changes_weights_from": [None, None, 0, 3],
     "freezes": ["", "", "always", "in a reference pass", "in one step"],
 }
-PLAIN = {name: values[0] for name, values in CHOICES.items()} | {"steps": 2}
+PLAIN = {name: values[0] for name, values in CHOICES.items()} | {"steps": 2, "extra": ""}
 
 SCENES = [
     *({"hook": hook, "keeps_gradients": "kept" in hook} for hook in HOOKS),
@@ -81,6 +87,11 @@ SCENES = [
     {"prefetch": "flag", "evaluates": True},
 ]
 """Programs that run whatever the seeds are."""
+
+if hasattr(FSDPModule, "set_custom_all_reduce"):  # PyTorch 2.16
+    CHOICES["extra"] = ["", "", "own all-reduce", "own copy-in", "kept storage", "one stream"]
+    SCENES += [{"extra": extra, "mesh": "replicas"} for extra in CHOICES["extra"][2:]]
+    SCENES += [{"extra": "manual end", "accumulation": way} for way in ("", "reduced", "no sync")]
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -220,7 +231,29 @@ def build(options, seen):
         model.shards[2].register_post_accumulate_grad_hook(lambda x: model.record(x.grad))
     if options.hook == "all-reduce hook":
         model.blocks[2].set_all_reduce_hook(lambda x: seen.append(x.clone()))
+    set_extra(model, options, seen)
     return model
+
+
+def set_extra(model, options, seen):
+    def doubling_all_reduce(tensor, group, op):
+        dist.all_reduce(tensor.mul_(2), op, group)
+
+    def recording_copy_in(gradients, **layout):
+        seen.append(torch.tensor(layout["world_size"]))
+        return _fsdp_collectives._default_reduce_scatter_input_fn(gradients, **layout)
+
+    match options.extra:
+        case "own all-reduce" if "replicas" in options.mesh:
+            model.blocks[2].set_custom_all_reduce(doubling_all_reduce)
+        case "own copy-in":
+            model.blocks[2].set_reduce_scatter_input_fn(recording_copy_in)
+        case "kept storage":
+            model.set_keep_unsharded_storage(True)
+        case "one stream":
+            model.set_unshard_in_current_stream(True)
+        case "manual end":
+            model.set_manual_backward_finalization(True)
 
 
 def order_of(options, step):
@@ -273,6 +306,8 @@ def train(options):
             with modes.get(options.mode, contextlib.nullcontext()):
                 loss.backward()
             seen.append(loss.detach())
+        if options.extra == "manual end":
+            model.finalize_backward()
         assert not reductions._unfinished
         assert all(type(x) is DTensor for x in parameters)
         seen += [x.grad.to_local().clone() for x in parameters if x.grad is not None]
