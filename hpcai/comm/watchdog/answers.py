@@ -45,6 +45,16 @@ def waits(answer: RankAnswer) -> list[dict[str, Any]]:
     return [call for call in answer.snapshot["calls"] if call["waited_s"]]
 
 
+def listens(answer: RankAnswer) -> bool:
+    """Return whether the rank's watchdog has a port at which it can be asked."""
+    return bool(answer.process and answer.process.port)
+
+
+def is_at_work(answer: RankAnswer) -> bool:
+    """Return whether a rank's program goes on. A call of it may wait in the background."""
+    return bool(answer.snapshot and (detail(answer, "computes") or not waits(answer)))
+
+
 def detail(answer: RankAnswer, name: str) -> Any:
     """Return one of `stacks.details` of a rank; None if it has none, or gave no answer."""
     return (answer.snapshot or {}).get("details", {}).get(name)
@@ -56,7 +66,7 @@ def packed(answers: Mapping[int, RankAnswer]) -> list[dict[str, Any]]:
     Ranks in the same situation share the entry of the one that has waited longest.
     """
     groups: dict[str, list[int]] = {}
-    for rank in sorted(answers, key=lambda rank: -_waited_s(answers[rank])):
+    for rank in sorted(answers, key=lambda rank: -waited_s(answers[rank])):
         groups.setdefault(_group_key(rank, answers[rank]), []).append(rank)
     return [{"ranks": ranks, **answers[ranks[0]]._asdict()} for ranks in groups.values()]
 
@@ -71,7 +81,8 @@ def unpacked(entries: list[dict[str, Any]], contact: Process) -> dict[int, RankA
     return answers
 
 
-def _waited_s(answer: RankAnswer) -> float:
+def waited_s(answer: RankAnswer) -> float:
+    """Return the seconds of a rank's longest wait."""
     return max((call["waited_s"] for call in waits(answer)), default=0.0)
 
 
@@ -84,6 +95,6 @@ def _group_key(rank: int, answer: RankAnswer) -> str:
         return str(rank)
     calls = [call | {"waited_s": bool(call["waited_s"])} for call in answer.snapshot["calls"]]
     details = answer.snapshot.get("details")
-    if _waited_s(answer):
+    if not is_at_work(answer):
         return json.dumps([calls, details])
     return json.dumps([calls, details, answer.snapshot["stacks"], answer.snapshot["made"]])

@@ -12,6 +12,11 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
+def start_warning(warn: Callable[..., None], *arguments: object) -> None:
+    """Call `warn` on a thread of its own, since the watchdog's must keep answering other ranks."""
+    threading.Thread(target=warn, args=arguments, daemon=True, name="hpcai warn").start()
+
+
 def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) -> list[T]:
     """Return the results of the questions that end within `limit_s`, in any order.
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from hpcai.comm.watchdog import streams
+from hpcai.comm.watchdog import stacks, streams
 from hpcai.errors import UsageError
 from hpcai.ops import native, threads
 
@@ -26,6 +26,8 @@ computing = False
 
 Waits then yield the core to it (transport/mpi/requests.py), and kernels leave it the other cores.
 """
+
+stacks.details["computes"] = lambda: computing
 
 ABANDON_TIMEOUT_S = 3.0
 """How long `abandon` waits for the started calls. Ranks that failed may never join them."""

@@ -2,6 +2,7 @@
 
 Each rank's answer names the call without which its program cannot go on. A message waits for its
 peer, and a collective for the members that have not begun it. A cycle of these waits is a deadlock.
+If a wait is in another library's code, hpcai cannot see what it is for, and only suspects one.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from hpcai.core.text import counted
 SHOWN_RANKS = 6
 """How many ranks of a cycle are named."""
 
+SUSPICION = "hpcai suspects a deadlock"
 CURE = "Make all ranks reach the same calls in the same order"
 
 
@@ -35,7 +37,9 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
         calls = [blocked[rank] for rank in cycle]
         has_message = any("peer" in call and call["text"] not in GROUP_MAKERS for call in calls)
         unless = ", unless a long message is still in transit" if has_message else ""
-        return f"This is a deadlock{unless}: {_describe(cycle)}. {CURE}"
+        is_suspected = any(call.get("is_suspected") for call in calls)
+        claim = SUSPICION if is_suspected else "This is a deadlock"
+        return f"{claim}{unless}: {_describe(cycle)}. {CURE}"
 
     # For whom a rank waits in another library is not known.
     foreign = [detail(answers[rank], "foreign") for rank in answers.keys() - blocked.keys()]
@@ -43,10 +47,10 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
         return ""
     if any(text.startswith(foreign_waits.MPI4PY) for text in foreign):
         return (
-            "All ranks wait, so this is a deadlock, unless mpi4py waits for a long message, "
+            f"{SUSPICION}: all ranks seem to wait. But mpi4py may wait for a long message, "
             f"another thread or another program. {CURE}{foreign_waits.mpi4py_advice}"
         )
-    return f"All ranks wait, so this is probably a deadlock. {CURE}" if blocked else ""
+    return f"{SUSPICION}: all ranks seem to wait. {CURE}" if blocked else ""
 
 
 def _cycle(answers: Mapping[int, RankAnswer], blocked: Mapping[int, Any]) -> list[int]:

@@ -7,7 +7,17 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from hpcai.comm.launch.naming import MAX_ENTRIES, host_list, rank_ranges
-from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, detail, waits
+from hpcai.comm.watchdog.answers import (
+    LEFT,
+    SILENT_HOST,
+    UNASKED,
+    RankAnswer,
+    detail,
+    is_at_work,
+    listens,
+    waited_s,
+    waits,
+)
 from hpcai.comm.watchdog.stacks import GROUP_MAKERS
 from hpcai.core.text import counted
 
@@ -61,7 +71,7 @@ def seems_ended(answer: RankAnswer) -> bool:
     """Return whether the rank's process has ended, or refuses connections on another host."""
     if answer.snapshot is not None or answer.state:
         return answer.state in ENDED
-    return not answer.reached and answer.process is not None and bool(answer.process.port)
+    return not answer.reached and listens(answer)
 
 
 def descriptions(answers: Mapping[int, RankAnswer], late: Sequence[int]) -> list[str]:
@@ -117,23 +127,11 @@ def causes_first(
     A late rank may itself wait for a silent rank in another communicator.
     """
     is_late = set(late)
-    silent_ranks = []
-    late_ranks = []
-    working_ranks = []
-    other_ranks = []
+    ranks_by_kind: list[list[int]] = [[], [], [], []]
     for rank, answer in sorted(answers.items()):
-        if is_silent(answer):
-            silent_ranks.append(rank)
-        elif rank in is_late:
-            late_ranks.append(rank)
-        elif answer.snapshot is not None and not waits(answer):
-            working_ranks.append(rank)
-        else:
-            other_ranks.append(rank)
-    groups = []
-    for ranks in (silent_ranks, late_ranks, working_ranks, other_ranks):
-        groups += grouped(answers, ranks, short)
-    return groups
+        kinds = (is_silent(answer), rank in is_late, is_at_work(answer), True)
+        ranks_by_kind[kinds.index(True)].append(rank)
+    return [group for ranks in ranks_by_kind for group in grouped(answers, ranks, short)]
 
 
 def has_other_hosts(answers: Iterable[RankAnswer]) -> bool:
@@ -182,20 +180,16 @@ def grouped(
     by_text: dict[str, list[int]] = {}
     for rank in ranks:
         by_text.setdefault(_describe(answers[rank], short), []).append(rank)
-    groups = []
-    for template, group in by_text.items():
-        text = _fill_placeholders(template, [answers[rank] for rank in group])
-        groups.append((text, group))
-    return groups
+    return [
+        (_fill_placeholders(template, [answers[rank] for rank in group]), group)
+        for template, group in by_text.items()
+    ]
 
 
 def _fill_placeholders(text: str, answers: list[RankAnswer]) -> str:
     """Fill the placeholders in a text of `_describe` for these answers."""
-    if waits(answers[0]):
-        longest_s = max(waits(answer)[0]["waited_s"] for answer in answers)
-        return text.replace("{waited}", f"{longest_s:.1f} s")
     if answers[0].snapshot is not None:
-        return text
+        return text.replace("{waited}", f"{max(map(waited_s, answers)):.1f} s")
     process = answers[0].process
     subject = f"process {process.pid} on {process.host}" if process else "its process"
     host = process.host if process else "its host"
@@ -211,18 +205,16 @@ def _describe(answer: RankAnswer, short: bool) -> str:
     snapshot = answer.snapshot
     if snapshot is None:
         return _describe_silent(answer)
-    calls = waits(answer)
-    if calls:
-        return f"waiting {{waited}} in {_name_call(calls[0])}"
+    if not is_at_work(answer):
+        return f"waiting {{waited}} in {_name_call(waits(answer)[0])}"
     foreign = detail(answer, "foreign")
     if short and foreign:
         return f"waiting in {foreign}"
-    if short and snapshot["calls"]:
+    if short and snapshot["calls"] and not waits(answer):
         return f"alive, in {_name_call(snapshot['calls'][0])}"
     if short:
-        _, frames = snapshot["stacks"][0] if snapshot["stacks"] else ("", [])
-        location = frames[0] if frames else "an unknown place"
-        return f"alive and at work at {location}"
+        locations = (location for _, lines in snapshot["stacks"] for location in lines)
+        return f"alive and at work at {next(locations, 'an unknown place')}"
     made = snapshot["made"]
     if in_torch := detail(answer, "collectives"):
         made = sum(in_torch.values())

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import threading
-
-from hpcai.comm.watchdog import deadlock, election, findings, foreign_waits
-from hpcai.comm.watchdog.answers import detail, waits
+from hpcai.comm.watchdog import askers, deadlock, election, findings, foreign_waits
+from hpcai.comm.watchdog.answers import detail, is_at_work, waits
 from hpcai.comm.watchdog.ended_peers import is_reported
 from hpcai.comm.watchdog.watch import Watch
 from hpcai.core import log
@@ -33,10 +31,7 @@ class ForeignWarnings:
         elif waited_s >= self._next_survey_s:
             self._next_survey_s = waited_s + min(waited_s, MAX_PAUSE_S)
             if (call := foreign_waits.describe(limit_s)) and call not in _warned:
-                # On a thread of its own: this thread must keep answering other ranks meanwhile.
-                threading.Thread(
-                    target=self._warn, args=(call, waited_s), daemon=True, name="hpcai warn"
-                ).start()
+                askers.start_warning(self._warn, call, waited_s)
 
     @log.advisory()
     def _warn(self, call: str, waited_s: float) -> None:
@@ -46,7 +41,7 @@ class ForeignWarnings:
         if any(waits(each) and not is_reported(each, "has_ended") for each in answers.values()):
             return  # a wait in hpcai has warnings of its own
         late = [rank for rank, answer in answers.items() if not detail(answer, "foreign")]
-        is_any_at_work = any(answers[rank].snapshot and not waits(answers[rank]) for rank in late)
+        is_any_at_work = any(is_at_work(answers[rank]) for rank in late)
         if is_any_at_work and call.startswith(foreign_waits.MPI4PY):
             return  # as workers wait for their orders
         if foreign_waits.native_s() < waited_s or call in _warned:

@@ -81,11 +81,8 @@ Their frames do not count as a call of a communicator.
 _BLOCKING = {"threading", "queue", "concurrent", "selectors", "asyncio"}
 """Modules of the standard library in which a thread waits for other threads."""
 
-_AWAITING = (
-    *("hpcai.comm.watchdog.background", "hpcai.torch.backend.", "hpcai.torch.horovod."),
-    *("torch.autograd", "torch.distributed.", "torch.futures", "torch.nn.parallel."),
-)
-"""Modules in which the main thread waits for a collective that runs in the background."""
+_AWAITING = ("hpcai.comm.watchdog.background", "hpcai.torch.backend.", "torch.autograd")
+"""Modules in which the main thread may wait for a collective that runs in the background."""
 
 GROUP_MAKERS = ("init_process_group", "new_group")
 
@@ -93,7 +90,7 @@ MAX_COUNTED = 128
 """For how many communicators an answer has the number of calls. Its length is limited."""
 
 THREADS = 4
-"""How many threads are reported; threads in collectives come first."""
+"""How many threads are reported."""
 
 _PINNED = "<pinned by hpcai>"
 """The key under which a frame's `f_locals` holds a second reference to each of its values."""
@@ -364,7 +361,7 @@ details: dict[str, Callable[[], Any]] = {}
 
 "gpu" is set by streams.py, "signals" by signal_log.py, and "program", "may_save" and
 "exit_code" by ended_peers.py. "step" and "collectives" are described in step_warnings.py, and
-"foreign" in foreign_waits.py. computing.py adds one too.
+"foreign" in foreign_waits.py. background.py and computing.py add one each.
 """
 
 
@@ -414,10 +411,10 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
             calls[ident] = dict(timed_out_call)
         elif call is not None:
             calls[ident] = _as_json(call, _waited_s(call))
-        # Threads in a call sort first, then the main thread.
-        stacks.append((call is None, name != "MainThread", name, lines(stack)))
+        # The main thread sorts first, then the threads in a call.
+        stacks.append((name != "MainThread", call is None, name, lines(stack)))
     told = {name: read() for name, read in list(details.items())}
-    if blocking := _blocking_call(calls):  # for deadlock.py
+    if not told.get("computes") and (blocking := _blocking_call(calls)):  # for deadlock.py
         blocking["blocks"] = True
         # Without nodes and rails, so that the ranks of a node give the same answer.
         counts = sorted((list(comm.path), comm.calls) for comm in family if not is_level(comm))
@@ -444,11 +441,14 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
     main = threading.main_thread()
     call = calls.get(main.ident or 0)
     if call is None and len(calls) == 1:
-        frames = list(itertools.filterfalse(_is_in_blocking_module, _frames(main)))
+        stack = of_thread(main.ident, threading.Condition.wait.__code__)
+        frames = list(itertools.filterfalse(_is_in_blocking_module, stack))
         if frames and frames[0].module.startswith(_AWAITING):
             (call,) = calls.values()
             outside = (each for each in frames if not each.module.startswith(("hpcai.", "torch.")))
             call["place"] = location(next(outside, None)) or call["place"]
+            # DDP waits in C++, where hpcai cannot see for what. A wait with a time limit will end.
+            call["is_suspected"] = stack[0].variables.get("timeout", 0) is not None
     if call is None or call["path"] is None:
         return None
     is_long = call["waited_s"] >= settled_s(call["timeout_s"])
@@ -460,7 +460,8 @@ def _has_working_thread() -> bool:
     return any(
         isinstance(thread, threading.Timer) or not is_blocked(thread)
         for thread in threading.enumerate()
-        if thread is not threading.main_thread() and not thread.daemon
+        if thread is not threading.main_thread()
+        and (not thread.daemon or thread.name == "hpcai callbacks")
     )
 
 

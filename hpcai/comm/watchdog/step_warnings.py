@@ -8,11 +8,10 @@ goes on, since a step may rightly be long.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Mapping
 from typing import Any
 
-from hpcai.comm.watchdog import election, findings, stacks
+from hpcai.comm.watchdog import askers, election, findings, stacks
 from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
 from hpcai.comm.watchdog.watch import Watch
 from hpcai.core import log
@@ -45,11 +44,7 @@ class StepWarnings:
         self._still_s += passed_s
         if self._still_s > timeout_s * 2**self._warnings:
             self._warnings += 1
-            # On a thread of its own: this thread must keep answering other ranks meanwhile.
-            arguments = position[0], self._still_s, is_extended
-            threading.Thread(
-                target=self._warn, args=arguments, daemon=True, name="hpcai warn"
-            ).start()
+            askers.start_warning(self._warn, position[0], self._still_s, is_extended)
 
     def _warn(self, step: int | None, still_s: float, is_extended: bool = False) -> None:
         for answer in election.lower_answers(self._watcher):

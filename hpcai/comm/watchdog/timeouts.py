@@ -18,6 +18,7 @@ import numpy as np
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.watchdog import (
+    askers,
     computing,
     deadlock,
     election,
@@ -28,7 +29,7 @@ from hpcai.comm.watchdog import (
     stragglers,
     watch,
 )
-from hpcai.comm.watchdog.answers import detail
+from hpcai.comm.watchdog.answers import detail, listens
 from hpcai.comm.watchdog.foreign_warnings import ForeignWarnings
 from hpcai.comm.watchdog.step_warnings import StepWarnings
 from hpcai.core import environment, log
@@ -54,8 +55,6 @@ FEW_RANKS = 32
 
 ELECTIONS = 9
 """How often a rank of a larger job checks, every PATIENCE_S, that a lower rank is reporting."""
-
-LOWER = election.LOWER
 
 SUSPENDED_S = 1.0
 """The maximum time between two polls that counts as waiting.
@@ -239,7 +238,7 @@ def _report(
         late = [findings.behind_peer(answers, transport.ranks[call.peer])]
     elif not late:  # no shared memory, or all ranks arrived and one has stopped since
         late = findings.late(answers, call.comm)
-    if not any(_listens(answer) for rank, answer in answers.items() if rank != watcher.rank):
+    if not any(listens(answer) for rank, answer in answers.items() if rank != watcher.rank):
         late = _world_ranks(transport, missing())  # nobody could be asked
     headline = _headline(transport, "", call, late)
     if late and findings.has_other_hosts(answers.values()):
@@ -289,11 +288,6 @@ def _is_due(call: dict[str, Any]) -> bool:
     return call["timeout_s"] - call["waited_s"] <= DUE_S
 
 
-def _listens(answer: watch.RankAnswer) -> bool:
-    """Return whether the rank's watchdog has a port at which it can be asked."""
-    return answer.process is not None and bool(answer.process.port)
-
-
 def _headline(
     transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]
 ) -> str:
@@ -316,11 +310,8 @@ def _world_ranks(transport: Any, ranks: Sequence[int]) -> list[int]:
 
 def _family() -> list[Any]:
     """Return all communicators that this process's watchdogs know."""
-    comms = []
-    for watcher in (watch.watch, *watch.guests):
-        if watcher is not None:
-            comms += list(watcher.family)
-    return comms
+    watchers = filter(None, (watch.watch, *watch.guests))
+    return [comm for watcher in watchers for comm in list(watcher.family)]
 
 
 def _missing_in_memory(comm: Any) -> list[int] | None:
@@ -410,10 +401,7 @@ class _Warnings:
             is_long = comm.transport.timeout_s < ENDLESS_S and time.monotonic() - since > limit_s
             if is_long and call_id not in self.warned:
                 self.warned.add(call_id)
-                # On a thread of its own: this thread must keep answering other ranks meanwhile.
-                threading.Thread(
-                    target=self._warn, args=(comm,), daemon=True, name="hpcai warn"
-                ).start()
+                askers.start_warning(self._warn, comm)
         return pause_s
 
     def _warn(self, comm: Any) -> None:
@@ -429,7 +417,7 @@ class _Warnings:
             return
         answers = self.watcher.ask(comm.transport.ranks if late is None else late)
         if late is None:
-            late = [rank for rank in findings.late(answers, comm) if _listens(answers[rank])]
+            late = [rank for rank in findings.late(answers, comm) if listens(answers[rank])]
         shown = {rank: answers[rank] for rank in late}
         verdict = ""
         if any(findings.waits(answer) or detail(answer, "foreign") for answer in shown.values()):
@@ -440,7 +428,7 @@ class _Warnings:
                 late = [findings.behind_peer(everyone, late[0])]
                 shown = {rank: everyone[rank] for rank in late}
             for rank, answer in everyone.items():
-                if findings.is_silent(answer) and _listens(answer):
+                if findings.is_silent(answer) and listens(answer):
                     shown[rank] = answer
         since = comm.waiting_since
         call = self._call(comm)

@@ -40,7 +40,15 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.launch import identity, keyed
 from hpcai.comm.launch.host import Process, process_state, this_process
 from hpcai.comm.watchdog import askers, directory, stacks
-from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, packed, unpacked
+from hpcai.comm.watchdog.answers import (
+    LEFT,
+    SILENT_HOST,
+    UNASKED,
+    RankAnswer,
+    listens,
+    packed,
+    unpacked,
+)
 from hpcai.core import log
 from hpcai.core.integers import ceil_div
 
@@ -358,7 +366,7 @@ def _may_answer(answer: RankAnswer) -> bool:
 
     On a busy machine even connecting can time out.
     """
-    if answer.snapshot is not None or answer.process is None or not answer.process.port:
+    if answer.snapshot is not None or not listens(answer):
         return False
     return answer.reached or answer.state not in (*STOPPED, "D", "X", "Z", "gone", LEFT)
 

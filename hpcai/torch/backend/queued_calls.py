@@ -210,7 +210,7 @@ class BackgroundWork(Work):
     def get_future(self) -> Future:
         """Return the future of the tensors."""
         if is_in_backward():  # DDP, which waits for it after the backward pass
-            torch.autograd.Variable._execution_engine.queue_callback(background.only_waits)
+            torch.autograd.Variable._execution_engine.queue_callback(_wait_at_end_of_backward)
         call = self._call
         with lock:
             if self._future is None:
@@ -225,6 +225,17 @@ class BackgroundWork(Work):
                     call.queue.watch_callbacks(call)
                     signal_handlers.listen()
         return self._future
+
+
+def _wait_at_end_of_backward() -> None:
+    """Count the rest of this backward pass as a wait. A callback added now runs after DDP's."""
+    background.only_waits()
+    torch.autograd.Variable._execution_engine.queue_callback(_compute_again)
+
+
+def _compute_again() -> None:
+    if background.queued:
+        background.only_computes()
 
 
 def in_bucket_order(hook: Callable[[], Any]) -> Any:

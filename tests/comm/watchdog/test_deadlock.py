@@ -1,4 +1,4 @@
-"""A report says "deadlock" if the waits form a cycle, and only then."""
+"""A report says "deadlock" if hpcai's own waits form a cycle. All else is at most a suspicion."""
 
 import pytest
 
@@ -26,7 +26,12 @@ VERDICTS = {
     "message": ([IN_FIRST, blocked({"[1]": 4}, peer=0), outside()], f"in transit: {CYCLE}"),
     "chain": ([blocked(peer=1), blocked(peer=2), outside()], ""),
     "background": ([blocked(peer=1), blocked(peer=0, blocks=False)], ""),
-    "mpi4py": ([IN_FIRST, outside("mpi4py's bcast")], "unless mpi4py"),
+    "mpi4py": ([IN_FIRST, outside("mpi4py's bcast")], "suspects a deadlock: all ranks seem"),
+    "group": ([IN_FIRST, outside("PyTorch's new_group")], "suspects a deadlock: all ranks seem"),
+    "unseen wait": (
+        [blocked({"[1]": 4}, peer=1), blocked({"[1]": 5}, path=[1], number=5, is_suspected=True)],
+        "hpcai suspects a deadlock",
+    ),
     "mpi4py and work": ([IN_FIRST, outside("mpi4py's bcast"), outside()], ""),
     "mpi4py and death": ([outside("mpi4py's bcast"), RankAnswer(None)], ""),
     "slow group": ([outside("PyTorch's new_group")] * 2, ""),
@@ -39,6 +44,7 @@ def test_verdict(name):
     verdict = deadlock.verdict(dict(enumerate(answers)))
     assert expected in verdict
     assert ("deadlock" in verdict) == bool(expected)
+    assert ("is a deadlock" in verdict) == (CYCLE in expected)
 
 
 def test_a_long_cycle_is_one_short_line():
