@@ -38,6 +38,17 @@ def one_line(error: BaseException) -> str:
     return f"{head} ... {tail}"
 
 
+def common_prefix(sequences: Sequence[Any]) -> Any:
+    """Return the start that strings, lists or tuples share. Python 3.15 deprecates os.path's.
+
+    >>> common_prefix(["train/a", "test/a"]), common_prefix([(1, 2), (1, 2, 3)]), common_prefix([])
+    ('t', (1, 2), '')
+    """
+    first = min(sequences, default="")
+    pairs = enumerate(zip(first, max(sequences, default=""), strict=False))
+    return first[: next((index for index, (a, b) in pairs if a != b), len(first))]
+
+
 def printable(text: str) -> str:
     """Escape control characters, which could move a terminal's cursor or change its colors.
 

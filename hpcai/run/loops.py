@@ -15,6 +15,7 @@ from pathlib import PurePath
 from typing import Any
 
 from hpcai.checkpoint.shards import checksum
+from hpcai.core.text import common_prefix
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.counted_loops import CountedLoops
 from hpcai.run.loop_record import LoopRecord
@@ -327,12 +328,12 @@ def _common_ends(a: LoopRecord, b: LoopRecord) -> int:
     """Return how many names the paths of two loops have in common at their ends."""
     pairs = zip(a.paths, b.paths, strict=False)
     backwards = ([PurePath(path).parts[::-1] for path in pair] for pair in pairs)
-    return sum(len(os.path.commonprefix(pair)) for pair in backwards)  # noqa: RUF071
+    return sum(len(common_prefix(pair)) for pair in backwards)
 
 
 def _are_other_statements(a: str, b: str) -> bool:
     """Return whether two places part within a function that is the same in both."""
-    common = os.path.commonprefix([a, b])  # noqa: RUF071
+    common = common_prefix([a, b])
     return "@" in common.rpartition("/")[2]
 
 

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import finding
+from hpcai.core.text import common_prefix
 from hpcai.core.xp import Array
 from hpcai.data.language.text import Tokens
 from hpcai.data.tokenizer import folder as tokenizer_folder
@@ -353,7 +354,7 @@ def _normalize_message(message: Mapping[str, Any]) -> dict[str, Any]:
 
 def _common_prefix_length(first: Any, second: Any) -> int:
     """Return the length of the common prefix of two texts, or of two tuples of tokens."""
-    return len(os.path.commonprefix([first, second]))  # noqa: RUF071
+    return len(common_prefix([first, second]))
 
 
 @contextlib.contextmanager

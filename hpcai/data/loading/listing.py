@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from hpcai.core.text import counted, name_list, printable, short_repr
+from hpcai.core.text import common_prefix, counted, name_list, printable, short_repr
 from hpcai.data.loading import partitions, records
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats import folders, table
@@ -164,7 +164,7 @@ class Listing:
             return False
         written = self._places[file.path].split("/")
         actual = location(file.path).split("/")
-        common_parts = len(os.path.commonprefix([written, actual]))  # noqa: RUF071
+        common_parts = len(common_prefix([written, actual]))
         unnamed_path = "/".join(["", *actual[common_parts:]])
         for match in pattern.finditer(unnamed_path):
             part = match[1]
@@ -509,7 +509,7 @@ def _common_folder(paths: list[str]) -> str:
 
     os.path.commonpath would damage URLs.
     """
-    common = os.path.commonprefix(paths)  # noqa: RUF071
+    common = common_prefix(paths)
     return common[: common.rfind("/") + 1]
 
 

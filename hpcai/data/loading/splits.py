@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import collections
-import os
 import re
 from collections.abc import Iterable, Iterator
 
+from hpcai.core.text import common_prefix
 from hpcai.data.loading.partitions import PARTITION
 from hpcai.data.loading.storage import DataFile
 
@@ -56,7 +56,7 @@ def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
     >>> [(file.split, file.inner) for file in with_splits(files, False)]
     [('train', 'x_.npy'), ('validation', '.npy'), ('', 'a.npy')]
     """
-    common = os.path.commonprefix([file.name for file in files])  # noqa: RUF071
+    common = common_prefix([file.name for file in files])
     folder_chars = common.rfind("/") + 1
     files = [file.marked("", file.name[folder_chars:]) for file in files]
     names = "/".join(file.name for file in files).lower()
@@ -106,7 +106,7 @@ def _rarer_layouts(
 def _below_common_folder(files: list[DataFile]) -> list[DataFile]:
     """Drop a folder that all inner names share, as "_images/" of train_images and test_images."""
     inner_names = [file.inner for file in files if file.split]
-    top = os.path.commonprefix(inner_names).rfind("/") + 1  # noqa: RUF071
+    top = common_prefix(inner_names).rfind("/") + 1
     return [file._replace(inner=file.inner[top:]) if file.split else file for file in files]
 
 
