@@ -133,13 +133,14 @@ def _lightning_cli(package: str) -> Patch:
 
 def _lightning_nodes(package: str) -> Patch:
     """Return the row for a Trainer of one device in one of the two packages."""
+    trainer = f"{package}.trainer.trainer:Trainer"
     return Patch(
-        targets=(f"{package}.trainer.trainer:Trainer.__init__",),
-        when=f"the import of `{package}` under {COMMAND}, on several nodes without GPUs",
-        reason='A Trainer with `devices=1` or `devices="auto"` must not get the number of nodes '
-        "that `hpcai torch` sets",
-        noticed="With one rank on each node it still gets all nodes, unless an earlier Trainer had "
-        "other arguments for them. `PL_TRAINER_NUM_NODES=1` prevents that",
+        targets=tuple(f"{trainer}.{name}" for name in ("__init__", "validate", "test", "predict")),
+        when=f"the import of `{package}` under {COMMAND}, without GPUs",
+        reason='A Trainer with `devices=1` or `devices="auto"` must not always get the number of '
+        "nodes that `hpcai torch` sets",
+        noticed="Its `fit` may span the ranks, and the other three methods may not: see "
+        "[Lightning's Trainers](../bridges/torch-differences.md#lightnings-trainers)",
         written_for=LIGHTNING,
         without="a Trainer for one rank needs num_nodes=1",
     )
@@ -218,7 +219,7 @@ PATCHES = {
         when=f"the import of ASE under {COMMAND}; not with `--mpi-world all`",
         reason="Each rank reads and writes its own files, even if another library imports mpi4py. "
         "`ASE_PARALLEL_WORLD_HOOK` stays free for the program, and older versions lack it",
-        noticed="Nothing: under torchrun ASE's world has one rank too",
+        noticed="Under torchrun ASE is serial too. If mpi4py is imported, rank 0 says so",
         written_for=Versions("ASE 3.30", "pip install 'ase==3.30.*', or give --mpi-world self"),
         without="ASE may give rank 0's samples to every rank",
         needs=("ase.parallel:DummyMPI",),
@@ -245,12 +246,13 @@ PATCHES = {
         refuses=True,
     ),
     "immediate exit": Patch(
-        targets=("os:_exit",),
+        targets=("os:_exit", "os:execv", "os:execve"),
         when=COMMAND,
         reason="Waits for the other ranks and finalizes MPI. In a spawned function it ends only "
-        "the function",
+        "the function. An `exec` first runs its program as a child of the rank",
         noticed="The process and its other threads live until all ranks have ended. In a spawned "
-        "function `finally` blocks run. A call on another thread ends the job",
+        "function `finally` blocks run. A call on another thread ends the job. After `exec` the "
+        "program has another process ID",
         written_for=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
     ),
@@ -293,8 +295,8 @@ PATCHES = {
         when=BRIDGE,
         reason="PyTorch makes every process group here. hpcai takes the place of other backends, "
         "and `get_backend()` still returns the program's name",
-        noticed="Groups are of hpcai's class, and sums may round differently. A meta or fake "
-        "tensor, and a call under `torch.func.functionalize`, raise an error. See "
+        noticed="Groups are of hpcai's class, and sums may round differently. A call under "
+        "`torch.func.functionalize` raises an error. See "
         "[the other differences](../bridges/torch-differences.md#other-differences)",
         written_for=TORCH,
         without='only groups that ask for the backend "hpcai" use it',

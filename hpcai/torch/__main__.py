@@ -24,13 +24,13 @@ from hpcai.core import commands, torch_options
 from hpcai.core.text import one_line
 from hpcai.core.torch_options import TorchOptions
 from hpcai.errors import HpcaiError, LaunchError, UsageError
-from hpcai.reduce import has_made_reducer
 from hpcai.torch import frameworks, sharded
 from hpcai.torch.backend import backends, encryption, start, versions
 from hpcai.torch.frameworks import preemption
 from hpcai.torch.gradients import every_model, shared_buckets
 from hpcai.torch.gradients.compressed import by_name
 from hpcai.torch.launcher import compare, cuda_as_cpu, ending, mpi_world, program, spawn, threads
+from hpcai.torch.launcher.own_workers import OwnWorkers
 from hpcai.torch.launcher.program import UserProgram
 
 if TYPE_CHECKING:
@@ -161,18 +161,13 @@ def _run(
         user_program = user_program._replace(arguments=arguments)
     frameworks.install()
     preemption.hold_signal(world, is_checking=bool(check))
-    with ending.supervised(may_go_on=commands.is_called_by_script()):
+    workers = OwnWorkers(world)
+    with ending.supervised(workers.warn_at_end, may_go_on=commands.is_called_by_script()):
         mpi_world.arrange(options.mpi_world)
         spawn.install(world)
         with check.running() if check else contextlib.nullcontext():
             user_program.run()
-    if not (check or backends.has_made_group() or has_made_reducer()):
-        say(
-            "warning: the program never used the hpcai backend: the ranks made no process group, "
-            "so PyTorch exchanged nothing between them. If you gave hpcai torch a training "
-            "script, call init_process_group() in it. If you gave it a launcher such as torchrun, "
-            "give it the training script instead"
-        )
+    workers.has_returned = not check
 
 
 if __name__ == "__main__":

@@ -168,6 +168,43 @@ torch.cuda.set_device(0)
     assert err.endswith("put --cuda-as-cpu before the program.\n")
 
 
+NEED_A_GPU = {
+    "device_ids": "torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), [0])",
+    "device_ids of a CPU": "torch.nn.parallel.DistributedDataParallel("
+    "torch.nn.Linear(1, 1), device_ids=[torch.device('cpu')])",
+    "a tensor": "torch.ones(1, device='cuda')",
+    "a number": "torch.ones(1).to(0)",
+    "a count": "0 % torch.cuda.device_count()",
+    "an accelerator": "torch.accelerator.set_device_index(0)",
+    "a file": "torch.save(torch.ones(1), 'x.pt'); torch.load('x.pt', map_location='cuda:0')",
+    "a cause": "try: torch.ones(1).cuda()\nexcept Exception as error: raise KeyError from error",
+    "an exit": "try: torch.ones(1).cuda()\nexcept Exception: sys.exit(1)",
+    "a group": "dist.destroy_process_group()\n"
+    "dist.init_process_group('gloo', device_id=torch.device('cuda', 0))",
+}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param("device_ids", marks=pytest.mark.promise), *list(NEED_A_GPU)[1:]],
+)
+def test_an_error_that_cuda_as_cpu_cures_names_it(monkeypatch, tmp_path, name):
+    monkeypatch.chdir(tmp_path)
+    source = f"dist.init_process_group('gloo')\n{NEED_A_GPU[name]}"
+    code, _, err = run_source(1, source, tmp_path, CUDA_VISIBLE_DEVICES="")
+    assert (code, "put --cuda-as-cpu before" in err) == (1, True), err
+    code, _, err = run_source(1, source, tmp_path, "--cuda-as-cpu", CUDA_VISIBLE_DEVICES="")
+    assert code == 0, err
+
+
+@pytest.mark.parametrize(
+    "source, options", [("1 / 0", ()), ("torch.cuda.get_device_name()", ("--cuda-as-cpu",))]
+)
+def test_other_errors_do_not_name_cuda_as_cpu(tmp_path, source, options):
+    code, _, err = run_source(1, source, tmp_path, *options, CUDA_VISIBLE_DEVICES="")
+    assert (code, "put --cuda-as-cpu" in err) == (1, False), err
+
+
 def test_two_versions_of_pytorch_are_one_line():
     source = (
         BEGIN

@@ -23,9 +23,11 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning"),
 ]
 
+from torch._subclasses import FakeTensorMode  # noqa: E402
 from torch.distributed._functional_collectives import AsyncCollectiveTensor  # noqa: E402
 from torch.distributed.tensor import DeviceMesh, DTensor  # noqa: E402
 from torch.testing._internal.two_tensor import TwoTensor  # noqa: E402
+from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
 from torch.utils._pytree import tree_map_only  # noqa: E402
 
 import hpcai.torch  # noqa: E402
@@ -230,6 +232,41 @@ def test_each_call_with_each_kind_of_tensor(world, gloo, name):
                 assert got[1] == changed, (kind, length)
 
 
+class Operators(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.seen = []
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        if operator.namespace == "c10d":
+            self.seen.append(operator)
+        return operator(*args, **kwargs or {})
+
+
+def operators_without_values(call, group, context):
+    """Return the operators that an estimator of costs would see, and the kind of any error."""
+    shapes = [[x.shape for x in tensors(form, 6, 0)] for form in (call.outputs, call.inputs)]
+    try:
+        with context(), Operators() as operators:
+            call.run(group, *([torch.empty(shape) for shape in some] for some in shapes))
+    except Exception as error:
+        return operators.seen, type(error)
+    return operators.seen, None
+
+
+@pytest.mark.parametrize("context", [partial(torch.device, "meta"), FakeTensorMode])
+@pytest.mark.parametrize("name", CALLS)
+def test_a_call_on_meta_or_fake_tensors_sends_nothing(world, gloo, name, context):
+    pytest.importorskip("torch.distributed._tools.fake_collectives")
+    if dist.get_rank() == 0:  # as an estimate often is
+        expected = operators_without_values(CALLS[name], gloo, context)
+        assert operators_without_values(CALLS[name], world, context) == expected
+        assert expected[0] or world.size() == 1
+    x = torch.ones(1)
+    dist.all_reduce(x, group=world)
+    assert x.item() == world.size()
+
+
 @pytest.mark.parametrize("name", CALLS)
 def test_each_call_within_torch_func(world, name):
     call = CALLS[name]
@@ -332,7 +369,6 @@ def test_each_refusal_is_a_runtime_error_and_a_usage_error(world):
     check_refused(
         lambda: dist.all_reduce(x.int(), dist._make_nccl_premul_sum(0.5)), "no reduction PREMUL_SUM"
     )
-    check_refused(lambda: dist.all_reduce(x.to("meta")), "got a tensor on meta")
     check_refused(
         lambda: dist.all_reduce(DTensor.from_local(x, DeviceMesh.from_group(world, "cpu"))),
         "to_local",

@@ -156,18 +156,19 @@ def test_under_torchrun_each_process_is_told_that_it_is_alone(tmp_path, line, wa
     assert under_torchrun("alone.py").stderr.count("each process is alone") == warnings
 
 
-TRAINERS = """
-import os
-from lightning import Trainer
-sizes = [Trainer(**given).world_size for given in ({"devices": 1}, {"devices": "auto"}, {}, {"devices": 1})]
-if os.environ["RANK"] == "0":
-    print(sizes)
-"""
-
-
-@pytest.mark.parametrize("per_node, sizes", [(1, [2, 2, 2, 1]), (2, [1, 1, 4, 1])])
-def test_a_trainer_of_one_device_does_not_span_the_nodes(tmp_path, per_node, sizes):
-    pytest.importorskip("lightning")
-    (tmp_path / "trainers.py").write_text(TRAINERS)
-    variables = {"HPCAI_RANKS_PER_NODE": str(per_node)}
-    assert under_hpcai("trainers.py", ranks=2 * per_node, **variables) == sizes
+@pytest.mark.parametrize(
+    "first, options, notices",
+    [
+        pytest.param("from mpi4py import MPI", (), 1, marks=pytest.mark.promise),
+        ("from mpi4py import MPI", ("--mpi-world", "self"), 0),
+        ("", (), 0),
+    ],
+)
+def test_a_program_that_imports_mpi4py_is_told_that_ase_is_serial(
+    tmp_path, first, options, notices
+):
+    write = "import ase.io\nase.io.write('all.xyz', ase.Atoms('H'), append=True)"
+    (tmp_path / "write.py").write_text(f"{first}\n{write}")
+    code, _, err = command.run(2, *options, "write.py", program=("-m", "hpcai.torch"))
+    assert (code, err.count("ASE stays serial")) == (0, notices), err
+    assert (tmp_path / "all.xyz").read_text().count("H ") == 2

@@ -78,6 +78,12 @@ def test_a_failed_backward_pass_leaves_the_gradients_of_its_finished_blocks(foun
     assert found["after a failure"] == [False, False, True, True]
 
 
+@pytest.mark.promise
+def test_memory_is_estimated_on_fake_tensors(found):
+    overlapped, compressed, blocking = found["estimates"]
+    assert overlapped == compressed == blocking > 0
+
+
 @pytest.mark.parametrize("first, per_node", [(4, 2), (24, 2), (44, 1)])
 def test_more_random_programs(first, per_node):
     assert findings(range(first, first + 20), per_node)["differing"] == []

@@ -82,8 +82,8 @@ def unpacked(entries: list[dict[str, Any]], contact: Process) -> dict[int, RankA
 
 
 def waited_s(answer: RankAnswer) -> float:
-    """Return the seconds of a rank's longest wait."""
-    return max((call["waited_s"] for call in waits(answer)), default=0.0)
+    """Return the seconds of the wait that a report shows of a rank."""
+    return next((call["waited_s"] for call in waits(answer)), 0.0)
 
 
 def _group_key(rank: int, answer: RankAnswer) -> str:

@@ -42,13 +42,12 @@ def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
     """Return the world ranks of this communicator that were asked and wait in no collective."""
     path = list(comm.path)
     members = set(comm.transport.ranks)
-    late_ranks = []
-    for rank, answer in sorted(answers.items()):
-        if rank not in members or answer.state == UNASKED:
-            continue
-        if not any(call["path"] == path and "peer" not in call for call in waits(answer)):
-            late_ranks.append(rank)
-    return late_ranks
+    return [
+        rank
+        for rank, answer in sorted(answers.items())
+        if rank in members and answer.state != UNASKED
+        if not any(call["path"] == path and "peer" not in call for call in waits(answer))
+    ]
 
 
 def behind_peer(answers: Mapping[int, RankAnswer], peer: int) -> int:

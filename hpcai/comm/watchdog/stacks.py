@@ -14,6 +14,7 @@ import itertools
 import math
 import operator
 import os
+import re
 import sys
 import threading
 import time
@@ -38,8 +39,8 @@ _WITHIN_CALL = (COMM, os.path.join(PACKAGE_DIR, "released.py"))
 _OF_TORCH = ("hpcai.torch.", "torch.distributed.", "contextlib")
 """The modules between a PyTorch program and the communicator."""
 
-_LAUNCHERS = ("hpcai/torch/__main__.py", "hpcai/torch/launcher/program.py")
-"""The files that run a PyTorch program, whose frames tell its user nothing."""
+_OF_LAUNCHERS = re.compile(r"<frozen |hpcai/torch/(__main__|launcher/program)\.py$")
+"""The files that run a program, whose frames tell its user nothing."""
 
 PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep
 LIBRARY = os.path.dirname(os.__file__) + os.sep
@@ -301,8 +302,7 @@ def is_blocked(thread: threading.Thread) -> bool:
 
 
 def _is_in_blocking_module(frame: Frame) -> bool:
-    package, _, _ = frame.module.partition(".")
-    return package in _BLOCKING
+    return frame.module.partition(".")[0] in _BLOCKING
 
 
 def _frames(thread: threading.Thread) -> Stack:
@@ -363,6 +363,10 @@ details: dict[str, Callable[[], Any]] = {}
 "exit_code" by ended_peers.py. "step" and "collectives" are described in step_warnings.py, and
 "foreign" in foreign_waits.py. background.py and computing.py add one each.
 """
+
+
+orders: dict[str, Callable[[], Any]] = {}
+"""As `details`, but only for a rank that asks for one by name, so they may act."""
 
 
 def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
@@ -491,9 +495,5 @@ def _waited_s(call: ActiveCall) -> float:
 
 def lines(stack: Stack) -> list[str]:
     """Return the locations of a stack's INNERMOST innermost frames, innermost first."""
-    locations: list[str] = []
-    for frame in stack:
-        file = frame.code.co_filename
-        if len(locations) < INNERMOST and "<frozen " not in file and not file.endswith(_LAUNCHERS):
-            locations.append(location(frame)[:200])
-    return locations
+    shown = [frame for frame in stack if not _OF_LAUNCHERS.search(frame.code.co_filename)]
+    return [location(frame)[:200] for frame in shown[:INNERMOST]]

@@ -341,6 +341,6 @@ def _announce(requested: str, substitute: str, arguments: dict[str, Any]) -> Non
             )
 
 
-def command(ranks: int, options: str = "") -> str:
+def command(ranks: int, options: str = "", program: str = "PROGRAM.py ARGUMENTS") -> str:
     """Return the command that runs a program over hpcai."""
-    return f"mpirun -n {ranks} {as_typed('hpcai.torch')} {options}PROGRAM.py ARGUMENTS"
+    return f"mpirun -n {ranks} {as_typed('hpcai.torch')} {options}{program}"

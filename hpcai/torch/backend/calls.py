@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import inspect
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
@@ -14,8 +15,9 @@ from typing import Any, NoReturn, TypeVar, cast
 
 import torch
 from torch._functorch import pyfunctorch
+from torch._subclasses import FakeTensor
 from torch.autograd import profiler
-from torch.distributed import Work, distributed_c10d
+from torch.distributed import ProcessGroup, Work, distributed_c10d
 
 from hpcai.errors import HpcaiError, UsageError
 
@@ -132,6 +134,26 @@ def _without_tracking(operand: Any) -> Any:
     return operand
 
 
+def has_no_values(args: Sequence[Any]) -> bool:
+    """Return whether a call is on meta or fake tensors, by which programs estimate their costs."""
+    for operand in args[:2]:  # outputs and inputs, of which a rank may lack one
+        while isinstance(operand, (list, tuple)) and operand:
+            operand = operand[0]
+        if isinstance(operand, torch.Tensor):
+            return operand.is_meta or isinstance(operand, FakeTensor)
+    return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
+
+
+def _dispatch(group: Any, method: Any, args: Any, kwargs: Any) -> Any:
+    """Let PyTorch's dispatcher take a call without values. As with Gloo, no backend sees it."""
+    without_backend = ProcessGroup(group.rank(), group.size())
+    methods = inspect.getmembers(type(group), inspect.isfunction)
+    # A method has several names, of which older versions of PyTorch lack some.
+    names = (name for name, each in methods if inspect.unwrap(each) is method)
+    name = next(name for name in names if hasattr(without_backend, name))
+    return getattr(without_backend, name)(*args, **kwargs)
+
+
 def backend_call(
     operator: str, collective: str, input_at: int | None = 0, kind: str = ""
 ) -> Callable[[Method], Method]:
@@ -155,6 +177,8 @@ def backend_call(
             if torch._C._are_functorch_transforms_active():
                 with pyfunctorch.temporarily_clear_interpreter_stack():
                     return beyond_kernels(group, _without_tracking(list(args)), kwargs, ())
+            if has_no_values(args):
+                return _dispatch(group, method, args, kwargs)
             if profiler._is_profiler_enabled:
                 inputs = () if input_at is None else args[input_at : input_at + 1]
                 with profiled(group, operator, collective, inputs):

@@ -74,8 +74,8 @@ def install(module: Any) -> None:
         _parse_ckpt_path=hiding_claimed_links,
         _restore_modules_and_callbacks=_choosing,
     )
-    if os.environ.get("PL_TRAINER_NUM_NODES", "1") != "1" and not backends.has_gpu():
-        patches.apply(f"nodes of {package}", __init__=lightning_nodes.keeping_single_devices)
+    if "PL_TRAINER_NUM_NODES" in os.environ and not backends.has_gpu():
+        lightning_nodes.install(package)
     adapt_cli = functools.partial(
         patches.apply,
         f"CLI of {package}",

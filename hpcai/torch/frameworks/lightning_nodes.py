@@ -3,33 +3,93 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import os
+import weakref
 from collections.abc import Callable
 from typing import Any
 
+from hpcai.core import patches
+from hpcai.torch.backend import backends
 
-def keeping_single_devices(initialize: Callable[..., None]) -> Callable[..., None]:
-    """Let `Trainer(devices=1)` be one device, as Lightning advises for a test on rank 0.
+_earlier: dict[str, int] = {}
+"""`devices` and `num_nodes` of the last Trainer that has spanned the ranks beyond doubt."""
 
-    With one rank on each node, that is also how programs ask for all ranks. There it is one device
-    only once another Trainer has asked for all ranks in other words.
+_of_one_device = weakref.WeakSet[Any]()
+"""The Trainers that span the ranks, although under torchrun they would have one device."""
+
+
+def install(package: str) -> None:
+    """Patch the Trainer of lightning.pytorch or of pytorch_lightning."""
+    alone = functools.partial(_evaluating_alone, package)
+    patches.apply(
+        f"nodes of {package}", __init__=_choosing_ranks, validate=alone, test=alone, predict=alone
+    )
+
+
+def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
+    """Decide whether `devices=1` or "auto", which on CPUs is 1 too, spans the ranks in `fit`.
+
+    With one rank on each node, that is how programs ask for all ranks. Once a Trainer has asked for
+    them in other words, "auto" does as that one did, and `devices=1` is one device.
     """
-    has_other_words = False
 
     @functools.wraps(initialize)
     def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
-        nonlocal has_other_words
-        has_one_device = kwargs.get("devices") in (1, "1", "auto")  # as "auto" has on CPUs
-        is_single = has_one_device and kwargs.get("strategy", "auto") == "auto"
+        devices = kwargs.get("devices")
+        is_single = devices in (1, "1", "auto") and kwargs.get("strategy", "auto") == "auto"
         if not is_single or "num_nodes" in kwargs:
             initialize(trainer, *args, **kwargs)
-            has_other_words |= trainer.world_size > 1
-        elif has_other_words or os.environ.get("PL_TRAINER_DEVICES", "1") != "1":
-            initialize(trainer, *args, **kwargs, num_nodes=1)
-        else:
-            initialize(trainer, *args, **kwargs)
+            if trainer.world_size > 1:
+                _earlier.update(devices=trainer.num_devices, num_nodes=trainer.num_nodes)
+            return
+        if _earlier and devices == "auto":
+            kwargs |= _earlier
+        elif _earlier or os.environ.get("PL_TRAINER_DEVICES", "1") != "1":
+            kwargs["num_nodes"] = 1
+        initialize(trainer, *args, **kwargs)
+        if trainer.world_size > 1 and (_earlier or devices != "auto"):
+            _of_one_device.add(trainer)
 
     return __init__
+
+
+def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..., Any]:
+    """Let a Trainer of one device see all samples, and wait for no other rank.
+
+    Only this call tells: packages pass the same `devices=1` to the Trainer that fits and to the
+    one that predicts, which Lightning advises to run on rank 0 only.
+    """
+
+    @functools.wraps(evaluate)
+    def evaluate_alone(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if trainer not in _of_one_device:
+            return evaluate(trainer, *args, **kwargs)
+        spanning = trainer.strategy
+        if trainer.is_global_zero:
+            backends.say(
+                f"Trainer.{evaluate.__name__} runs on one device, so each rank that calls it gets "
+                f"all samples. To divide them among the ranks, pass devices={trainer.num_devices} "
+                f"and num_nodes={trainer.num_nodes}"
+            )
+        alone = importlib.import_module(f"{package}.strategies").SingleDeviceStrategy(
+            accelerator=spanning.accelerator,
+            checkpoint_io=spanning.checkpoint_io,
+            precision_plugin=spanning.precision_plugin,
+        )
+        _switch(trainer, alone)
+        try:
+            return evaluate(trainer, *args, **kwargs)
+        finally:
+            _switch(trainer, spanning)
+
+    return evaluate_alone
+
+
+def _switch(trainer: Any, strategy: Any) -> None:
+    if trainer.lightning_module is not None:  # for a call that names no model
+        strategy.connect(trainer.lightning_module)
+    trainer._accelerator_connector.strategy = strategy
 
 
 def without_defaults_of_cli(instantiate: Callable[..., Any]) -> Callable[..., Any]:

@@ -16,6 +16,7 @@ from hpcai.core import arena
 from hpcai.core.text import short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, advice, bucket_reducers
+from hpcai.torch.backend.calls import has_no_values
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.backend.tensors import array
 
@@ -55,6 +56,8 @@ class ShardedHook:
                 'init_process_group("hpcai"). On GPUs, use DDP or remove hpcai.torch.hook',
                 stacklevel=1,
             )
+            return dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
+        if has_no_values([output_tensor]):
             return dist.reduce_scatter_tensor(output_tensor, input_tensor, op, group, async_op)
         overlaps = async_op and group.queue.overlaps
         call = partial(self._reduce_scatter, output_tensor, input_tensor, group.comm, op, overlaps)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import functools
 import os
+import signal
 import sys
 import threading
 import time
@@ -46,44 +48,56 @@ class _Ending:
     Attributes:
         pid: the rank's process; forked children end as usual.
         crash_code: the exit code after an uncaught exception; else 0.
+        has_failed: whether the program has ended by an error, or with another code than 0.
         in_worker: whether `os._exit` ends only a spawned function.
         finished: set after the program's exit functions.
         release: if other ranks wait for this rank's orders, the function that ends them.
         exit_functions: those that the program itself has registered, not a library.
         deferred: the exit or error of a program whose caller may have caught it.
+        at_end: see `supervised`.
     """
 
     def __init__(self) -> None:
         self.pid = 0
         self.crash_code = 0
+        self.has_failed = False
         self.in_worker = False
         self.finished = threading.Event()
         self.release: Callable[[], object] | None = None
         self.exit_functions: list[Callable[..., Any]] = []
         self.deferred: BaseException | None = None
+        self.at_end: Callable[[bool], None] | None = None
 
 
 _ending = _Ending()
 
 
 @contextlib.contextmanager
-def supervised(may_go_on: bool = False) -> Iterator[None]:
+def supervised(
+    at_end: Callable[[bool], None] | None = None, may_go_on: bool = False
+) -> Iterator[None]:
     """Run the program within this context, after MPI has started.
 
+    at_end: is called however the program ends, with whether it has failed.
     may_go_on: whether the caller may catch the program's exit or error. Then the rank's end begins
         only with that of its process.
     """
     _ending.pid = os.getpid()
     _ending.deferred = None
+    _ending.has_failed = False
+    _ending.at_end = at_end
     _take_over_mpi_lifecycle()
     atexit.register(_finish)  # runs after the program's exit functions, and before hpcai's
     patches.apply("exit functions", register=_recording_register)
     sys.excepthook = _main_excepthook(sys.excepthook)
     threading.excepthook = _thread_excepthook(threading.excepthook)
-    patches.apply("immediate exit", _exit=lambda _: _exit_immediately)
+    patches.apply(
+        "immediate exit", _exit=lambda _: _exit_immediately, execv=_as_child, execve=_as_child
+    )
     try:
         yield
     except BaseException as error:  # the program may have replaced sys.excepthook
+        _ending.has_failed = not isinstance(error, SystemExit) or exit_code(error) != 0
         if may_go_on:
             _ending.deferred = error
         else:
@@ -163,6 +177,11 @@ def abort(code: int, reason: str) -> NoReturn:
     _abort_job(code)
 
 
+def fail_at_end(code: int) -> None:
+    """Abort the job with this exit code when the program ends, even if it ends well."""
+    _ending.crash_code = code
+
+
 def exit_alone(code: int) -> NoReturn:
     """End a job of one rank at once, from any thread, without MPI's message of an abort."""
     flush()
@@ -230,6 +249,8 @@ def _finish() -> None:
     if os.getpid() != _ending.pid:
         return
     patches.undo("MPI's start and end")
+    if _ending.at_end is not None:
+        _ending.at_end(_ending.has_failed)
     _ending.finished.set()
     if _ending.crash_code:
         flush()
@@ -317,13 +338,41 @@ def _exit_immediately(status: int) -> None:
     A launcher treats a rank that exits without MPI_Finalize as failed, and kills the others.
     """
     is_from_hpcai = _globals_of_caller().get("__name__", "").startswith("hpcai.")
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if os.getpid() == _ending.pid and is_main_thread and not is_from_hpcai:
-        if _ending.in_worker:
-            raise ImmediateExit(status)
-        if not _ending.finished.is_set() and not job.survives_failures():
-            _exit_with_others(status % 256)
+    if _is_main_thread_of_rank() and not is_from_hpcai:
+        _exit_as_rank(status)
     _exit(status)
+
+
+def _is_main_thread_of_rank() -> bool:
+    return os.getpid() == _ending.pid and threading.current_thread() is threading.main_thread()
+
+
+def _exit_as_rank(status: int) -> None:
+    if _ending.in_worker:
+        raise ImmediateExit(status)
+    if not _ending.finished.is_set() and not job.survives_failures():
+        _exit_with_others(status % 256)
+    _exit(status)
+
+
+def _as_child(execute: Callable[..., NoReturn]) -> Callable[..., None]:
+    """Replace `os.execv` or `os.execve`, after which the rank could never finalize MPI.
+
+    The launcher would then kill all ranks when the first has ended, and MPICH's would report
+    success.
+    """
+
+    @functools.wraps(execute)
+    def run_and_exit(path: Any, argv: Any, env: Any = None) -> None:
+        if not _is_main_thread_of_rank() or isinstance(path, int):
+            execute(path, argv, *([] if env is None else [env]))
+        child = os.posix_spawn(path, argv, os.environ if env is None else env)
+        for number in (signal.SIGINT, *signal_log.PREEMPTING):
+            signal.signal(number, signal.SIG_IGN)  # launchers send these to the child too
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        _exit_as_rank(code if code >= 0 else 128 - code)
+
+    return run_and_exit
 
 
 def _exit_with_others(code: int) -> None:
@@ -332,6 +381,7 @@ def _exit_with_others(code: int) -> None:
     With a code other than 0 the rank counts as failed, and waits only for ranks that may be saving.
     """
     signal_log.wait_for_lines()
+    _ending.has_failed = code != 0
     if code:
         if (own_exit := job.rank_exit()) is None:
             return

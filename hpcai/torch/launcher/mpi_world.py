@@ -7,19 +7,28 @@ that imports mpi4py itself may want all ranks, so only `--mpi-world self` takes 
 from __future__ import annotations
 
 import copy
+import functools
+import os
 import socket
 import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from hpcai.comm import foreign_waits
+from hpcai.comm import foreign_waits, job
 from hpcai.comm.launch import launcher
-from hpcai.core import importing, patches
+from hpcai.core import importing, log, patches
 
 MPI4PY_ADVICE = (
     ". If the program works under torchrun, where mpi4py has a world of one, put --mpi-world self "
     "before the program"
+)
+
+
+SERIAL_ASE_NOTICE = (
+    "mpi4py is imported, but ASE stays serial, as under torchrun: every rank that calls ase.io or "
+    "ase.db reads and writes by itself. If only rank 0 should, set "
+    "ASE_PARALLEL_WORLD_HOOK=ase.hook_mpi4py"
 )
 
 
@@ -32,7 +41,9 @@ def arrange(choice: str) -> None:
         patches.apply("world of one", MPI=_with_world_of_one)
         launcher.unset(launcher.MPI_VARIABLES)
     launcher.unset(launcher.CONNECTION_VARIABLES)
-    importing.once_imported("ase.parallel", _keep_ase_serial)
+    importing.once_imported(
+        "ase.parallel", functools.partial(_keep_ase_serial, choice, os.getpid())
+    )
     importing.once_imported("deepmd.utils.hostlist", _keep_deepmd_serial)
     hide_mpi4py()
 
@@ -76,8 +87,15 @@ def _with_world_of_one(MPI: Any) -> ModuleType:
     return module
 
 
-def _keep_ase_serial() -> None:
-    patches.apply("serial ASE", _get_comm=lambda _: sys.modules["ase.parallel"].DummyMPI)
+def _keep_ase_serial(choice: str, rank_pid: int) -> None:
+    def serial_world() -> Any:
+        # By itself ASE would now work in parallel, which the program may have meant.
+        is_asked_for = "mpi4py" in sys.modules and choice != "self" and os.getpid() == rank_pid
+        if is_asked_for and job.init().rank == 0 and job.init().size > 1:
+            log.notice(SERIAL_ASE_NOTICE, "hpcai.torch")
+        return sys.modules["ase.parallel"].DummyMPI()
+
+    patches.apply("serial ASE", _get_comm=lambda _: serial_world)
 
 
 def _keep_deepmd_serial() -> None:

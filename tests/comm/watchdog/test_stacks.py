@@ -216,7 +216,7 @@ def running(monkeypatch):
     return those
 
 
-def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_do_not(running):
+def test_the_main_thread_comes_first_then_those_in_collectives(running):
     own_comm = comm()
     waits = standing(MAIN, (COMMUNICATOR, "allreduce", own_comm))
     idle = standing(MAIN)
@@ -232,8 +232,8 @@ def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_
         y=idle,
     )
     snapshot = stacks.snapshot([own_comm, comm()])
-    assert [name for name, _ in snapshot["stacks"]] == ["z", "MainThread", "a", "a thread"]
-    assert snapshot["stacks"][1][1][0] == WHERE
+    assert [name for name, _ in snapshot["stacks"]] == ["MainThread", "z", "a", "a thread"]
+    assert snapshot["stacks"][0][1][0] == WHERE
     call = {
         "text": "allreduce (call 5)",
         "place": WHERE,

@@ -66,7 +66,9 @@ def test_warnings_come_at_doubling_times_and_start_anew_in_each_step(monkeypatch
     started = []
     monkeypatch.setattr(stacks, "details", {"step": lambda: second // 50})
     thread = SimpleNamespace(start=lambda: started.append(second))
-    monkeypatch.setattr(step_warnings, "threading", SimpleNamespace(Thread=lambda **_: thread))
+    monkeypatch.setattr(
+        step_warnings.askers, "threading", SimpleNamespace(Thread=lambda **_: thread)
+    )
     for second in range(70):  # noqa: B007
         warnings.look(1.0, timeout_s=10)
     assert started == [11, 21, 41, 61]

@@ -167,7 +167,7 @@ def test_each_wait_warns_once_after_a_tenth_of_the_timeout(
             self.start = lambda: warned.append(args[0])
 
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
-    monkeypatch.setattr(timeouts, "threading", SimpleNamespace(Thread=Thread))
+    monkeypatch.setattr(timeouts.askers, "threading", SimpleNamespace(Thread=Thread))
     comm = member(2, waiting_since=1000.0 - limit_s)
     idle = member(2, path=())
     warnings = timeouts._Warnings(SimpleNamespace(family=[idle, comm]))
@@ -464,12 +464,12 @@ def test_neither_a_suspension_nor_an_endless_wait_is_warned_of(
     monkeypatch, paused_s, timeout_s, warns
 ):
     clock = Clock(monkeypatch, timeouts)
-    monkeypatch.setattr(timeouts, "threading", Mock())
+    monkeypatch.setattr(timeouts.askers, "threading", Mock())
     comm = member(2, waiting_since=1.0)
     comm.transport.timeout_s = timeout_s
     warnings = timeouts._Warnings(Mock(family=[comm]))
     clock.sleep(paused_s)
-    assert (warnings.look(), timeouts.threading.Thread.called) == (5, warns)
+    assert (warnings.look(), timeouts.askers.threading.Thread.called) == (5, warns)
 
 
 def test_the_warning_names_hosts_if_there_are_two(monkeypatch, capsys):

@@ -16,6 +16,8 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch._subclasses import FakeTensorMode
+from torch.distributed._tools.fsdp2_mem_tracker import FSDPMemTracker
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import (
     FSDPModule,
@@ -423,6 +425,17 @@ def keeps_a_gather_that_the_program_asks_for():
     return not isinstance(model.blocks[1].up.weight, DTensor)
 
 
+def estimated_bytes(compress):
+    """Return the peak memory of a step on fake tensors, by PyTorch's own tracker."""
+    with FakeTensorMode():
+        model = fully_shard(nn.Linear(4, 8), mesh=MESHES["flat"])
+        if compress:
+            hpcai.torch.hook(model, compress, smallest=0)
+        with FSDPMemTracker(model, torch.optim.SGD(model.parameters())) as tracker:
+            model(torch.ones(2, 4)).sum().backward()
+    return sum(sizes["Total"] for sizes in tracker.get_tracker_snapshot("peak").values())
+
+
 def drawn(seed):
     rng = random.Random(seed)
     chosen = {name: rng.choice(values) for name, values in CHOICES.items()}
@@ -456,9 +469,12 @@ def main():
         "in flight, PyTorch's prefetch": calls_in_flight(prefetch="PyTorch's"),
         "in flight, compressed": calls_in_flight(compress="int8"),
         "in flight, replicas": calls_in_flight(mesh="replicas"),
+        "estimates": [estimated_bytes(""), estimated_bytes("int8")],
         "after a failure": has_gradient_after_failure(),
         "differing": [str(x) for x in [*SCENES, *map(drawn, sys.argv[1:])] if differs(**x)],
     }
+    patch_fsdp2(overlaps=False, prefetches=False)
+    found["estimates"].append(estimated_bytes(""))
     found["caught"] = [
         differs(mock.patch.object(reductions, "_finishing_first", lambda grad: grad), hook="reads"),
         differs(mock.patch.object(gathers, "_drop_prefetches"), prefetch="flag", evaluates=True),

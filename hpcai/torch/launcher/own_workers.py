@@ -1,0 +1,276 @@
+"""Notices a command that trains in processes of its own, and not on the ranks.
+
+A rank may start any process. Only an optimizer's step there shows a training, so each Python that
+it starts reports that step (worker_site/). All of this ends once the rank itself trains.
+
+Rank 0 then warns that a preemption will not save the training. It also asks the other ranks, and
+ends the job if one of them has started the same training again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import json
+import os
+import secrets
+import shlex
+import signal
+import socket
+import struct
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from torch.compiler import is_compiling
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from hpcai.comm import Communicator, stacks, watch
+from hpcai.comm.launch import processes
+from hpcai.core import linux, log
+from hpcai.core.log import advisory
+from hpcai.errors import UsageError
+from hpcai.reduce import has_made_reducer
+from hpcai.torch.backend import backends
+from hpcai.torch.backend.group import exclude_from_tracing
+from hpcai.torch.launcher import ending
+from hpcai.torch.launcher.worker_site import hpcai_first_step as first_step
+
+SITE = os.path.dirname(os.path.abspath(first_step.__file__))
+
+POLL_S = 1.0
+
+HOLD_POLLS = 5
+"""For how many polls a worker's first step waits, so that a duplicate ends before it writes."""
+
+TRAINING = "training of workers"
+END_WORKERS = "end workers"
+"""Questions to another rank's watchdog, since its main thread waits for its children."""
+
+UNSAVED_WARNING = (
+    "the program {trains} in a process that it has started itself, outside of hpcai. A preemption "
+    "will not save that training, and hpcai does not speed it up. {cure}"
+)
+DUPLICATE_ERROR = (
+    "expected one training, but several ranks each start the same one in processes of their own. "
+    "{cure}"
+)
+NO_GROUP_WARNING = (
+    "warning: the program never used the hpcai backend: the ranks made no process group, so "
+    "PyTorch exchanged nothing between them. If you gave hpcai torch a training script, call "
+    "init_process_group() in it. If you gave it a launcher such as torchrun, give it the training "
+    "script instead"
+)
+
+
+class Worker(NamedTuple):
+    """A process that trains.
+
+    Attributes:
+        program: its script or module, with the arguments; empty if it runs a function.
+        group_rank: its rank in its own process group, if it has one; -1 if that is not known.
+        size: the ranks that should replace it and its group.
+    """
+
+    program: list[str]
+    group_rank: int | None
+    size: int
+    variables: dict[str, str]
+
+
+class OwnWorkers:
+    """Listens to a rank's workers, on a thread. Make it just before the program runs.
+
+    has_returned: whether the program has reached its end, without an exit.
+    """
+
+    def __init__(self, world: Communicator):
+        self.has_returned = False
+        self._rank = world.rank
+        self._size = world.size
+        self._pid = os.getpid()
+        self._trains_itself = False
+        self._has_warned = False
+        self._training = ""  # equal on two ranks that start the same one
+        self._cure = ""
+        self._polls = 0  # since the first worker of a training
+        address = f"hpcai-{secrets.token_hex(8)}"
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(f"\0{address}")  # abstract, so it leaves no file
+        self._listener.listen()
+        self._listener.settimeout(POLL_S)
+        os.register_at_fork(after_in_child=self._listener.close)
+        self._description = f"{world.size} {address}"
+        os.environ[first_step.VARIABLE] = self._description
+        _set_python_path([SITE, *_python_path()])
+        self._variables = dict(os.environ)
+        exclude_from_tracing(self._before_step)
+        self._hook = register_optimizer_step_pre_hook(self._before_step)
+        backends.after_first_group(self._after_group)
+        stacks.details[TRAINING] = lambda: self._training
+        stacks.orders[END_WORKERS] = _end_descendants
+        threading.Thread(target=self._serve, daemon=True, name="hpcai watch workers").start()
+
+    def warn_at_end(self, has_failed: bool) -> None:
+        """Warn if the ranks were of no use. An exit may be that of `--help`, so it needs more."""
+        if self._has_warned or backends.has_made_group() or has_made_reducer():
+            return
+        has_started_some = self._cure and not self._trains_itself
+        if has_failed and has_started_some:  # as the second torchrun of a node does, at its port
+            backends.say(
+                f"rank {self._rank} has made no process group, but has started a process with "
+                f"PyTorch. Is that the training? {self._cure}"
+            )
+        elif self._rank == 0 and not has_failed:
+            leaves_some = processes.children(self._pid) and not self._trains_itself
+            if self.has_returned or has_started_some or leaves_some:
+                backends.say(NO_GROUP_WARNING)
+
+    def _before_step(self, *_: Any) -> None:
+        if is_compiling():
+            return
+        if os.getpid() != self._pid:
+            first_step.report(self._description)
+        elif not self._trains_itself:
+            self._stand_down()
+
+    def _after_group(self) -> None:
+        if os.getpid() == self._pid:
+            self._hook.remove()
+            self._stand_down()
+
+    def _stand_down(self) -> None:
+        """Leave all later processes alone: they are the helpers of a rank that trains."""
+        self._trains_itself = True
+        self._training = ""
+        os.environ.pop(first_step.VARIABLE, None)
+        _set_python_path(_python_path())
+
+    def _serve(self) -> None:
+        with self._listener:
+            while not (self._trains_itself or has_made_reducer()):
+                self._look_from_outside()
+                self._poll_others()
+                with contextlib.suppress(OSError), self._listener.accept()[0] as connection:
+                    self._hear(connection)
+
+    @advisory()
+    def _hear(self, connection: socket.socket) -> None:
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        pid, _, _ = struct.unpack("3i", credentials)
+        # Anyone on the node can reach an abstract socket.
+        if self._pid in processes.ancestors(pid) and not self._trains_itself:
+            connection.settimeout(first_step.ANSWER_S)
+            with connection.makefile() as text:
+                self._note(Worker(**json.load(text)), "trains")
+
+    @advisory()
+    def _look_from_outside(self) -> None:
+        """Note the processes with PyTorch, and warn of one that is started so as not to report."""
+        own_command = processes.words(self._pid, "cmdline")
+        for pid in _descendants(self._pid):
+            command = processes.words(pid, "cmdline")
+            variables = dict(word.partition("=")[::2] for word in processes.words(pid, "environ"))
+            # The maps are read last, so that a process that ends meanwhile is skipped.
+            if command == own_command or "libtorch_python" not in linux.read(f"/proc/{pid}/maps"):
+                continue
+            options = list(itertools.takewhile(_is_option_of_python, command[1:]))
+            program = command[1 + len(options) :]
+            if not self._training:
+                self._cure = _cure_for(program, self._size)
+            has_site = SITE in variables.get("PYTHONPATH", "") and first_step.VARIABLE in variables
+            if not has_site or {"-I", "-E", "-S"}.intersection(options):
+                is_of_torchrun = variables.get("TORCHELASTIC_ERROR_FILE")
+                group_rank = int(variables["RANK"]) if is_of_torchrun else -1
+                size = int(variables["WORLD_SIZE"]) if is_of_torchrun else self._size
+                self._note(Worker(program, group_rank, size, variables), "may train")
+
+    def _note(self, worker: Worker, activity: str) -> None:
+        cure = _cure_for(worker.program, worker.size)
+        if training := self._training_of(worker):
+            self._training = training
+            self._cure = cure
+            while self._size > 1 and self._polls < HOLD_POLLS:
+                self._poll_others()
+                time.sleep(POLL_S)
+        if self._rank == 0 and not self._has_warned:
+            self._has_warned = True
+            log.warn(UNSAVED_WARNING.format(trains=activity, cure=cure), "hpcai.torch")
+
+    def _training_of(self, worker: Worker) -> str:
+        """Return a digest of the training that a worker leads; "" if that may be the rank's own.
+
+        A group has one first worker, wherever its other workers are. Without a group, the training
+        may differ by anything that the rank has passed on.
+        """
+        facts: list[Any] = [worker.program, os.getcwd()]
+        if worker.group_rank is None and worker.program:
+            script = linux.read(worker.program[0]) or "RANK"  # a module may read it too
+            if "RANK" in script or "PROCID" in script:
+                return ""
+            facts.append(sorted(worker.variables.items() - self._variables.items()))
+        elif worker.group_rank != 0:
+            return ""
+        return hashlib.sha256(ascii(facts).encode()).hexdigest()
+
+    @advisory()
+    def _poll_others(self) -> None:
+        """On rank 0, end the job if another rank has the same training. Asks ever more rarely."""
+        self._polls += bool(self._training)
+        is_due = self._polls <= HOLD_POLLS or self._polls.bit_count() == 1
+        if self._rank or not (self._training and is_due and watch.watch):
+            return
+        answers = watch.watch.ask(range(1, self._size), only=TRAINING)
+        snapshots = (answer.snapshot for answer in answers.values() if answer.snapshot)
+        if any(snapshot["details"][TRAINING] == self._training for snapshot in snapshots):
+            backends.say(f"error: {DUPLICATE_ERROR.format(cure=self._cure)}")
+            self._has_warned = True
+            watch.watch.ask(range(self._size), only=END_WORKERS)
+            ending.abort(UsageError.exit_code, "all ranks and their workers end")
+
+
+def _cure_for(program: list[str], ranks: int) -> str:
+    """Return the advice that runs a worker's program on the ranks."""
+    if program[:1] in ([], ["-c"]):
+        return (
+            "Start the workers by torch.multiprocessing.spawn with its defaults, or call their "
+            "function in the program itself"
+        )
+    words = [word for word in program if not word.startswith(("--local-rank=", "--local_rank="))]
+    return f"Run the training script itself: {backends.command(ranks, program=shlex.join(words))}"
+
+
+def _is_option_of_python(word: str) -> bool:
+    return word.startswith("-") and word not in ("-m", "-c")
+
+
+def _python_path() -> list[str]:
+    """Return the entries of PYTHONPATH, without SITE."""
+    entries = os.environ["PYTHONPATH"].split(os.pathsep) if os.environ.get("PYTHONPATH") else []
+    return [entry for entry in entries if entry != SITE]
+
+
+def _set_python_path(entries: list[str]) -> None:
+    os.environ["PYTHONPATH"] = os.pathsep.join(entries)
+    if not entries:
+        del os.environ["PYTHONPATH"]
+
+
+def _descendants(pid: int) -> Iterator[int]:
+    for child in processes.children(pid):
+        yield child
+        yield from _descendants(child)
+
+
+def _end_descendants() -> None:
+    """Prepare for the job's abort, which ends only each rank's process group.
+
+    torchrun's workers have groups of their own. The others are only stopped, since the program
+    would take their end as the end of the training, and go on.
+    """
+    ending.fail_at_end(UsageError.exit_code)
+    for pid in list(_descendants(os.getpid())):
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.SIGSTOP if os.getpgid(pid) == os.getpgrp() else signal.SIGKILL)

@@ -1,0 +1,183 @@
+"""A command that trains in processes of its own is noticed, and other subprocesses are left alone."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import command
+
+pytest.importorskip("torch")
+pytestmark = command.needs_mpirun
+
+from hpcai.torch.launcher import own_workers  # noqa: E402
+
+TRAIN = """
+import os, sys, time, torch, torch.distributed as dist
+
+def train(has_group, is_endless, **group):
+    model = torch.nn.Linear(1, 1)
+    if has_group:
+        dist.init_process_group("gloo", **group)
+    optimizer = torch.optim.SGD(model.parameters())
+    optimizer.step()
+    while is_endless:
+        time.sleep(0.1)
+    print("trained", flush=True)
+
+if __name__ == "__main__":
+    train("group" in sys.argv, "endless" in sys.argv)
+"""
+
+START = """
+import multiprocessing, os, shlex, subprocess, sys
+import train
+rank = os.environ["RANK"]
+python = [sys.executable]
+options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+torchrun = [*python, "-m", "torch.distributed.run", *options]
+endless = ["train.py", "group", "endless"]
+own_group = {"init_method": f"file://{os.getcwd()}/{rank}", "rank": 0, "world_size": 1}
+
+def process(method, *args, **kwargs):
+    worker = multiprocessing.get_context(method).Process(target=train.train, args=args, kwargs=kwargs)
+    worker.start()
+    worker.join()
+
+if __name__ == "__main__":
+"""
+
+LINE = "mpirun -n 2 python -m hpcai.torch train.py"
+SPAWN = "torch.multiprocessing.spawn"
+UNSAVED = "A preemption will not save that training"
+
+TWICE = {
+    "torchrun": ("sys.exit(subprocess.call([*torchrun, *endless]))", LINE),
+    "shell": ("os._exit(os.system(shlex.join([*torchrun, *endless])))", LINE),
+    "torchrun's main": ("import torch.distributed.run as r; r.main([*options, *endless])", LINE),
+    "exec": ("os.execv(sys.executable, [*torchrun, *endless])", LINE),
+    "own variables": (
+        "subprocess.run([*torchrun, *endless], env={'GLOO_SOCKET_IFNAME': 'lo'})",
+        LINE,
+    ),
+    "no group": ("subprocess.run([*python, '-u', 'train.py', 'endless'])", LINE),
+    "fork": ("process('fork', True, True, **own_group)", SPAWN),
+    "spawn": ("process('spawn', True, True, **own_group)", SPAWN),
+}
+
+ONCE = {
+    "one rank": (1, "subprocess.run([*python, 'train.py']); sys.exit(0)"),
+    "one rank's exec": (1, "os.execv(sys.executable, [*python, 'train.py'])"),
+    "isolated": (1, "subprocess.run([*python, '-I', 'train.py'])"),
+    "one group": (2, "subprocess.run([*python, 'train.py', 'group'])"),
+    "only rank 0": (2, "rank == '0' and subprocess.run([*torchrun, 'train.py', 'group'])"),
+    "other arguments": (2, "subprocess.run([*python, 'train.py', rank])"),
+    "other variables": (
+        2,
+        "subprocess.run([*python, 'train.py'], env=os.environ | {'SEED': rank})",
+    ),
+    "reads its rank": (2, "subprocess.run([*python, 'by_rank.py'])"),
+    "a function": (2, "process('fork', False, False)"),
+}
+
+
+def with_promise(cases, name):
+    return [pytest.param(each, marks=[pytest.mark.promise] * (each == name)) for each in cases]
+
+
+@pytest.fixture
+def launch(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(TRAIN)
+    Path("by_rank.py").write_text(f"{TRAIN}\nseed = os.environ['RANK']")
+
+    def run(ranks, *lines, **variables):
+        Path("wrapper.py").write_text(START + "".join(f"    {line}\n" for line in lines))
+        variables |= {"GLOO_SOCKET_IFNAME": "lo", "HPCAI_RANKS_PER_NODE": "1"}
+        return command.run(ranks, "wrapper.py", program=("-m", "hpcai.torch"), **variables)
+
+    return run
+
+
+def processes_here():
+    """Return the other processes in this test's directory."""
+    links = Path("/proc").glob("[0-9]*/cwd")
+    pids = {int(link.parent.name) for link in links if os.path.realpath(link) == os.getcwd()}
+    return pids - {os.getpid()}
+
+
+@pytest.mark.parametrize("name", with_promise(TWICE, "torchrun"))
+def test_a_command_that_would_train_twice_is_stopped(launch, name):
+    line, cure = TWICE[name]
+    try:
+        code, _, err = launch(2, line)
+        assert code == 2, err
+        assert "hpcai.torch: error: expected one training" in err
+        assert cure in err
+        command.wait_for(lambda: not processes_here(), limit=20)
+    finally:
+        for pid in processes_here():
+            os.kill(pid, 9)
+
+
+@pytest.mark.parametrize("name", with_promise(ONCE, "one rank"))
+def test_another_training_is_told_first_that_it_will_not_be_saved(launch, name):
+    ranks, line = ONCE[name]
+    code, out, err = launch(ranks, "os.dup2(2, 1)", line)
+    assert (code, out, err.count(UNSAVED)) == (0, "", 1), err
+    assert err.index(UNSAVED) < err.rindex("trained")
+
+
+@pytest.mark.promise
+def test_ordinary_subprocesses_are_left_alone(launch, tmp_path):
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text("MARK = 'mine'")
+    looks = "import sitecustomize, sys; print(sitecustomize.MARK, 'worker_site' in str(sys.path))"
+    path = os.pathsep.join(filter(None, [str(tmp_path / "site"), os.environ.get("PYTHONPATH")]))
+    code, out, err = launch(
+        2,
+        f"subprocess.run([*python, '-c', {looks!r}])",
+        "subprocess.run([*python, '-c', 'import torch'])",
+        "early = subprocess.Popen([*python, '-c', 'import train; input(); train.train(0, 0)'], stdin=-1)",
+        "train.dist.init_process_group('gloo')",
+        "early.communicate(b'go')",
+        "process('fork', False, False)",
+        f"assert os.environ['PYTHONPATH'] == {path!r}",
+        PYTHONPATH=path,
+    )
+    assert (code, out.count("mine False"), out.count("trained")) == (0, 2, 4), err
+    assert "warning: the program" not in err
+
+
+@pytest.mark.parametrize("end", ["sys.exit(0)", "os._exit(0)"])
+def test_a_command_that_leaves_its_workers_behind_is_told_so(launch, end):
+    code, _, err = launch(1, "subprocess.Popen(['sleep', '2'])", end)
+    assert (code, err.count("never used the hpcai backend")) == (0, 1), err
+
+
+@pytest.mark.parametrize("code", [0, 85])
+def test_after_exec_a_rank_waits_for_the_others(launch, code):
+    script = f"sleep $((3 * (1 - RANK))); echo ended; exit {code}"
+    result, out, err = launch(2, f"os.execlp('sh', 'sh', '-c', {script!r})")
+    assert (result, out.count("ended")) == (code, 2), err
+
+
+def test_a_worker_that_fails_before_its_first_step_gives_the_line_too(launch):
+    Path("early.py").write_text("import time, torch; time.sleep(3); 1 / 0")
+    code, _, err = launch(1, "sys.exit(subprocess.call([*python, 'early.py', '--lr', '1']))")
+    assert (code, "mpirun -n 1 python -m hpcai.torch early.py --lr 1" in err) == (1, True), err
+
+
+@pytest.mark.parametrize("rank", ["", "2 nobody-listens"])
+def test_a_compiled_step_is_whole_in_a_process_without_its_rank(rank):
+    """A job that a rank has submitted inherits its variables."""
+    program = (
+        "import torch; x = torch.ones(1, requires_grad=True); x.grad = torch.ones(1)\n"
+        "optimizer = torch.optim.SGD([x], 0.5)\n"
+        "torch.compile(lambda: optimizer.step(), backend='eager')(); optimizer.step(); print(x.item())"
+    )
+    variables = command.environment(PYTHONPATH=own_workers.SITE, _HPCAI_RANK=rank)
+    done = subprocess.run([sys.executable, "-c", program], env=variables, capture_output=True)
+    assert (done.stdout, b"hpcai" in done.stderr) == (b"0.0\n", False)
