@@ -41,6 +41,7 @@ def seen_by(ranks, *arguments, **more):
     return json.loads(out.splitlines()[-1]), err
 
 
+@pytest.mark.promise
 def test_a_program_for_torchrun_runs_as_a_module_on_uneven_nodes_with_compression(tmp_path):
     stale = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "RANK": "5", "WORLD_SIZE": "9"}
     options = ("--threads", "1", "--compress", "int8", "--symmetric")
@@ -148,6 +149,7 @@ assert (dist.get_backend(), type(dist.new_group()).__name__) == ("nccl", "Proces
 """
 
 
+@pytest.mark.promise
 def test_pretended_gpus_copy_count_and_train_as_real_ones(tmp_path):
     source = FOR_TORCHRUN.with_name("pretended_gpus.py").read_text() + FOR_GPUS
     code, _, err = run_source(2, source, tmp_path, "--cuda-as-cpu", CUDA_VISIBLE_DEVICES="")

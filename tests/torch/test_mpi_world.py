@@ -89,6 +89,7 @@ def test_only_a_program_that_asks_for_mpi_gets_all_ranks():
     assert seen["hosts"] == seen["world of a child"] == 1
 
 
+@pytest.mark.promise
 def test_a_world_of_one_equals_torchrun():
     words = ("--no-python", "looks", "children")
     seen = under_hpcai("--mpi-world", "self", *words, HPCAI_RANKS_PER_NODE="1")
