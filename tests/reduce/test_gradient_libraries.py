@@ -155,3 +155,22 @@ def test_jax():
                 np.float32(got), np.float32(wanted), atol=1e-2 if got.itemsize == 2 else 1e-6
             )
     assert jax.tree.all(jax.tree.map(np.array_equal, parts, before))
+
+
+@pytest.mark.promise
+def test_error_feedback_delivers_the_rounding_errors_of_jax_arrays():
+    jnp = pytest.importorskip("jax").numpy
+    gradients = np.random.default_rng(0).standard_normal((2, 8192), np.float32)
+    exact = gradients.mean(0)
+
+    def program(comm):
+        reducer = GradientReducer(comm, compress="fp8")
+        return [reducer.mean({"w": jnp.array(gradients[comm.rank])})["w"] for _ in range(20)]
+
+    def error(mean):
+        return np.linalg.norm(mean - exact) / np.linalg.norm(exact)
+
+    for means in threads.run(2, program):
+        assert 0.01 < error(np.array(means[0])) < 0.05
+        # Without residuals every step would repeat the first one's error.
+        assert error(np.mean(means, axis=0)) < error(np.array(means[0])) / 10
