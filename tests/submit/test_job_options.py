@@ -27,6 +27,7 @@ def settings(script, **variables):
     return done.stdout.splitlines()
 
 
+@pytest.mark.promise
 def test_restarts_site_and_launcher_are_those_that_were_given(capsys, tmp_path):
     (tmp_path / "my site.sh").write_text("")
     flags = [
@@ -43,6 +44,15 @@ def test_restarts_site_and_launcher_are_those_that_were_given(capsys, tmp_path):
     assert code == 0
     assert settings(out) == ["7", str(tmp_path / "my site.sh"), "srun-pmi2", *training]
     assert settings(run(capsys, "--dry-run", "--", *training)[1])[0] == "100"
+
+
+@pytest.mark.promise
+def test_resubmit_replaces_the_requeue(capsys, tmp_path):
+    flags = ["--scheduler=slurm", "--dry-run", "--", "--run-dir", tmp_path]
+    usual = set(run(capsys, *flags)[1].splitlines())
+    resubmitting = set(run(capsys, "--resubmit", *flags)[1].splitlines())
+    assert usual - resubmitting == {"#SBATCH --requeue"}
+    assert resubmitting - usual == {"#SBATCH --no-requeue", "resubmits=1"}
 
 
 def test_each_task_of_a_sweep_has_its_values_and_folder(capsys, tmp_path):

@@ -90,6 +90,7 @@ def directives(script):
     return [line.removeprefix("#PBS ") for line in script.splitlines() if line.startswith("#PBS")]
 
 
+@pytest.mark.promise
 def test_the_directives_for_pbs(capsys, tmp_path):
     flags = [
         "--nodes=2",
