@@ -64,6 +64,7 @@ def test_any_number_of_ranks_comes_to_the_same_loss(tmp_path, model, options):
 def test_stall_timeout_applies_only_to_the_run(tmp_path):
     def program(comm):
         before = comm.transport.timeout_s
+        during = []
         for lr in (0.1, -1):
             with pytest.raises(UsageError) if lr < 0 else contextlib.nullcontext():
                 hpcai.fit(
@@ -74,7 +75,9 @@ def test_stall_timeout_applies_only_to_the_run(tmp_path):
                     steps=1,
                     lr=lr,
                     stall_timeout=33,
+                    after_step=lambda _: during.append(comm.transport.timeout_s),
                 )
+        assert during == [33] or comm.rank  # only rank 0 calls after_step
         return comm.transport.timeout_s == before == comm.split(0).transport.timeout_s
 
     assert threads.run(2, program) == [True, True]
