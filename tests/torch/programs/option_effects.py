@@ -1,12 +1,15 @@
-"""Trains a layer with DDP and with FSDP2. Rank 0 prints, as JSON, what the options have changed."""
+"""Trains a layer with DDP and with FSDP2. Rank 1 prints, as JSON, what the options have changed."""
 
 import json
+import sys
 
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+
+from hpcai.torch.sharded import reductions
 
 WIDTH = 1024  # the weights have 4 MiB, the least for which buckets are shared
 
@@ -32,6 +35,16 @@ def relative_error(gradient):
     return ((gradient - exact).norm() / exact.norm()).item()
 
 
+def reductions_overlap(mesh):
+    """Return whether the second block's gradient is in flight while the first block computes."""
+    blocks = [fully_shard(layer(), mesh=mesh) for _ in range(2)]
+    in_flight = []
+    blocks[0].register_full_backward_hook(lambda *_: in_flight.append(bool(reductions._unfinished)))
+    model = fully_shard(torch.nn.Sequential(*blocks), mesh=mesh)
+    model(sample(0).requires_grad_()).sum().backward()
+    return any(in_flight)
+
+
 def symmetric_mib():
     """Return the size of the symmetric arrays, for each rank of the node."""
     comm = getattr(dist.group.WORLD, "comm", None)
@@ -44,6 +57,7 @@ def symmetric_mib():
 
 dist.init_process_group("gloo")
 seen = {"threads": torch.get_num_threads(), "group": type(dist.group.WORLD).__name__}
+seen["arguments"] = sys.argv[1:]
 
 replicated = DistributedDataParallel(layer())
 backward(replicated)
@@ -52,10 +66,12 @@ seen["DDP"] = relative_error(gradient)
 seen["gradient is a view"] = gradient._is_view()
 seen["symmetric MiB"] = symmetric_mib()
 
-sharded = fully_shard(layer(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+sharded = fully_shard(layer(), mesh=mesh)
 backward(sharded)
 seen["FSDP2"] = relative_error(sharded.weight.grad.to_local())
+seen["reductions overlap"] = reductions_overlap(mesh)
 
-if dist.get_rank() == 0:
+if dist.get_rank() == 1:
     print(json.dumps(seen))
 dist.destroy_process_group()
