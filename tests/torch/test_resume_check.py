@@ -96,6 +96,16 @@ def test_verdict(launch, tmp_path, words, codes, verdict):
     assert not contents(tmp_path)
 
 
+@pytest.mark.promise
+def test_the_check_uses_the_chosen_signal_restart_arguments_and_steps(launch):
+    """Without the signal the program saves nothing, and without the arguments it loads nothing."""
+    options = ["--save-signal=USR2", "--check-steps=4"]
+    options += ["--checkpoints=out/step-*.pt", "--restart-args=--resume {checkpoint}"]
+    codes, said = check(launch, "handler --numbered --signal SIGUSR2", *options)
+    assert said.startswith("exact: it resumed after step 5, and 4 steps gave"), said
+    assert codes == [85, 0]
+
+
 def test_only_steps_that_cross_an_epochs_end_show_its_fault(launch):
     checked = functools.partial(check, launch, "handler epoch", "--check-at=8")
     assert "after step 8, and 4 steps gave the same" in checked("--check-steps=4")[1]

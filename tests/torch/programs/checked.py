@@ -54,6 +54,7 @@ parser.add_argument("--trial", action="store_true", help="each start first train
 parser.add_argument("--sgd", action="store_true", help="an optimizer without state")
 parser.add_argument("--wrapped", action="store_true", help="a step within a step, which may fail")
 parser.add_argument("--numbered", action="store_true")
+parser.add_argument("--signal", default="SIGUSR1", help="the signal on which it saves")
 args = parser.parse_args()
 
 
@@ -154,7 +155,7 @@ def with_own_checkpoints(training):
     handlers = {"handler": save_and_exit, "flag": lambda number, _: signals.append(number)}
     handlers["exit"] = lambda *_: (atexit.register(training.save), sys.exit(85))
     if args.saving in handlers:
-        signal.signal(signal.SIGUSR1, handlers[args.saving])
+        signal.signal(signal.Signals[args.signal], handlers[args.saving])
     if args.newest and Path("out").exists():
         args.resume = max(Path("out").iterdir(), key=getattr(os.path, args.newest)) / "last.pt"
     if Path(args.resume).exists():
