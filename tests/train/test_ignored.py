@@ -178,6 +178,7 @@ OTHERS = {
 """Options that change no parameters, or only what is trained on, or when it ends."""
 
 
+@pytest.mark.promise
 def test_every_option_is_in_one_of_the_tables():
     names = {field.name for field in dataclasses.fields(Options)}
     assert names == CHANGES.keys() | OTHERS
@@ -200,6 +201,7 @@ def trained(data_files, folder, options):
     )[0].parameters
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("name", CHANGES)
 def test_another_value_gives_other_parameters(tmp_path, data_files, name):
     options, value = CHANGES[name]
