@@ -89,6 +89,19 @@ def test_compression_begins_after_the_warm_up_and_for_long_arrays():
     assert all(np.allclose(mean, MEAN, atol=1e-6) for mean in means)
 
 
+@pytest.mark.parametrize(
+    ("option", "exact_steps"),
+    [({}, 0), ({"warmup_steps": 2}, 2), ({"min_elements": N + 1}, 4)],
+    ids=["default", "warmup_steps", "min_elements"],
+)
+def test_gradient_reducer_compresses_after_the_warm_up_and_long_arrays(option, exact_steps):
+    def program(comm):
+        reducer = hpcai.GradientReducer(comm, "fp8", **option)
+        return [np.allclose(reducer.mean(gradients(comm.rank)), MEAN, atol=1e-6) for _ in range(4)]
+
+    assert hpcai.run_threads(2, program) == [[step < exact_steps for step in range(4)]] * 2
+
+
 def test_each_part_has_its_own_reducer_and_residual():
     cuts = [slice(0, 1000), slice(1000, 3000), slice(3000, N)]
 
