@@ -140,6 +140,13 @@ def test_a_real_signal_counts_and_handlers_are_restored(tmp_path, when):
         assert list(run.steps(3)) == [1, 2], "the next run of the process does not see the signal"
 
 
+def test_a_chosen_signal_stops_the_run(tmp_path):
+    run = hpcai.Run(tmp_path, threads.alone(), signals=["WINCH"])
+    with pytest.raises(Preempted, match=r"^SIGWINCH stopped the run.* at step 1\."), run:
+        for _ in run.steps(9):
+            signal.raise_signal(signal.SIGWINCH)  # without a handler it does not end pytest
+
+
 @pytest.mark.parametrize("last", [4, 5])
 def test_a_step_that_is_left_by_break_does_not_count(tmp_path, capsys, last):
     def program(comm):

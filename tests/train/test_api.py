@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +14,7 @@ import hpcai
 from hpcai import nn, optim
 from hpcai.checkpoint import naming
 from hpcai.comm import threads
-from hpcai.errors import CheckpointError, DataError, RankMismatch, UsageError
+from hpcai.errors import CheckpointError, DataError, Preempted, RankMismatch, UsageError
 from tests.support.train.api import trained
 from tests.train import mine
 
@@ -59,6 +60,15 @@ def test_any_number_of_ranks_comes_to_the_same_loss(tmp_path, model, options):
     assert losses[1:] == pytest.approx(
         [losses[0]] * 2, rel=2e-2 if options.get("compress") else 1e-4
     )
+
+
+def test_a_chosen_signal_stops_the_training(tmp_path):
+    def send(_):
+        signal.raise_signal(signal.SIGWINCH)  # without a handler it does not end pytest
+
+    options = {"run_dir": tmp_path / "run", "steps": 9, "signals": ["WINCH"], "after_step": send}
+    with pytest.raises(Preempted, match=r"^SIGWINCH stopped the run.* at step [12]\."):
+        hpcai.fit("softmax", mine.points, threads.alone(), **options)
 
 
 def test_stall_timeout_applies_only_to_the_run(tmp_path):
