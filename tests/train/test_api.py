@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -13,7 +14,7 @@ import hpcai
 from hpcai import nn, optim
 from hpcai.checkpoint import naming
 from hpcai.comm import threads
-from hpcai.errors import CheckpointError, DataError, RankMismatch, UsageError
+from hpcai.errors import CheckpointError, DataError, Preempted, RankMismatch, UsageError
 from tests.support.train.api import trained
 from tests.train import mine
 
@@ -61,9 +62,19 @@ def test_any_number_of_ranks_comes_to_the_same_loss(tmp_path, model, options):
     )
 
 
+def test_a_chosen_signal_stops_the_training(tmp_path):
+    def send(_):
+        signal.raise_signal(signal.SIGWINCH)  # without a handler it does not end pytest
+
+    options = {"run_dir": tmp_path / "run", "steps": 9, "signals": ["WINCH"], "after_step": send}
+    with pytest.raises(Preempted, match=r"^SIGWINCH stopped the run.* at step [12]\."):
+        hpcai.fit("softmax", mine.points, threads.alone(), **options)
+
+
 def test_stall_timeout_applies_only_to_the_run(tmp_path):
     def program(comm):
         before = comm.transport.timeout_s
+        during = []
         for lr in (0.1, -1):
             with pytest.raises(UsageError) if lr < 0 else contextlib.nullcontext():
                 hpcai.fit(
@@ -74,7 +85,9 @@ def test_stall_timeout_applies_only_to_the_run(tmp_path):
                     steps=1,
                     lr=lr,
                     stall_timeout=33,
+                    after_step=lambda _: during.append(comm.transport.timeout_s),
                 )
+        assert during == [33] or comm.rank  # only rank 0 calls after_step
         return comm.transport.timeout_s == before == comm.split(0).transport.timeout_s
 
     assert threads.run(2, program) == [True, True]
