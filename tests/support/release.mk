@@ -13,7 +13,7 @@ LAST_RELEASES ?= 42cc7e9b 55a0848f
 RELEASES ?= 6dc55cda $(LAST_RELEASES)
 
 # Each is a row of tests/record.tsv.
-PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test \
+PARTS := last-release-programs last-release-family last-release-pages mpi-layouts intel-test ucx-test lowest-test newest-test oldest-python newest-python \
     compilers asan tsan volta-test numba-cuda-test gpu-histories cudnn-test cuda-install-test resolve-test torch-versions \
     older-frameworks stock-programs fsdp-packages zoo zoo-resumes resume-checks requeued-programs slurm-24 torch-suite deepspeed-test oracle-test big fuzz fuzz-inputs dist \
     with-openmpi-launches with-openmpi-many-hosts with-openmpi-serve-torture \
@@ -104,6 +104,23 @@ newest-test:
 	rm -rf build/newest
 	$(MAKE) LOCK= VENV=build/newest build/newest/frameworks test mpi-test promise-test
 
+# README's two commands, and the tests of all that reads bytecode, frames or another library's names.
+# The newest Python has a wheel only of the newest PyTorch, which brings its own CUDA packages.
+oldest-python: VERSIONS := 3.11 2.13.0
+newest-python: VERSIONS := 3.15 $(lastword $(TORCH))
+oldest-python newest-python: FOLDER = $(abspath build/$@)
+oldest-python newest-python: export HPCAI_CUPY :=
+oldest-python newest-python:
+	test -d $(FOLDER) || micromamba create -qy -p $(FOLDER) -c conda-forge python=$(firstword $(VERSIONS)) pip
+	$(MAKE) PYTHON=$(FOLDER)/bin/python VENV=$(FOLDER)/venv train test
+	grep -vE '^(torch==|triton|nvidia|cuda)' $(LOCK) > $(FOLDER)/lock.txt
+	$(FOLDER)/venv/bin/pip install -q --no-deps uv
+	-$(FOLDER)/venv/bin/pip install -q --no-deps torch==$(lastword $(VERSIONS))  # as `uv-install` does
+	grep -v ^torch== tests/frameworks.txt \
+	    | $(FOLDER)/venv/bin/uv pip install -q -p $(FOLDER)/venv -c $(FOLDER)/lock.txt -r - torch==$(lastword $(VERSIONS))
+	PATH=$(FOLDER)/venv/bin:$$PATH $(PYTEST) -m "slow and not open_mpi and not big" \
+	    tests/run tests/comm/watchdog tests/core/test_patches.py $(patsubst %,tests/torch/test_%.py,patches hangs own_workers)
+
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
 compilers: $(VENV)/dev-$(MPI) $(filter $(GCC_9),$(COMPILERS))
 	$(if $(filter clang++,$(COMPILERS)),command -v clang++ || apt-get install -y -q --no-install-recommends clang)
@@ -171,7 +188,7 @@ torch-versions: $(VENV)/dev-$(MPI)
 	    folder=$(abspath build)/torch-$$version && packages=$$folder/lib/python$$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])'); \
 	    test -d $$packages/site-packages/torch || \
 	        micromamba create -qy --no-pyc -p $$folder -c conda-forge "pytorch=$$version=cpu_generic*" python=$${packages##*python} 2>/dev/null || \
-	        pip install -q --no-compile --target $$packages/site-packages torch==$$version || exit 1; \
+	        uv pip install -q --target $$packages/site-packages torch==$$version || exit 1; \
 	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q $(patsubst %,tests/torch/test_%.py,group training hooks like_gloo collectives batch_norm) || exit 1; \
 	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q tests/torch/test_background.py -k power_sgd || exit 1; \
 	    test $$version = 2.6.0 || PYTHONPATH=$$packages/site-packages pytest -q -m promise tests/torch/test_sharded.py || exit 1; \

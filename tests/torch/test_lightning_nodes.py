@@ -99,4 +99,4 @@ def test_samples_of_each_call(monkeypatch, tmp_path, package, ranks, per_node, f
     counts = {ALL: SAMPLES, PART: SAMPLES // ranks}
     expected = [counts[share] for *_, shares in trainers for share in shares]
     assert json.loads(out.splitlines()[-1]) == expected
-    assert "Trainer.predict runs on one device" in err
+    assert "Trainer.predict() runs on one device" in err

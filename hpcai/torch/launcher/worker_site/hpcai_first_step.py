@@ -24,10 +24,10 @@ _has_reported: set[int] = set()
 
 def install() -> None:
     """Watch the optimizers, once PyTorch is imported."""
-    sys.meta_path.insert(0, _ImportWatcher())
+    sys.meta_path.insert(0, _OptimizerWatcher())
 
 
-class _ImportWatcher:
+class _OptimizerWatcher:
     """An import finder that finds nothing. PyTorch imports more after its optimizers' base."""
 
     is_done = False
