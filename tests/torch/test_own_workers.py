@@ -51,10 +51,12 @@ if __name__ == "__main__":
 
 LINE = "mpirun -n 2 python -m hpcai.torch train.py"
 SPAWN = "torch.multiprocessing.spawn"
+GROUP = "train.dist.init_process_group('gloo')"  # as `trl sft` makes one by parsing its arguments
 UNSAVED = "A preemption will not save that training"
 
 TWICE = {
     "torchrun": ("sys.exit(subprocess.call([*torchrun, *endless]))", LINE),
+    "after a group": (f"{GROUP}; subprocess.run([*torchrun, *endless])", LINE),
     "shell": ("os._exit(os.system(shlex.join([*torchrun, *endless])))", LINE),
     "torchrun's main": ("import torch.distributed.run as r; r.main([*options, *endless])", LINE),
     "exec": ("os.execv(sys.executable, [*torchrun, *endless])", LINE),
@@ -69,6 +71,7 @@ TWICE = {
 
 ONCE = {
     "one rank": (1, "subprocess.run([*python, 'train.py']); sys.exit(0)"),
+    "after a group": (1, f"{GROUP}; subprocess.run([*python, 'train.py'])"),
     "one rank's exec": (1, "os.execv(sys.executable, [*python, 'train.py'])"),
     "isolated": (1, "subprocess.run([*python, '-I', 'train.py'])"),
     "one group": (2, "subprocess.run([*python, 'train.py', 'group'])"),
@@ -108,7 +111,7 @@ def processes_here():
     return pids - {os.getpid()}
 
 
-@pytest.mark.parametrize("name", with_promise(TWICE, "torchrun"))
+@pytest.mark.parametrize("name", with_promise(TWICE, "after a group"))
 def test_a_command_that_would_train_twice_is_stopped(launch, name):
     line, cure = TWICE[name]
     try:
@@ -141,13 +144,15 @@ def test_ordinary_subprocesses_are_left_alone(launch, tmp_path):
         f"subprocess.run([*python, '-c', {looks!r}])",
         "subprocess.run([*python, '-c', 'import torch'])",
         "early = subprocess.Popen([*python, '-c', 'import train; input(); train.train(0, 0)'], stdin=-1)",
-        "train.dist.init_process_group('gloo')",
+        GROUP,
+        "subprocess.run([*python, '-I', '-c', 'import time, torch; time.sleep(2)'])",
+        "train.train(False, False)",
         "early.communicate(b'go')",
         "process('fork', False, False)",
         f"assert os.environ['PYTHONPATH'] == {path!r}",
         PYTHONPATH=path,
     )
-    assert (code, out.count("mine False"), out.count("trained")) == (0, 2, 4), err
+    assert (code, out.count("mine False"), out.count("trained")) == (0, 2, 6), err
     assert "warning: the program" not in err
 
 

@@ -68,7 +68,7 @@ def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..
         spanning = trainer.strategy
         if trainer.is_global_zero:
             backends.say(
-                f"Trainer.{evaluate.__name__}() runs on one device, so each rank that calls it gets "
+                f"Trainer.{evaluate.__name__}() runs on one device, so a rank that calls it gets "
                 f"all samples. To divide them among the ranks, pass devices={trainer.num_devices} "
                 f"and num_nodes={trainer.num_nodes}"
             )

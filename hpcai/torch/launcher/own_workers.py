@@ -1,7 +1,8 @@
 """Notices a command that trains in processes of its own, and not on the ranks.
 
 A rank may start any process. Only an optimizer's step there shows a training, so each Python that
-it starts reports that step (worker_site/). All of this ends once the rank itself trains.
+it starts reports that step (worker_site/). All of this ends with the rank's own first step. A
+process group of the rank shows nothing: `trl sft` makes one just by parsing its arguments.
 
 Rank 0 then warns that a preemption will not save the training. It also asks the other ranks, and
 ends the job if one of them has started the same training again.
@@ -100,15 +101,13 @@ class OwnWorkers:
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(f"\0{address}")  # abstract, so it leaves no file
         self._listener.listen()
-        self._listener.settimeout(POLL_S)
         os.register_at_fork(after_in_child=self._listener.close)
         self._description = f"{world.size} {address}"
         os.environ[first_step.VARIABLE] = self._description
         _set_python_path([SITE, *_python_path()])
         self._variables = dict(os.environ)
         exclude_from_tracing(self._before_step)
-        self._hook = register_optimizer_step_pre_hook(self._before_step)
-        backends.after_first_group(self._after_group)
+        register_optimizer_step_pre_hook(self._before_step)
         stacks.details[TRAINING] = lambda: self._training
         stacks.orders[END_WORKERS] = _end_descendants
         threading.Thread(target=self._serve, daemon=True, name="hpcai watch workers").start()
@@ -136,11 +135,6 @@ class OwnWorkers:
         elif not self._trains_itself:
             self._stand_down()
 
-    def _after_group(self) -> None:
-        if os.getpid() == self._pid:
-            self._hook.remove()
-            self._stand_down()
-
     def _stand_down(self) -> None:
         """Leave all later processes alone: they are the helpers of a rank that trains."""
         self._trains_itself = True
@@ -149,8 +143,11 @@ class OwnWorkers:
         _set_python_path(_python_path())
 
     def _serve(self) -> None:
+        began = time.monotonic()
         with self._listener:
             while not (self._trains_itself or has_made_reducer()):
+                # Ever more rarely, since a program without an optimizer never ends this loop.
+                self._listener.settimeout(max(POLL_S, (time.monotonic() - began) / 100))
                 self._look_from_outside()
                 self._poll_others()
                 with contextlib.suppress(OSError), self._listener.accept()[0] as connection:
@@ -176,26 +173,34 @@ class OwnWorkers:
             # The maps are read last, so that a process that ends meanwhile is skipped.
             if command == own_command or "libtorch_python" not in linux.read(f"/proc/{pid}/maps"):
                 continue
-            options = list(itertools.takewhile(_is_option_of_python, command[1:]))
-            program = command[1 + len(options) :]
-            if not self._training:
-                self._cure = _cure_for(program, self._size)
-            has_site = SITE in variables.get("PYTHONPATH", "") and first_step.VARIABLE in variables
-            if not has_site or {"-I", "-E", "-S"}.intersection(options):
-                is_of_torchrun = variables.get("TORCHELASTIC_ERROR_FILE")
-                group_rank = int(variables["RANK"]) if is_of_torchrun else -1
-                size = int(variables["WORLD_SIZE"]) if is_of_torchrun else self._size
-                self._note(Worker(program, group_rank, size, variables), "may train")
+            if "/torch/_inductor/" not in " ".join(command):  # torch.compile's
+                self._see(command, variables)
+
+    def _see(self, command: list[str], variables: dict[str, str]) -> None:
+        options = list(itertools.takewhile(_is_option_of_python, command[1:]))
+        program = command[1 + len(options) :]
+        if not self._training:
+            self._cure = _cure_for(program, self._size)
+        has_site = SITE in variables.get("PYTHONPATH", "") and first_step.VARIABLE in variables
+        if has_site and not {"-I", "-E", "-S"}.intersection(options):
+            return
+        error_file = variables.get("TORCHELASTIC_ERROR_FILE")  # torchrun makes one for each worker
+        if error_file and error_file != self._variables["TORCHELASTIC_ERROR_FILE"]:
+            place = int(variables["RANK"]), int(variables["WORLD_SIZE"])
+            self._note(Worker(program, *place, variables), "may train")
+        elif not backends.has_made_group():
+            self._note(Worker(program, -1, self._size, variables), "may train")
 
     def _note(self, worker: Worker, activity: str) -> None:
         cure = _cure_for(worker.program, worker.size)
         if training := self._training_of(worker):
             self._training = training
             self._cure = cure
-            while self._size > 1 and self._polls < HOLD_POLLS:
+            while self._training and self._size > 1 and self._polls < HOLD_POLLS:
                 self._poll_others()
                 time.sleep(POLL_S)
-        if self._rank == 0 and not self._has_warned:
+        follows_another = worker.group_rank is not None and worker.group_rank > 0
+        if self._rank == 0 and not (self._has_warned or follows_another):
             self._has_warned = True
             log.warn(UNSAVED_WARNING.format(trains=activity, cure=cure), "hpcai.torch")
 
@@ -206,7 +211,7 @@ class OwnWorkers:
         may differ by anything that the rank has passed on.
         """
         facts: list[Any] = [worker.program, os.getcwd()]
-        if worker.group_rank is None and worker.program:
+        if worker.group_rank is None and worker.program and not backends.has_made_group():
             script = linux.read(worker.program[0]) or "RANK"  # a module may read it too
             if "RANK" in script or "PROCID" in script:
                 return ""
