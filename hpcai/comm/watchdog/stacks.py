@@ -453,20 +453,16 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
             call["place"] = location(next(outside, None)) or call["place"]
             # DDP waits in C++, where hpcai cannot see for what. A wait with a time limit will end.
             call["is_suspected"] = stack[0].variables.get("timeout", 0) is not None
-    if call is None or call["path"] is None:
+    if call is None or call["path"] is None or call["waited_s"] < settled_s(call["timeout_s"]):
         return None
-    is_long = call["waited_s"] >= settled_s(call["timeout_s"])
-    return call if is_long and not _has_working_thread() else None
-
-
-def _has_working_thread() -> bool:
-    """Return whether another thread of the program may yet make the call that ranks wait for."""
-    return any(
-        isinstance(thread, threading.Timer) or not is_blocked(thread)
-        for thread in threading.enumerate()
-        if thread is not threading.main_thread()
-        and (not thread.daemon or thread.name == "hpcai callbacks")
-    )
+    # Another thread may yet make the call that ranks wait for. Most daemons only serve a library.
+    for thread in threading.enumerate():
+        if thread is not main and (isinstance(thread, threading.Timer) or not is_blocked(thread)):
+            if not thread.daemon or thread.name == "hpcai callbacks":
+                return None
+            if not thread.name.startswith("hpcai"):
+                call["is_suspected"] = True
+    return call
 
 
 def _as_json(call: ActiveCall, waited_s: float) -> dict[str, Any]:

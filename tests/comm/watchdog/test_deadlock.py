@@ -66,6 +66,11 @@ HANGS = {
     "ring": ("comm.recv(x, (rank + 1) % 3)", "rank 1 waits for rank 2, rank 2 waits for rank 0"),
     "receive": ("comm.recv(x, 0) if rank == 1 else comm.barrier()", CYCLE),
     "background": ("comm.iallreduce(x).wait() if rank else other.barrier()", "is a deadlock: "),
+    "daemon": (
+        "threading.Thread(target=time.sleep, args=[99], daemon=True).start()\n"
+        "comm.recv(x, (rank + 1) % 3)",
+        "hpcai suspects a deadlock",
+    ),
     "mpi4py": (
         "time.sleep(5) or comm.barrier() if rank else comm.mpi.allgather(1)",
         "did not come; rank 0 waits in mpi4py's allgather at <string>:9",
