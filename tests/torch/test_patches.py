@@ -107,9 +107,8 @@ LONG_SCENARIOS = {
 }
 
 ELSEWHERE = {
-    *("gradients of FSDP2", "nodes of lightning.pytorch", "nodes of pytorch_lightning"),
     *("world of one", "hosts of DeePMD-kit", "late CUDA variables"),
-    "files of the resume check",
+    *("gradients of FSDP2", "files of the resume check"),
 }
 """The rows that no scenario applies. The tests of their features have jobs that do."""
 
@@ -236,7 +235,9 @@ def test_the_command_keeps_no_guards_in_a_job_that_does_not_encrypt(outcomes):
 
 
 def test_a_missing_guard_does_not_concern_a_job_that_does_not_encrypt(outcomes):
-    assert outcomes["plain"][:2] == (0, "started\n")
+    code, output, _ = outcomes["plain"]
+    # Where PyTorch brings Triton, its bindings report at exit what the audit has kept alive.
+    assert (code, output.partition("nanobind: leaked")[0]) == (0, "started\n")
 
 
 def check_start(row, path, outcome):
