@@ -134,13 +134,17 @@ def _without_tracking(operand: Any) -> Any:
     return operand
 
 
-def has_no_values(args: Sequence[Any]) -> bool:
+class NoValues(Exception):
+    """Leaves a method whose tensors are meta or fake. `backend_call` catches it.
+
+    Only the slow paths look for such tensors, since the kernels decline them anyway.
+    """
+
+
+def has_no_values(tensors: Sequence[torch.Tensor]) -> bool:
     """Return whether a call is on meta or fake tensors, by which programs estimate their costs."""
-    for operand in args[:2]:  # outputs and inputs, of which a rank may lack one
-        while isinstance(operand, (list, tuple)) and operand:
-            operand = operand[0]
-        if isinstance(operand, torch.Tensor):
-            return operand.is_meta or isinstance(operand, FakeTensor)
+    if tensors:
+        return tensors[0].is_meta or isinstance(tensors[0], FakeTensor)
     return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
 
 
@@ -177,8 +181,6 @@ def backend_call(
             if torch._C._are_functorch_transforms_active():
                 with pyfunctorch.temporarily_clear_interpreter_stack():
                     return beyond_kernels(group, _without_tracking(list(args)), kwargs, ())
-            if has_no_values(args):
-                return _dispatch(group, method, args, kwargs)
             if profiler._is_profiler_enabled:
                 inputs = () if input_at is None else args[input_at : input_at + 1]
                 with profiled(group, operator, collective, inputs):
@@ -207,6 +209,8 @@ def backend_call(
                         if queue.has_work:
                             queue.notify()
                 work = COMPLETED if has_run else beyond_kernels(group, args, kwargs, even)
+            except NoValues:
+                return _dispatch(group, method, args, kwargs)
             except HpcaiError as error:
                 raise kept_error(error) from error.__cause__
             # Only other callers than torch.distributed may ask a blocking call for its outputs.

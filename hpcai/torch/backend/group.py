@@ -42,7 +42,9 @@ from hpcai.torch.backend.calls import (
     COMPLETED,
     CompletedWork,
     InvalidCall,
+    NoValues,
     backend_call,
+    has_no_values,
     refusals_as_invalid_call,
 )
 from hpcai.torch.backend.reductions import operation
@@ -358,6 +360,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             is_async: None if the caller has not said. The call then ends at once, with a result.
             result: the tensors of the handle's future; by default the outputs.
         """
+        if has_no_values(outputs or inputs):
+            raise NoValues
         if is_async:
             call = functools.partial(
                 _run_on_views, collective, self.comm, outputs, inputs, arguments

@@ -18,7 +18,14 @@ from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.ops import native
 from hpcai.torch.backend import progress
-from hpcai.torch.backend.calls import CompletedWork, InvalidCall, detached_error, raise_again
+from hpcai.torch.backend.calls import (
+    CompletedWork,
+    InvalidCall,
+    NoValues,
+    detached_error,
+    has_no_values,
+    raise_again,
+)
 from hpcai.torch.backend.tensors import (
     array,
     contiguous,
@@ -176,6 +183,12 @@ def wait_for_requests() -> None:
         background.of_this_thread().wait()
 
 
+def _copy_for_message(x: torch.Tensor) -> torch.Tensor:
+    if has_no_values([x]):
+        raise NoValues
+    return contiguous(x)
+
+
 def _apart_from(inputs: dict[int, Array], outputs: Iterable[Array]) -> dict[int, Array]:
     """Return the inputs, with a copy of each that overlaps an output."""
     written = sorted((native.address(x), x.nbytes) for x in outputs)
@@ -209,7 +222,7 @@ class PointToPoint:
     def send(self, x: torch.Tensor, to: int, tag: int) -> Work:
         """Start to send a tensor."""
         require_rank("destination", to, self.transport.size)
-        buffer = x.detach() if is_viewable(x) else contiguous(x)
+        buffer = x.detach() if is_viewable(x) else _copy_for_message(x)
         if outstanding:
             wait_for_requests()
         request = tagged.send(self.transport, array(buffer), to, self._mpi_tag(tag))
@@ -225,7 +238,7 @@ class PointToPoint:
         """
         if source is not None:
             require_rank("source", source, self.transport.size)
-        buffer = x if is_viewable(x) else contiguous(x)
+        buffer = x if is_viewable(x) else _copy_for_message(x)
         if outstanding:
             wait_for_requests()
         request = tagged.receive(
