@@ -249,10 +249,10 @@ PATCHES = {
         targets=("os:_exit", "os:execv", "os:execve"),
         when=COMMAND,
         reason="Waits for the other ranks and finalizes MPI. In a spawned function it ends only "
-        "the function. An `exec` first runs its program as a child of the rank",
+        "the function. So does `exec`, but it runs a launcher as a child",
         noticed="The process and its other threads live until all ranks have ended. In a spawned "
-        "function `finally` blocks run. A call on another thread ends the job. After `exec` the "
-        "program has another process ID",
+        "function `finally` blocks run. A call on another thread ends the job. A launcher after "
+        "`exec` has another process ID",
         written_for=PYTHON,
         without="the launcher kills all ranks when one calls os._exit(0)",
     ),

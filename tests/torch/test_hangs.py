@@ -42,6 +42,15 @@ HANGS = {
         [AT_WORK],
     ),
     "wait for the handle": (IN_FLIGHT + "works[0].wait()", ["at hang.py:10", KNOWN, CYCLE]),
+    "wait for the future": (
+        IN_FLIGHT + "works[0].get_future().wait()",
+        ["rank 1: waiting", SUSPECTED],
+    ),
+    "the lowest rank computes": (
+        IN_FLIGHT.replace("rank or dist.recv(tokens, 1)", "rank and dist.recv(tokens, 0)")
+        + LONG_BACKWARD,
+        ["rank 0: alive and at work at "],
+    ),
     "wait with a limit": (
         IN_FLIGHT + "works[0].wait(dist.default_pg_timeout)",
         ["at hang.py:10", SUSPECTED, CYCLE],

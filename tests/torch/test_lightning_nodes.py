@@ -12,7 +12,7 @@ pytestmark = command.needs_mpirun
 SAMPLES = 8
 
 PROGRAM = f"""
-import importlib, json, os, sys, torch
+import importlib, json, os, sys, torch, torchmetrics
 lightning = importlib.import_module(sys.argv[1])
 rank = int(os.environ["RANK"])
 
@@ -21,23 +21,34 @@ class Model(lightning.LightningModule):
         super().__init__()
         self.layer = torch.nn.Linear(1, 1)
         self.samples = 0
+        self.counted = torchmetrics.SumMetric()
 
     def training_step(self, x, index):
         self.samples += len(x)
         return self.layer(x).square().mean()
 
-    test_step = validation_step = predict_step = training_step
+    validation_step = predict_step = training_step
+
+    def test_step(self, x, index):
+        self.counted.update(len(x))
+        self.training_step(x, index)
+
+    def on_test_end(self):
+        if not has_default_trainer:  # whose group torchmetrics uses, under torchrun too
+            assert self.counted.compute() == {SAMPLES}
+        self.counted.reset()
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 off = ("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing")
 loader = torch.utils.data.DataLoader(torch.ones({SAMPLES}, 1), 2)
-model, seen = Model(), []
+model, seen, has_default_trainer = Model(), [], False
 for given, calls in json.loads(sys.argv[2]):
     if rank and calls[0] == "rank 0 only":
         continue
-    trainer = lightning.Trainer(max_epochs=1, **dict.fromkeys(off, False), **given)
+    has_default_trainer |= not given
+    trainer = lightning.Trainer(max_epochs=1, inference_mode=False, **dict.fromkeys(off, False), **given)
     for call in calls:
         model.samples = 0
         if call == "fit":
@@ -55,6 +66,7 @@ if rank == 0:
 
 ALL = "all samples"
 PART = "a part"
+NONE = "no samples, since its epoch is over"
 ONE = {"devices": 1}
 AUTO = {"devices": "auto"}
 EVALUATIONS = ["validate", "test", "predict"]
@@ -71,7 +83,7 @@ ONE_RANK_A_NODE = [
     (AUTO, ["fit", "predict"], [PART, PART]),
     (ONE, ["rank 0 only", *EVALUATIONS], [ALL] * 3),
     (ONE, ["validate", "fit", "predict the last model"], [ALL, PART, ALL]),
-    (ONE, ["fit"], [PART]),
+    (ONE, ["fit", "test", "fit"], [PART, ALL, NONE]),
     (ONE | {"num_nodes": 1}, ["predict"], [ALL]),
     (ONE | {"num_nodes": 2}, ["predict"], [PART]),
 ]
@@ -96,7 +108,7 @@ def test_samples_of_each_call(monkeypatch, tmp_path, package, ranks, per_node, f
     variables = {"HPCAI_RANKS_PER_NODE": str(per_node)}
     code, out, err = command.run(ranks, *words, program=("-m", "hpcai.torch"), **variables)
     assert code == 0, err
-    counts = {ALL: SAMPLES, PART: SAMPLES // ranks}
+    counts = {ALL: SAMPLES, PART: SAMPLES // ranks, NONE: 0}
     expected = [counts[share] for *_, shares in trainers for share in shares]
     assert json.loads(out.splitlines()[-1]) == expected
     assert "Trainer.predict() runs on one device" in err

@@ -18,10 +18,12 @@ TRAIN = """
 import os, sys, time, torch, torch.distributed as dist
 
 def train(has_group, is_endless, **group):
+    torch.manual_seed(int(os.environ["RANK"]) if "by_rank" in sys.argv else 0)
     model = torch.nn.Linear(1, 1)
     if has_group:
         dist.init_process_group("gloo", **group)
     optimizer = torch.optim.SGD(model.parameters())
+    model(torch.ones(1)).sum().backward()
     optimizer.step()
     while is_endless:
         time.sleep(0.1)
@@ -39,12 +41,13 @@ python = [sys.executable]
 options = ["--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
 torchrun = [*python, "-m", "torch.distributed.run", *options]
 endless = ["train.py", "group", "endless"]
-own_group = {"init_method": f"file://{os.getcwd()}/{rank}", "rank": 0, "world_size": 1}
 
-def process(method, *args, **kwargs):
-    worker = multiprocessing.get_context(method).Process(target=train.train, args=args, kwargs=kwargs)
-    worker.start()
-    worker.join()
+def processes(method, count, *args):
+    group = {"init_method": f"file://{os.getcwd()}/{rank}", "world_size": count}
+    start = multiprocessing.get_context(method).Process
+    workers = [start(target=train.train, args=args, kwargs=group | {"rank": i}) for i in range(count)]
+    [worker.start() for worker in workers]
+    [worker.join() for worker in workers]
 
 if __name__ == "__main__":
 """
@@ -59,14 +62,18 @@ TWICE = {
     "after a group": (f"{GROUP}; subprocess.run([*torchrun, *endless])", LINE),
     "shell": ("os._exit(os.system(shlex.join([*torchrun, *endless])))", LINE),
     "torchrun's main": ("import torch.distributed.run as r; r.main([*options, *endless])", LINE),
+    "no optimizer": (
+        "subprocess.run([*torchrun, '--no-python', *python, '-c', 'import time, torch; time.sleep(999)'])",
+        SPAWN,
+    ),
     "exec": ("os.execv(sys.executable, [*torchrun, *endless])", LINE),
     "own variables": (
         "subprocess.run([*torchrun, *endless], env={'GLOO_SOCKET_IFNAME': 'lo'})",
         LINE,
     ),
     "no group": ("subprocess.run([*python, '-u', 'train.py', 'endless'])", LINE),
-    "fork": ("process('fork', True, True, **own_group)", SPAWN),
-    "spawn": ("process('spawn', True, True, **own_group)", SPAWN),
+    "fork": ("processes('fork', 2, True, True)", SPAWN),
+    "spawn": ("processes('spawn', 2, True, True)", SPAWN),
 }
 
 ONCE = {
@@ -81,8 +88,13 @@ ONCE = {
         2,
         "subprocess.run([*python, 'train.py'], env=os.environ | {'SEED': rank})",
     ),
-    "reads its rank": (2, "subprocess.run([*python, 'by_rank.py'])"),
-    "a function": (2, "process('fork', False, False)"),
+    "reads its rank": (2, "subprocess.run([*python, 'train.py', 'by_rank'])"),
+    "a function": (2, "processes('fork', 1, False, False)"),
+    "a function with a group": (2, "processes('fork', 1, True, False)"),
+    "torchrun with other variables": (
+        2,
+        "subprocess.run([*torchrun, 'train.py', 'group'], env=os.environ | {'SEED': rank})",
+    ),
 }
 
 
@@ -94,7 +106,6 @@ def with_promise(cases, name):
 def launch(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(TRAIN)
-    Path("by_rank.py").write_text(f"{TRAIN}\nseed = os.environ['RANK']")
 
     def run(ranks, *lines, **variables):
         Path("wrapper.py").write_text(START + "".join(f"    {line}\n" for line in lines))
@@ -137,7 +148,9 @@ def test_another_training_is_told_first_that_it_will_not_be_saved(launch, name):
 def test_ordinary_subprocesses_are_left_alone(launch, tmp_path):
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text("MARK = 'mine'")
-    looks = "import sitecustomize, sys; print(sitecustomize.MARK, 'worker_site' in str(sys.path))"
+    looks = (
+        "import sitecustomize, sys; print(sitecustomize.MARK + str('worker_site' in str(sys.path)))"
+    )
     path = os.pathsep.join(filter(None, [str(tmp_path / "site"), os.environ.get("PYTHONPATH")]))
     code, out, err = launch(
         2,
@@ -148,11 +161,11 @@ def test_ordinary_subprocesses_are_left_alone(launch, tmp_path):
         "subprocess.run([*python, '-I', '-c', 'import time, torch; time.sleep(2)'])",
         "train.train(False, False)",
         "early.communicate(b'go')",
-        "process('fork', False, False)",
+        "processes('fork', 1, False, False)",
         f"assert os.environ['PYTHONPATH'] == {path!r}",
         PYTHONPATH=path,
     )
-    assert (code, out.count("mine False"), out.count("trained")) == (0, 2, 6), err
+    assert (code, out.count("mineFalse"), out.count("trained")) == (0, 2, 6), err
     assert "warning: the program" not in err
 
 
@@ -162,11 +175,18 @@ def test_a_command_that_leaves_its_workers_behind_is_told_so(launch, end):
     assert (code, err.count("never used the hpcai backend")) == (0, 1), err
 
 
-@pytest.mark.parametrize("code", [0, 85])
-def test_after_exec_a_rank_waits_for_the_others(launch, code):
-    script = f"sleep $((3 * (1 - RANK))); echo ended; exit {code}"
+def test_after_exec_the_first_rank_to_end_kills_no_other(launch):
+    script = "sleep $((3 * (1 - RANK))); echo ended"
     result, out, err = launch(2, f"os.execlp('sh', 'sh', '-c', {script!r})")
-    assert (result, out.count("ended")) == (code, 2), err
+    assert (result, out.count("ended")) == (0, 2), err
+
+
+def test_exec_replaces_the_process(launch):
+    same = "import os, sys; sys.exit(os.getpid() != int(sys.argv[1]))"
+    code, _, err = launch(
+        2, f"os.execv(sys.executable, [*python, '-c', {same!r}, str(os.getpid())])"
+    )
+    assert (code, err.count(UNSAVED)) == (0, 1), err
 
 
 def test_a_worker_that_fails_before_its_first_step_gives_the_line_too(launch):

@@ -42,7 +42,7 @@ def test_readmes_program_prints_no_warning(tmp_path):
     readme = (Path(__file__).parents[2] / "README.md").read_text()
     (source,) = re.findall("file: ddp.py -->\n```python\n(.*?)```", readme, re.DOTALL)
     (tmp_path / "ddp.py").write_text(source)
-    code, _, err = command.run(2, tmp_path / "ddp.py", program=("-m", "hpcai.torch"))
+    code, _, err = command.run(2, tmp_path / "ddp.py", program=("-m", "hpcai.torch"), PYTHONPATH="")
     assert code == 0, err
     expected = ("hpcai.torch: 2 ranks on", "hpcai.torch: the program asks", "hpcai: PyTorch takes")
     assert [line for line in err.splitlines() if not line.startswith(expected)] == []

@@ -67,6 +67,11 @@ def exit_after_finalize(code: int) -> NoReturn:  # type: ignore[misc]
     ctypes.PyDLL(None).exit(code)
 
 
+def sign_off() -> None:
+    """Run C's exit handlers as `exit_after_finalize` does, in a process that is about to `exec`."""
+    ctypes.PyDLL(None)["__cxa_finalize"](None)
+
+
 class RankExit:
     """This rank's wait for the end of all ranks' programs."""
 
@@ -282,7 +287,7 @@ class RankExit:
         limit_s = timeouts.timeout_s()
         late = rank_ranges(sorted(working)) if working else "other ranks"
         headline = f"{self._describe()} and waited {limit_s:g} s for {late}, so all ranks end"
-        self._end_job("\n".join([headline, *findings.report(working, working, limit_s)]))
+        self._end_job("\n".join([headline, *findings.report(working, list(working), limit_s)]))
 
     def _describe(self) -> str:
         code = f" with exit code {self._code}" if self._code else ""

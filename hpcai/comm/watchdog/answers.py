@@ -52,7 +52,8 @@ def listens(answer: RankAnswer) -> bool:
 
 def is_at_work(answer: RankAnswer) -> bool:
     """Return whether a rank's program goes on. A call of it may wait in the background."""
-    return bool(answer.snapshot and (detail(answer, "computes") or not waits(answer)))
+    computes = detail(answer, "computes") and not detail(answer, "foreign")
+    return bool(answer.snapshot and (computes or not waits(answer)))
 
 
 def detail(answer: RankAnswer, name: str) -> Any:

@@ -85,10 +85,9 @@ def descriptions(answers: Mapping[int, RankAnswer], late: Sequence[int]) -> list
 
 
 def report(
-    answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: float, deadlock: str = ""
+    answers: Mapping[int, RankAnswer], late: Sequence[int], timeout_s: float, deadlock: str = ""
 ) -> list[str]:
     """Return the `descriptions`, and lines that advise the user. deadlock: the verdict, if any."""
-    late = list(late)
     lines = descriptions(answers, late)
     if _is_cut_off(answers):
         lines.append(

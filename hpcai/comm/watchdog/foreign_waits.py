@@ -1,4 +1,4 @@
-"""Whether the main thread waits in another library: in mpi4py, or while PyTorch makes a group.
+"""Whether the main thread waits in another library: in mpi4py, or for PyTorch's group or future.
 
 Such a call is native code, and has no frame. So its name is read from the caller's bytecode. That
 is a guess, which only words a report, and never ends a job.
@@ -67,6 +67,8 @@ def describe(min_s: float) -> str | None:
     names = _callee(frame)
     if names and _is_of_mpi4py(names, frame):
         return f"{MPI4PY}{names[-1]} at {stacks.location(frame)}"
+    if {"wait", "_wait_all"}.intersection(names) and stacks.details["computes"]():
+        return f"a future at {stacks.location(frame)}"
     return None
 
 

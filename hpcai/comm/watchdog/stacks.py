@@ -326,11 +326,10 @@ def _describe_call(frame: Frame, inner: Any) -> str:
     comm = values["self"]
     x = values.get("x")
     array = x if isinstance(x, namespace(x).ndarray) else None
-    op = values.get("op", "")
+    op = values.get("op")
     root = values.get("root", 0)
     op_name = op if isinstance(op, str) else ""
-    root_rank = root if checks.is_integer(root) else 0
-    text = checks.describe(kind, array, op_name, root_rank, comm.calls)
+    text = checks.describe(kind, array, op_name, root if checks.is_integer(root) else 0, comm.calls)
     if inner is not comm and kind not in ("split", "split_by_node"):
         text += f", now among {rank_ranges(inner.transport.ranks)} of them"
     return text
@@ -345,8 +344,7 @@ def location(frame: Frame | None) -> str:
 
 def _short_path(file: str) -> str:
     """Strip the package's parent, the working directory or a library's folder from a path."""
-    cwd = os.getcwd() + os.sep
-    for start in (PACKAGE, cwd, LIBRARY):
+    for start in (PACKAGE, os.getcwd() + os.sep, LIBRARY):
         file = file.removeprefix(start)
     return file.split("site-packages" + os.sep)[-1]
 
@@ -388,16 +386,12 @@ def snapshot(family: list[Any]) -> dict[str, Any]:
     """
     state = _present_state(family)
     for _ in range(SETTLING_LOOKS):
-        if any(call["waited_s"] for call in state["calls"]) or not _is_any_thread_in_method():
+        running = (frame.code for stack in copy_stacks().values() for frame in stack)
+        if any(call["waited_s"] for call in state["calls"]) or _methods.isdisjoint(running):
             break
         time.sleep(SETTLING_PAUSE_S)
         state = _present_state(family)
     return state
-
-
-def _is_any_thread_in_method() -> bool:
-    """Return whether a method of a communicator is on any thread's stack."""
-    return any(frame.code in _methods for stack in copy_stacks().values() for frame in stack)
 
 
 def _present_state(family: list[Any]) -> dict[str, Any]:

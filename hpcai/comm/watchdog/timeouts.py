@@ -428,7 +428,7 @@ class _Warnings:
                 late = [findings.behind_peer(everyone, late[0])]
                 shown = {rank: everyone[rank] for rank in late}
             for rank, answer in everyone.items():
-                if findings.is_silent(answer) and listens(answer):
+                if detail(answer, "computes") or (findings.is_silent(answer) and listens(answer)):
                     shown[rank] = answer
         since = comm.waiting_since
         call = self._call(comm)

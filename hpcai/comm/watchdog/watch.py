@@ -285,7 +285,8 @@ class Watch:
             [rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S
         )
         for rank, answer in second_answers.items():
-            if answer.snapshot or _says_more(answer, answers[rank]):
+            says_more = answer.state not in (UNASKED, SILENT_HOST) or answers[rank].state == UNASKED
+            if answer.snapshot or says_more:
                 answers[rank] = answer
         return answers
 
@@ -371,11 +372,6 @@ def _may_answer(answer: RankAnswer) -> bool:
     return answer.reached or answer.state not in (*STOPPED, "D", "X", "Z", "gone", LEFT)
 
 
-def _says_more(second: RankAnswer, first: RankAnswer) -> bool:
-    """Return whether the second of two empty answers replaces the first."""
-    return first.state == UNASKED or second.state not in (UNASKED, SILENT_HOST)
-
-
 watch: Watch | None = None
 """This process's watch, once `start` was called."""
 
@@ -389,8 +385,9 @@ spare_processes: list[Process] = []
 def frozen() -> list[Process]:
     """Return the stopped processes on this node, among the watched and the spare processes."""
     watched = [] if watch is None else watch.processes.values()
-    processes = [*watched, *spare_processes]
-    return [process for process in processes if process_state(process) in STOPPED]
+    return [
+        process for process in (*watched, *spare_processes) if process_state(process) in STOPPED
+    ]
 
 
 def kill_frozen(activity: str) -> list[Process]:

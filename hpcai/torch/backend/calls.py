@@ -142,7 +142,10 @@ class NoValues(Exception):
 
 
 def has_no_values(tensors: Sequence[torch.Tensor]) -> bool:
-    """Return whether a call is on meta or fake tensors, by which programs estimate their costs."""
+    """Return whether a call is on meta or fake tensors, by which programs estimate their costs.
+
+    Without tensors, return whether new ones would be fake.
+    """
     if tensors:
         return tensors[0].is_meta or isinstance(tensors[0], FakeTensor)
     return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None

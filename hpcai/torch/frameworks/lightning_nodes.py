@@ -7,7 +7,10 @@ import importlib
 import os
 import weakref
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
+
+import torch.distributed as dist
 
 from hpcai.core import patches
 from hpcai.torch.backend import backends
@@ -17,6 +20,9 @@ _earlier: dict[str, int] = {}
 
 _of_one_device = weakref.WeakSet[Any]()
 """The Trainers that span the ranks, although under torchrun they would have one device."""
+
+_state = SimpleNamespace(owns_group=False)
+"""Whether the default process group comes only of a Trainer that hpcai has given all ranks."""
 
 
 def install(package: str) -> None:
@@ -47,6 +53,7 @@ def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
             kwargs |= _earlier
         elif _earlier or os.environ.get("PL_TRAINER_DEVICES", "1") != "1":
             kwargs["num_nodes"] = 1
+        _state.owns_group |= not dist.is_initialized()
         initialize(trainer, *args, **kwargs)
         if trainer.world_size > 1 and (_earlier or devices != "auto"):
             _of_one_device.add(trainer)
@@ -78,9 +85,14 @@ def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..
             precision_plugin=spanning.precision_plugin,
         )
         _switch(trainer, alone)
+        hidden = dist.group.WORLD if _state.owns_group and not _earlier else None
+        if hidden:  # or torchmetrics would add up the results of all ranks
+            dist.group.WORLD = None
         try:
             return evaluate(trainer, *args, **kwargs)
         finally:
+            if hidden:
+                dist.group.WORLD = hidden
             _switch(trainer, spanning)
 
     return evaluate_alone

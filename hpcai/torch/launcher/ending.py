@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import functools
 import os
+import shutil
 import signal
 import sys
 import threading
@@ -20,7 +21,7 @@ from typing import Any, NoReturn
 from torch.multiprocessing.spawn import ProcessExitedException
 
 from hpcai.comm import ended_peers, job, library, rank_exit, signal_log, stacks
-from hpcai.core import patches
+from hpcai.core import log, patches, program_files
 from hpcai.core.output import flush
 from hpcai.errors import HpcaiError
 from hpcai.run.signals import REQUEUE
@@ -30,6 +31,12 @@ OTHER_RANKS_GRACE_S = 5.0
 
 CLEANUP_GRACE_S = 30.0
 """How long a program's threads and exit functions may run after an uncaught exception."""
+
+EXEC_WARNING = (
+    "the program replaces itself with `{}`, which runs outside of hpcai. A preemption will not "
+    "save that training, and hpcai does not speed it up. Give hpcai torch the training script "
+    "itself, and set any variables in the shell"
+)
 
 _exit = os._exit
 
@@ -92,7 +99,10 @@ def supervised(
     sys.excepthook = _main_excepthook(sys.excepthook)
     threading.excepthook = _thread_excepthook(threading.excepthook)
     patches.apply(
-        "immediate exit", _exit=lambda _: _exit_immediately, execv=_as_child, execve=_as_child
+        "immediate exit",
+        _exit=lambda _: _exit_immediately,
+        execv=_leaving_first,
+        execve=_leaving_first,
     )
     try:
         yield
@@ -355,24 +365,39 @@ def _exit_as_rank(status: int) -> None:
     _exit(status)
 
 
-def _as_child(execute: Callable[..., NoReturn]) -> Callable[..., None]:
-    """Replace `os.execv` or `os.execve`, after which the rank could never finalize MPI.
+def _leaving_first(execute: Callable[..., NoReturn]) -> Callable[..., None]:
+    """Wrap `os.execv` or `os.execve`, after which the rank could never finalize MPI.
 
     The launcher would then kill all ranks when the first has ended, and MPICH's would report
     success.
     """
 
     @functools.wraps(execute)
-    def run_and_exit(path: Any, argv: Any, env: Any = None) -> None:
-        if not _is_main_thread_of_rank() or isinstance(path, int):
-            execute(path, argv, *([] if env is None else [env]))
-        child = os.posix_spawn(path, argv, os.environ if env is None else env)
-        for number in (signal.SIGINT, *signal_log.PREEMPTING):
-            signal.signal(number, signal.SIG_IGN)  # launchers send these to the child too
-        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-        _exit_as_rank(code if code >= 0 else 128 - code)
+    def leave_and_execute(path: Any, argv: Any, *env: Any, **named: Any) -> None:
+        # `execvp` tries each directory of PATH.
+        if _is_main_thread_of_rank() and not isinstance(path, int) and shutil.which(path):
+            names = [os.path.basename(os.fsdecode(word)) for word in argv[:3]]
+            # The rank stays to watch a launcher's workers, and a spawned function only ends.
+            if _ending.in_worker or any(map(program_files.LAUNCHERS.fullmatch, names)):
+                _exit_as_rank(_run_child(path, argv, *env, **named))
+            if not _ending.finished.is_set() and not job.survives_failures():
+                if job.init().rank == 0:
+                    log.warn(EXEC_WARNING.format(" ".join(names)), "hpcai.torch")
+                _ending.at_end = None
+                _leave_with_others()
+                rank_exit.sign_off()
+        execute(path, argv, *env, **named)
 
-    return run_and_exit
+    return leave_and_execute
+
+
+def _run_child(path: Any, argv: Any, env: Any = os.environ) -> int:
+    """Run a program, and return its exit code as a shell would."""
+    child = os.posix_spawn(path, argv, env)
+    for number in (signal.SIGINT, *signal_log.PREEMPTING):
+        signal.signal(number, signal.SIG_IGN)  # MPI's launchers send these to the child too
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    return code if code >= 0 else 128 - code
 
 
 def _exit_with_others(code: int) -> None:
@@ -387,10 +412,14 @@ def _exit_with_others(code: int) -> None:
             return
         own_exit.exit_with(code)
         own_exit.fail(code)
+    _leave_with_others()
+    rank_exit.exit_after_finalize(code)
+
+
+def _leave_with_others() -> None:
     _finish()
     try:
         job.wait_for_others()
     except HpcaiError as error:
         abort(1, str(error))
     library.load().Finalize()
-    rank_exit.exit_after_finalize(code)

@@ -1,8 +1,8 @@
 """Notices a command that trains in processes of its own, and not on the ranks.
 
-A rank may start any process. Only an optimizer's step there shows a training, so each Python that
-it starts reports that step (worker_site/). All of this ends with the rank's own first step. A
-process group of the rank shows nothing: `trl sft` makes one just by parsing its arguments.
+A rank may start any process. Outside of torchrun only an optimizer's step shows a training, so each
+Python that it starts reports that step (worker_site/). All of this ends with the rank's own first
+step. A process group of the rank shows nothing: `trl sft` makes one just by parsing its arguments.
 
 Rank 0 then warns that a preemption will not save the training. It also asks the other ranks, and
 ends the job if one of them has started the same training again.
@@ -15,6 +15,7 @@ import hashlib
 import itertools
 import json
 import os
+import re
 import secrets
 import shlex
 import signal
@@ -46,6 +47,12 @@ POLL_S = 1.0
 HOLD_POLLS = 5
 """For how many polls a worker's first step waits, so that a duplicate ends before it writes."""
 
+HELPERS = re.compile(r"/torch/_inductor/| -c from multiprocessing\.")
+"""Finds the command lines of torch.compile's and a DataLoader's processes."""
+
+OF_LAUNCHERS = re.compile(r"RANK|WORLD_SIZE|^MASTER_|^TORCHELASTIC_")
+"""Finds the variables that differ between two launches of one training."""
+
 TRAINING = "training of workers"
 END_WORKERS = "end workers"
 """Questions to another rank's watchdog, since its main thread waits for its children."""
@@ -56,7 +63,7 @@ UNSAVED_WARNING = (
 )
 DUPLICATE_ERROR = (
     "expected one training, but several ranks each start the same one in processes of their own. "
-    "{cure}"
+    "If they are meant to, give each rank's command an argument or a variable of its own. {cure}"
 )
 NO_GROUP_WARNING = (
     "warning: the program never used the hpcai backend: the ranks made no process group, so "
@@ -71,14 +78,16 @@ class Worker(NamedTuple):
 
     Attributes:
         program: its script or module, with the arguments; empty if it runs a function.
-        group_rank: its rank in its own process group, if it has one; -1 if that is not known.
+        group_rank: its rank in its own process group, if it has one.
         size: the ranks that should replace it and its group.
+        state: tells its optimizer's settings, weights and gradients from other ones; or empty.
     """
 
     program: list[str]
     group_rank: int | None
     size: int
     variables: dict[str, str]
+    state: str = ""
 
 
 class OwnWorkers:
@@ -127,11 +136,11 @@ class OwnWorkers:
             if self.has_returned or has_started_some or leaves_some:
                 backends.say(NO_GROUP_WARNING)
 
-    def _before_step(self, *_: Any) -> None:
+    def _before_step(self, optimizer: Any, *_: Any) -> None:
         if is_compiling():
             return
         if os.getpid() != self._pid:
-            first_step.report(self._description)
+            first_step.report(self._description, optimizer)
         elif not self._trains_itself:
             self._stand_down()
 
@@ -161,19 +170,22 @@ class OwnWorkers:
         if self._pid in processes.ancestors(pid) and not self._trains_itself:
             connection.settimeout(first_step.ANSWER_S)
             with connection.makefile() as text:
-                self._note(Worker(**json.load(text)), "trains")
+                worker = Worker(**json.load(text))
+            if self._is_of_torchrun(worker.variables):
+                self._look_from_outside()  # as on the other ranks, so that the digests are equal
+            else:
+                self._note(worker, "trains")
 
     @advisory()
     def _look_from_outside(self) -> None:
-        """Note the processes with PyTorch, and warn of one that is started so as not to report."""
+        """Note torchrun's workers, and the processes with PyTorch that will not report."""
         own_command = processes.words(self._pid, "cmdline")
         for pid in _descendants(self._pid):
             command = processes.words(pid, "cmdline")
             variables = dict(word.partition("=")[::2] for word in processes.words(pid, "environ"))
+            is_helper = command == own_command or HELPERS.search(" ".join(command))
             # The maps are read last, so that a process that ends meanwhile is skipped.
-            if command == own_command or "libtorch_python" not in linux.read(f"/proc/{pid}/maps"):
-                continue
-            if "/torch/_inductor/" not in " ".join(command):  # torch.compile's
+            if not is_helper and "libtorch_python" in linux.read(f"/proc/{pid}/maps"):
                 self._see(command, variables)
 
     def _see(self, command: list[str], variables: dict[str, str]) -> None:
@@ -182,14 +194,16 @@ class OwnWorkers:
         if not self._training:
             self._cure = _cure_for(program, self._size)
         has_site = SITE in variables.get("PYTHONPATH", "") and first_step.VARIABLE in variables
-        if has_site and not {"-I", "-E", "-S"}.intersection(options):
-            return
-        error_file = variables.get("TORCHELASTIC_ERROR_FILE")  # torchrun makes one for each worker
-        if error_file and error_file != self._variables["TORCHELASTIC_ERROR_FILE"]:
+        will_report = has_site and not {"-I", "-E", "-S"}.intersection(options)
+        if self._is_of_torchrun(variables):
             place = int(variables["RANK"]), int(variables["WORLD_SIZE"])
             self._note(Worker(program, *place, variables), "may train")
-        elif not backends.has_made_group():
-            self._note(Worker(program, -1, self._size, variables), "may train")
+        elif not (will_report or backends.has_made_group()):
+            self._note(Worker(program, None, self._size, variables), "may train")
+
+    def _is_of_torchrun(self, variables: dict[str, str]) -> bool:
+        name = "TORCHELASTIC_ERROR_FILE"  # torchrun names one for each worker
+        return variables.get(name, "") not in ("", self._variables[name])
 
     def _note(self, worker: Worker, activity: str) -> None:
         cure = _cure_for(worker.program, worker.size)
@@ -199,24 +213,23 @@ class OwnWorkers:
             while self._training and self._size > 1 and self._polls < HOLD_POLLS:
                 self._poll_others()
                 time.sleep(POLL_S)
-        follows_another = worker.group_rank is not None and worker.group_rank > 0
-        if self._rank == 0 and not (self._has_warned or follows_another):
+        if self._rank == 0 and not (self._has_warned or worker.group_rank):
             self._has_warned = True
             log.warn(UNSAVED_WARNING.format(trains=activity, cure=cure), "hpcai.torch")
 
     def _training_of(self, worker: Worker) -> str:
-        """Return a digest of the training that a worker leads; "" if that may be the rank's own.
+        """Return a digest of the training that a worker leads; "" if it cannot repeat another.
 
-        A group has one first worker, wherever its other workers are. Without a group, the training
-        may differ by anything that the rank has passed on.
+        A group has one first worker, wherever its other workers are. A lone worker may get its own
+        task in ways that nobody sees, so only equal weights and gradients show a duplicate.
         """
-        facts: list[Any] = [worker.program, os.getcwd()]
-        if worker.group_rank is None and worker.program and not backends.has_made_group():
-            script = linux.read(worker.program[0]) or "RANK"  # a module may read it too
-            if "RANK" in script or "PROCID" in script:
-                return ""
-            facts.append(sorted(worker.variables.items() - self._variables.items()))
-        elif worker.group_rank != 0:
+        passed_on = worker.variables.items() - self._variables.items()
+        variables = sorted(pair for pair in passed_on if not OF_LAUNCHERS.search(pair[0]))
+        facts: list[Any] = [worker.program, os.getcwd(), variables]
+        is_lone = worker.group_rank is None or (worker.size == 1 and not worker.program)
+        if is_lone and worker.program and worker.state and not backends.has_made_group():
+            facts.append(worker.state)
+        elif is_lone or worker.group_rank:
             return ""
         return hashlib.sha256(ascii(facts).encode()).hexdigest()
 

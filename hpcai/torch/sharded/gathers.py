@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from hpcai.torch.backend.calls import has_no_values
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.backend.queued_calls import is_in_backward
 
@@ -33,7 +34,8 @@ def asynchronous(gather: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(gather)
     def start_gather(parameters: Any, group: Any, async_op: bool, *rest: Any, **named: Any) -> Any:
         is_default = any(type(argument) is DefaultAllGather for argument in rest)
-        if is_default and overlaps(group):
+        # An estimate of memory must see the gathers that it would see over Gloo.
+        if is_default and overlaps(group) and not has_no_values(()):
             async_op = True
         return gather(parameters, group, async_op, *rest, **named)
 

@@ -200,7 +200,7 @@ def test_the_report_begins_with_the_likely_causes_and_ends_with_advice(monkeypat
     advice = (
         "if only slow, wait longer than 2.5 s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
     )
-    assert findings.report(answers, iter([1, 2, 3]), 2.5) == [
+    assert findings.report(answers, [1, 2, 3], 2.5) == [
         f"rank 2: {dead}",
         f"ranks 1, 3: {work}",
         f"rank 0: {waiting}",

@@ -8,6 +8,10 @@ from __future__ import annotations
 import os
 import sys
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
 VARIABLE = "_HPCAI_RANK"
 """The number of ranks, and the name of this rank's socket."""
 
@@ -40,13 +44,13 @@ class _OptimizerWatcher:
             register(_before_step)
 
 
-def _before_step(*_: object) -> None:
+def _before_step(optimizer: Any, *_: object) -> None:
     compiler = getattr(sys.modules["torch"], "compiler", None)
     if not getattr(compiler, "is_compiling", bool)():  # a system call would break the graph
-        report(_rank)
+        report(_rank, optimizer)
 
 
-def report(rank: str) -> None:
+def report(rank: str, optimizer: Any) -> None:
     """Tell the rank that this process trains, once. rank: the value of VARIABLE."""
     if os.getpid() in _has_reported or not rank:
         return
@@ -63,6 +67,7 @@ def report(rank: str) -> None:
     group_rank = dist.get_rank() if has_group else None
     size = dist.get_world_size() if has_group else int(ranks)
     worker = {"program": program, "group_rank": group_rank, "size": size}
+    worker["state"] = "" if has_group else _state_of(optimizer)
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(ANSWER_S)
@@ -72,3 +77,15 @@ def report(rank: str) -> None:
             connection.recv(1)
     except OSError:  # the rank trains itself by now, or has ended
         pass
+
+
+def _state_of(optimizer: Any) -> str:
+    """Return the optimizer's settings, and the sums of its weights and gradients; or nothing."""
+    try:
+        settings = [{**group, "params": None} for group in optimizer.param_groups]
+        weights = [x for group in optimizer.param_groups for x in group["params"]]
+        gradients = [x.grad for x in weights if x.grad is not None]
+        sums = [x.detach().sum().item() for x in (*weights, *gradients)]
+    except Exception:  # any library may have made these tensors
+        return ""
+    return repr((settings, sums)) if gradients else ""  # a closure computes them later
