@@ -344,7 +344,7 @@ def location(frame: Frame | None) -> str:
 
 def _short_path(file: str) -> str:
     """Strip the package's parent, the working directory or a library's folder from a path."""
-    for start in (PACKAGE, os.getcwd() + os.sep, LIBRARY):
+    for start in (LIBRARY, PACKAGE, os.getcwd() + os.sep):
         file = file.removeprefix(start)
     return file.split("site-packages" + os.sep)[-1]
 
