@@ -408,7 +408,7 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
     open_store = functools.partial(
         dist.TCPStore, world_size=world.size, timeout=timeout, wait_for_workers=False
     )
-    if torch.__version__ < "2.16":  # which has only libuv's server, and warns of the argument
+    if torch.__version__ < "2.16":  # from then on the argument only causes a warning
         open_store = functools.partial(open_store, use_libuv=False)
     endpoint = ("", 0)
     server = None
