@@ -133,13 +133,14 @@ def _lightning_cli(package: str) -> Patch:
 
 def _lightning_nodes(package: str) -> Patch:
     """Return the row for a Trainer of one device in one of the two packages."""
+    methods = ("__init__", "fit", "validate", "test", "predict")
     trainer = f"{package}.trainer.trainer:Trainer"
     return Patch(
-        targets=tuple(f"{trainer}.{name}" for name in ("__init__", "validate", "test", "predict")),
+        targets=tuple(f"{trainer}.{name}" for name in methods),
         when=f"the import of `{package}` under {COMMAND}, without GPUs",
         reason='A Trainer with `devices=1` or `devices="auto"` must not always get the number of '
         "nodes that `hpcai torch` sets",
-        noticed="Its `fit` may span the ranks, and the other three methods may not: see "
+        noticed="Its `fit` may span the ranks, while its evaluations do not: see "
         "[Lightning's Trainers](../bridges/torch-differences.md#lightnings-trainers)",
         written_for=LIGHTNING,
         without="a Trainer for one rank needs num_nodes=1",

@@ -34,8 +34,7 @@ class Model(lightning.LightningModule):
         self.training_step(x, index)
 
     def on_test_end(self):
-        if not has_default_trainer:  # whose group torchmetrics uses, under torchrun too
-            assert self.counted.compute() == {SAMPLES}
+        assert self.counted.compute() == {SAMPLES}
         self.counted.reset()
 
     def configure_optimizers(self):
@@ -43,11 +42,10 @@ class Model(lightning.LightningModule):
 
 off = ("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing")
 loader = torch.utils.data.DataLoader(torch.ones({SAMPLES}, 1), 2)
-model, seen, has_default_trainer = Model(), [], False
+model, seen = Model(), []
 for given, calls in json.loads(sys.argv[2]):
     if rank and calls[0] == "rank 0 only":
         continue
-    has_default_trainer |= not given
     trainer = lightning.Trainer(max_epochs=1, inference_mode=False, **dict.fromkeys(off, False), **given)
     for call in calls:
         model.samples = 0
@@ -112,3 +110,21 @@ def test_samples_of_each_call(monkeypatch, tmp_path, package, ranks, per_node, f
     expected = [counts[share] for *_, shares in trainers for share in shares]
     assert json.loads(out.splitlines()[-1]) == expected
     assert "Trainer.predict() runs on one device" in err
+
+
+@pytest.mark.parametrize(
+    "start", ["torch.distributed.init_process_group()", "fit(devices=1, num_nodes=2)"]
+)
+def test_a_group_that_the_program_has_asked_for_stays_visible(monkeypatch, tmp_path, start):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "own.py").write_text(
+        f"{PROGRAM}\n"
+        "make = lambda **given: lightning.Trainer(max_epochs=1, barebones=True, **given)\n"
+        "fit = lambda **given: make(**given).fit(model, loader)\n"
+        f"tester = make(devices=1)\n{start}\n"
+        "Model.on_test_end = lambda self: torch.distributed.barrier()\n"
+        "tester.test(model, loader)"
+    )
+    words = ("own.py", "lightning", "[]")
+    code, _, err = command.run(2, *words, program=("-m", "hpcai.torch"), HPCAI_RANKS_PER_NODE="1")
+    assert code == 0, err

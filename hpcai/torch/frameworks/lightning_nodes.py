@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 import os
 import weakref
 from collections.abc import Callable
-from types import SimpleNamespace
 from typing import Any
 
 import torch.distributed as dist
@@ -18,19 +18,21 @@ from hpcai.torch.backend import backends
 _earlier: dict[str, int] = {}
 """`devices` and `num_nodes` of the last Trainer that has spanned the ranks beyond doubt."""
 
-_of_one_device = weakref.WeakSet[Any]()
-"""The Trainers that span the ranks, although under torchrun they would have one device."""
+_evaluates_alone = weakref.WeakKeyDictionary[Any, bool]()
+"""The Trainers that would have one device under torchrun, and whether they evaluate on one."""
 
-_state = SimpleNamespace(owns_group=False)
-"""Whether the default process group comes only of a Trainer that hpcai has given all ranks."""
+_added_groups = weakref.WeakSet[Any]()
+"""The process groups that those Trainers have made, and that would not exist under torchrun."""
 
 
 def install(package: str) -> None:
     """Patch the Trainer of lightning.pytorch or of pytorch_lightning."""
-    alone = functools.partial(_evaluating_alone, package)
-    patches.apply(
-        f"nodes of {package}", __init__=_choosing_ranks, validate=alone, test=alone, predict=alone
-    )
+
+    def evaluating(evaluate: Callable[..., Any]) -> Callable[..., Any]:
+        return _noting_group(_evaluating_alone(package, evaluate))
+
+    methods = dict.fromkeys(("validate", "test", "predict"), evaluating)
+    patches.apply(f"nodes of {package}", __init__=_choosing_ranks, fit=_noting_group, **methods)
 
 
 def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
@@ -43,9 +45,11 @@ def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(initialize)
     def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
         devices = kwargs.get("devices")
-        is_single = devices in (1, "1", "auto") and kwargs.get("strategy", "auto") == "auto"
-        if not is_single or "num_nodes" in kwargs:
+        is_plain = kwargs.get("strategy", "auto") == "auto" and "num_nodes" not in kwargs
+        if not (is_plain and devices in (1, "1", "auto")):
             initialize(trainer, *args, **kwargs)
+            if is_plain and devices is None:
+                _evaluates_alone[trainer] = False
             if trainer.world_size > 1:
                 _earlier.update(devices=trainer.num_devices, num_nodes=trainer.num_nodes)
             return
@@ -53,12 +57,23 @@ def _choosing_ranks(initialize: Callable[..., None]) -> Callable[..., None]:
             kwargs |= _earlier
         elif _earlier or os.environ.get("PL_TRAINER_DEVICES", "1") != "1":
             kwargs["num_nodes"] = 1
-        _state.owns_group |= not dist.is_initialized()
         initialize(trainer, *args, **kwargs)
-        if trainer.world_size > 1 and (_earlier or devices != "auto"):
-            _of_one_device.add(trainer)
+        _evaluates_alone[trainer] = bool(_earlier) or devices != "auto"
 
     return __init__
+
+
+def _noting_group(run: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(run)
+    def run_and_note(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        had_group = dist.is_initialized()
+        result = run(trainer, *args, **kwargs)
+        spans_by_default = trainer in _evaluates_alone and trainer.world_size > 1
+        if spans_by_default and dist.is_initialized() and not had_group:
+            _added_groups.add(dist.group.WORLD)
+        return result
+
+    return run_and_note
 
 
 def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..., Any]:
@@ -70,32 +85,33 @@ def _evaluating_alone(package: str, evaluate: Callable[..., Any]) -> Callable[..
 
     @functools.wraps(evaluate)
     def evaluate_alone(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if trainer not in _of_one_device:
+        if not _evaluates_alone.get(trainer):
             return evaluate(trainer, *args, **kwargs)
-        spanning = trainer.strategy
-        if trainer.is_global_zero:
-            backends.say(
-                f"Trainer.{evaluate.__name__}() runs on one device, so a rank that calls it gets "
-                f"all samples. To divide them among the ranks, pass devices={trainer.num_devices} "
-                f"and num_nodes={trainer.num_nodes}"
-            )
-        alone = importlib.import_module(f"{package}.strategies").SingleDeviceStrategy(
-            accelerator=spanning.accelerator,
-            checkpoint_io=spanning.checkpoint_io,
-            precision_plugin=spanning.precision_plugin,
-        )
-        _switch(trainer, alone)
-        hidden = dist.group.WORLD if _state.owns_group and not _earlier else None
-        if hidden:  # or torchmetrics would add up the results of all ranks
-            dist.group.WORLD = None
-        try:
+        with contextlib.ExitStack() as afterwards:
+            if trainer.world_size > 1:
+                afterwards.callback(_switch, trainer, trainer.strategy)
+                _switch(trainer, _single_device(package, trainer, evaluate.__name__))
+            if dist.group.WORLD in _added_groups:  # torchmetrics would add up all ranks' results
+                afterwards.callback(setattr, dist.group, "WORLD", dist.group.WORLD)
+                dist.group.WORLD = None
             return evaluate(trainer, *args, **kwargs)
-        finally:
-            if hidden:
-                dist.group.WORLD = hidden
-            _switch(trainer, spanning)
 
     return evaluate_alone
+
+
+def _single_device(package: str, trainer: Any, method: str) -> Any:
+    """Announce and return the strategy of one device for a Trainer that spans the ranks."""
+    if trainer.is_global_zero:
+        backends.say(
+            f"Trainer.{method}() runs on one device, so a rank that calls it gets all samples. To "
+            f"divide them among the ranks, pass devices={trainer.num_devices} and "
+            f"num_nodes={trainer.num_nodes}"
+        )
+    return importlib.import_module(f"{package}.strategies").SingleDeviceStrategy(
+        accelerator=trainer.accelerator,
+        checkpoint_io=trainer.strategy.checkpoint_io,
+        precision_plugin=trainer.precision_plugin,
+    )
 
 
 def _switch(trainer: Any, strategy: Any) -> None:

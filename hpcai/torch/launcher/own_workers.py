@@ -63,7 +63,7 @@ UNSAVED_WARNING = (
 )
 DUPLICATE_ERROR = (
     "expected one training, but several ranks each start the same one in processes of their own. "
-    "If they are meant to, give each rank's command an argument or a variable of its own. {cure}"
+    "{cure}\nOnly if you want a training on each rank, give each command a different argument"
 )
 NO_GROUP_WARNING = (
     "warning: the program never used the hpcai backend: the ranks made no process group, so "
@@ -79,7 +79,7 @@ class Worker(NamedTuple):
     Attributes:
         program: its script or module, with the arguments; empty if it runs a function.
         group_rank: its rank in its own process group, if it has one.
-        size: the ranks that should replace it and its group.
+        size: that of its process group; without one, the number of ranks.
         state: tells its optimizer's settings, weights and gradients from other ones; or empty.
     """
 
@@ -206,7 +206,7 @@ class OwnWorkers:
         return variables.get(name, "") not in ("", self._variables[name])
 
     def _note(self, worker: Worker, activity: str) -> None:
-        cure = _cure_for(worker.program, worker.size)
+        cure = _cure_for(worker.program, max(worker.size, self._size))
         if training := self._training_of(worker):
             self._training = training
             self._cure = cure
