@@ -67,7 +67,7 @@ HANGS = {
     "receive": ("comm.recv(x, 0) if rank == 1 else comm.barrier()", CYCLE),
     "background": ("comm.iallreduce(x).wait() if rank else other.barrier()", "is a deadlock: "),
     "daemon": (
-        "threading.Thread(target=time.sleep, args=[99], daemon=True).start()\n"
+        "threading.Thread(target=lambda: time.sleep(99), daemon=True).start()\n"
         "comm.recv(x, (rank + 1) % 3)",
         "hpcai suspects a deadlock",
     ),
