@@ -37,8 +37,7 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
         calls = [blocked[rank] for rank in cycle]
         has_message = any("peer" in call and call["text"] not in GROUP_MAKERS for call in calls)
         unless = ", unless a long message is still in transit" if has_message else ""
-        is_suspected = any(call.get("is_suspected") for call in calls)
-        claim = SUSPICION if is_suspected else "This is a deadlock"
+        claim = SUSPICION if any(c.get("is_suspected") for c in calls) else "This is a deadlock"
         return f"{claim}{unless}: {_describe(cycle)}. {CURE}"
 
     # For whom a rank waits in another library is not known.
