@@ -107,6 +107,8 @@ newest-test:
 # README's two commands, and the tests of all that reads bytecode, frames or another library's names.
 # The newest Python has a wheel only of the newest PyTorch, which brings its own CUDA packages.
 oldest-python: VERSIONS := 3.11 2.13.0
+# They take half of the time, and their file's own row runs them on this Python.
+oldest-python: WITHOUT := --deselect tests/run/test_job_histories.py::test_many_histories
 newest-python: VERSIONS := 3.15 $(lastword $(TORCH))
 oldest-python newest-python: FOLDER = $(abspath build/$@)
 oldest-python newest-python: export HPCAI_CUPY :=
@@ -118,7 +120,7 @@ oldest-python newest-python:
 	-$(FOLDER)/venv/bin/pip install -q --no-deps torch==$(lastword $(VERSIONS))  # as `uv-install` does
 	grep -v ^torch== tests/frameworks.txt \
 	    | $(FOLDER)/venv/bin/uv pip install -q -p $(FOLDER)/venv -c $(FOLDER)/lock.txt -r - torch==$(lastword $(VERSIONS))
-	PATH=$(FOLDER)/venv/bin:$$PATH $(PYTEST) --dist loadfile -m "slow and not open_mpi and not big" \
+	PATH=$(FOLDER)/venv/bin:$$PATH $(PYTEST) --dist loadfile -m "slow and not open_mpi and not big" $(WITHOUT) \
 	    tests/run tests/comm/watchdog tests/core/test_patches.py $(patsubst %,tests/torch/test_%.py,patches hangs own_workers versions)
 
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").

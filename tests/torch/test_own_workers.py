@@ -1,5 +1,6 @@
 """A command that trains in processes of its own is noticed, and other subprocesses are left alone."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -117,8 +118,11 @@ def launch(monkeypatch, tmp_path):
 
 def processes_here():
     """Return the other processes in this test's directory."""
-    links = Path("/proc").glob("[0-9]*/cwd")
-    pids = {int(link.parent.name) for link in links if os.path.realpath(link) == os.getcwd()}
+    pids = set()
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it may end meanwhile
+            if os.readlink(process / "cwd") == os.getcwd():
+                pids.add(int(process.name))
     return pids - {os.getpid()}
 
 
