@@ -606,9 +606,12 @@ class Communicator:
 
             compressed_mean(self, call, runs, residual, key, by_nccl, uncoded)
             return 0.0
+        record = CallRecord(checks.COMPRESSED, runs[0], "", call.description)
+        if call.is_exact and self.shares_memory:
+            self.dispatch.run_list(record, tuple(runs))
+            return 0.0
         executor = self.dispatch.runner.executor
         coded_before_s = executor.coding_s
-        record = CallRecord(checks.COMPRESSED, runs[0], "", call.description)
         self.dispatch.run_compressed(record, call, (residual, *runs), key)
         return executor.coding_s - coded_before_s
 

@@ -42,6 +42,7 @@ void make_calls(Node& node, std::uint32_t* symmetric, int calls) {
     std::minstd_rand shared_random(node.size);
     std::minstd_rand local_random(node.rank + 1);
     std::vector<std::uint32_t> private_array(kHeap / 4);
+    std::vector<std::uint32_t> other_array(kHeap / 4);
     for (int call = 0; call < calls; ++call) {
         const Kind kind = shared_random() % 3 ? Kind(ALLREDUCE + shared_random() % 5) : ALLREDUCE;
         const std::size_t longest = kLengths[shared_random() % std::size(kLengths)] * thread_count;
@@ -55,16 +56,27 @@ void make_calls(Node& node, std::uint32_t* symmetric, int calls) {
         // so that others fall asleep
         if (local_random() % 64 == 0) std::this_thread::sleep_for(std::chrono::milliseconds(3));
 
-        const Work work{kind, I32,       SUM,       1,
-                        root, node.rank, node.size, reinterpret_cast<unsigned char*>(x),
-                        n,    4,         node.size};
+        Work work{kind, I32, SUM, 1, root, node.rank, node.size, n, 4, node.size};
+        const std::size_t own = chunk(n, node.size, node.rank).first;
+        std::uint32_t* result = x;
+        work.set_buffers(x);
+        if (local_random() % 2) {
+            // Only x may be symmetric, so it is the buffer with all chunks.
+            if (kind == REDUCE_SCATTER) {
+                result = other_array.data();
+                work.set_buffers(result + own, x);
+            } else {
+                std::swap_ranges(x, x + n, other_array.begin());
+                work.set_buffers(x, other_array.data() + (kind == ALLGATHER ? own : 0));
+            }
+        }
         const bool differs = shared_random() % 16 == 0;
         const std::int64_t key[kKey] = {1, kind, std::int64_t(n), differs && node.rank == root};
         require(node.collective(work, key) == (differs ? MISMATCH : DONE), "wrong status", work);
         for (int owner = 0; owner < node.size && !differs; ++owner) {
             if (kind == REDUCE_SCATTER && owner != node.rank) continue;
             for (auto [i, end] = chunk(n, node.size, owner); i < end; ++i)
-                require(x[i] == expected(work, i, owner, call), "wrong result", work);
+                require(result[i] == expected(work, i, owner, call), "wrong result", work);
         }
     }
 }

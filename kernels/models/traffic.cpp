@@ -211,10 +211,18 @@ int main() {
         std::vector<Counts> of_ranks(size);
         const auto call = [&](Node& node) {
             unsigned char* const x = arrays + (node.rank + (is_symmetric ? 0 : size)) * kArray;
-            Work work{Kind(kind),        Type(type), SUM, 1, 0,
-                      node.rank,         size,       x,   n, itemsize_of(Type(type)),
+            Work work{Kind(kind),
+                      Type(type),
+                      SUM,
+                      1,
+                      0,
+                      node.rank,
+                      size,
+                      n,
+                      itemsize_of(Type(type)),
                       int(owners.size())};
             work.owner_ranks = owners.data();
+            work.set_buffers(x);
             const std::int64_t key[kKey] = {};
             const std::uint32_t epoch = node.barrier.epoch();
             node.staged_bytes.fill(staged_bytes);

@@ -122,6 +122,42 @@ def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(
         assert all(np.array_equal(flat(result[step]), flat(results[0][step])) for result in results)
 
 
+def for_a_list(rank):
+    """Return arrays that a node sums as a list: plain, strided, tied, and parts of a long one."""
+    rng = np.random.default_rng(rank)
+    lengths = (9001, 65_536, 40_003, 20_000, 3, 200_000)
+    grads = [rng.standard_normal(n, np.float32) for n in lengths]
+    grads += [rng.standard_normal((200, 101), np.float32).T, rng.standard_normal(5)]
+    if rank % 2:
+        grads[3] = np.repeat(grads[3], 2)[::2]
+    return grads
+
+
+@pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+@pytest.mark.parametrize("are_tied", [False, True])
+@pytest.mark.parametrize("weight", [None, 0.3])
+@pytest.mark.parametrize("ranks, per_domain", [(2, 2), (3, 3), (5, 5), (6, 2)])
+def test_a_list_gets_the_bits_of_packed_arrays(ranks, per_domain, weight, are_tied, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NUMA", str(per_domain))
+    monkeypatch.setattr(gradient_means, "MAX_PACKED_ON_NODE", 9000)
+    monkeypatch.setattr(gradient_means, "MIN_LIST_ELEMENTS", 0)
+
+    def program(comm):
+        grads = for_a_list(comm.rank)
+        if are_tied:
+            grads += [grads[0], grads[5][100:30_000]]
+        reducer = GradientReducer(comm)
+        reducer.mean(grads, weight=weight and weight * comm.rank)
+        (group,) = reducer._engine.groups.values()
+        return [x.tobytes() for x in grads], sum(buffer.size for buffer in group._buffers)
+
+    listed = threads.run(ranks, program)
+    monkeypatch.setattr(gradient_means, "MIN_LIST_ELEMENTS", 1 << 30)
+    packed = threads.run(ranks, program)
+    assert all(means == packed[0][0] for means, _ in listed)
+    assert listed[0][1] == 3 + 5 < packed[0][1]
+
+
 @writable_dlpack
 def test_an_array_a_generator_and_another_librarys_array():
     def program(comm):

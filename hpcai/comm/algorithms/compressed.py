@@ -46,7 +46,7 @@ from hpcai.ops.blocks import BLOCK
 F32_BYTES = 4
 
 EXACT = "f32"
-"""The format of long host arrays that take the ordinary algorithms between nodes, as one call."""
+"""The format of host arrays that are summed where they lie, without coding, as one call."""
 
 MIN_SHARE = 1 << 14
 """A call uses only as many rails and stages as have this many elements in a share."""
@@ -94,6 +94,11 @@ class CompressedCall:
     runs: tuple[Run, ...]
     kind: str = "allreduce"
     held: tuple[tuple[int, int], ...] | None = None
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether its form is EXACT."""
+        return self.form == EXACT
 
     @functools.cached_property
     def lengths(self) -> list[int]:

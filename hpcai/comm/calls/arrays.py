@@ -12,8 +12,8 @@ from hpcai.comm.calls import operands, scalars
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.transport.mpi import handles
-from hpcai.core.xp import gpu_of, namespace
-from hpcai.ops import foreign
+from hpcai.core.xp import Array, gpu_of, namespace
+from hpcai.ops import foreign, native
 
 if TYPE_CHECKING:
     from hpcai.comm.gpu.device import DeviceComm
@@ -106,7 +106,32 @@ def _mean_of_large_integers(comm: DeviceComm, call: CallRecord) -> bool:
 def to_out(
     comm: DeviceComm, kind: str, x: Any, op: Any, root: int, algorithm: str, out: Any
 ) -> None:
-    """Run a collective with `out` on a copy of the input, and prepare its fast path."""
+    """Run a collective that only reads `x`, and writes `out`."""
+    source, result = foreign.viewed(x), foreign.viewed(out)
+    arguments = kind, source, op, root, result
+    is_native = comm.size > 1 and native.is_native()
+    if is_native and native.kernels().is_plain_call(comm.rank, comm.size, arguments):
+        call = CallRecord(kind, source if kind == "reduce_scatter" else result, op, root, algorithm)
+        comm.dispatch.guarded(kind, _run_from_source, comm, call, source, result)
+    else:
+        _on_copy(comm, kind, x, op, root, algorithm, out)
+
+
+def _run_from_source(comm: DeviceComm, call: CallRecord, source: Array, result: Array) -> None:
+    """Run a call whose arguments the kernels have checked, all but its algorithm."""
+    kind, _, _, root, algorithm, _ = call
+    problem = checks.choice_problem(
+        kind, root, algorithm, comm.transport, comm.shares_memory, False
+    )
+    comm.dispatch.check(kind, problem)
+    comm.dispatch.checked_calls += 1
+    comm.dispatch.run(call, checks.flat(result), source=checks.flat(source))
+
+
+def _on_copy(
+    comm: DeviceComm, kind: str, x: Any, op: Any, root: int, algorithm: str, out: Any
+) -> None:
+    """As `to_out`, for arrays that overlap, have gaps, need another dtype, or lie on a GPU."""
     dispatch = comm.dispatch
     try:
         if kind == "reduce_scatter":
@@ -125,11 +150,7 @@ def to_out(
         operands.release(x)
         operands.store(out, reduce_scatter(comm, whole, op, algorithm, root).reshape(shape))
     else:
-        whole = comm.collective(kind, out, op, root, algorithm)
-    are_plain = type(foreign.viewed(x)) is type(foreign.viewed(out)) is np.ndarray
-    has_schedules = dispatch.native is not None and dispatch.memory is None
-    if has_schedules and are_plain and x is not out and type(op) is str:
-        dispatch.runner.plan_out(CallRecord(kind, foreign.viewed(whole), op, root, algorithm).key())
+        comm.collective(kind, out, op, root, algorithm)
 
 
 def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str, choice: int = 0) -> Any:

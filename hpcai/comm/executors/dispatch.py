@@ -204,10 +204,20 @@ class Dispatch:
 
     # Running.
 
-    def run(self, call: CallRecord, flat: Array, outer: CallRecord | None = None) -> None:
-        """Compare an ordinary collective, and run it in place on `flat`, its array's elements.
+    def run(
+        self,
+        call: CallRecord,
+        flat: Array,
+        outer: CallRecord | None = None,
+        source: Array | None = None,
+    ) -> None:
+        """Compare an ordinary collective, and run it.
 
-        outer: a call that begins with this one, and is compared in its place.
+        Args:
+            flat: gets the elements of the result. Without a source it has the input.
+            outer: a call that begins with this one, and is compared in its place.
+            source: the elements of the input, which are only read; not for a single rank. With it,
+                the input of an all-gather and the result of a reduce-scatter are only one chunk.
         """
         if self.size == 1:
             return
@@ -219,18 +229,18 @@ class Dispatch:
             dtype_code = FOLD_CODES.get(flat.dtype, checks.BYTES)
             divisor = self.size if op == "mean" else 1
             work = kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size
-            status = self.memory.native.collective(*work, allows_mpi=algorithm == "auto")
+            status = self.memory.native.collective(*work, source, allows_mpi=algorithm == "auto")
             if self.log.was_on:
-                self.log.call_in_memory(kind, op, flat, status)
+                self.log.call_in_memory(kind, op, flat if source is None else call.x, status)
             if status == node.FOR_MPI:
                 self.run_mpi(flat, op)
                 return
         else:
-            status = self.runner.run(key, kind, flat, op, root, algorithm)
+            status = self.runner.run(key, kind, flat, op, root, algorithm, source)
         if status:
             self.fail(status, compared)
             self.checked_calls += 1
-            self.run(call, flat, outer)
+            self.run(call, flat, outer, source)
 
     def run_mpi(self, x: Array, op: str) -> None:
         """Finish an all-reduce of a contiguous array, which the node has left to MPI."""
@@ -243,6 +253,17 @@ class Dispatch:
         self.checked_calls += 1
         key = call.key(self.rank, self.guard.thread)
         while status := self.runner.run_compressed(key, bucket, arrays, random_key):
+            self.fail(status, call)
+
+    def run_list(self, call: CallRecord, arrays: tuple[Array, ...]) -> None:
+        """As `run`, for the means of f32 arrays among ranks that share memory."""
+        assert self.memory is not None
+        self.checked_calls += 1
+        if self.log.was_on:
+            nbytes = sum(x.nbytes for x in arrays)
+            self.log.call("allreduce", "mean", arrays[0].dtype, nbytes, "shared memory, as a list")
+        key = call.key(self.rank, self.guard.thread)
+        while status := self.memory.native.mean_of_list(arrays, key):
             self.fail(status, call)
 
     def plan(

@@ -34,11 +34,22 @@ def in_memory(
     else:
         kind = checks.NATIVE_KINDS.index(step.kind)
         dtype = FOLD_CODES.get(x.dtype, checks.BYTES)
-        out = 0 if step.out is None else native.address(buffers[step.out.buffer]) + step.out.start
+        result, source = x, None
+        if step.out is not None:
+            result, source = buffers[step.out.buffer][step.out.start : step.out.stop], x
         fold_number = checks.FOLD_NUMBERS[op]
         owners = step.owners
         status = node.native.collective(
-            kind, dtype, fold_number, step.divisor, step.root, x, key, len(owners), out, owners
+            kind,
+            dtype,
+            fold_number,
+            step.divisor,
+            step.root,
+            result,
+            key,
+            len(owners),
+            source,
+            owners,
         )
     if status not in (DONE, MISMATCH):
         node.raise_failure(status, "a collective")

@@ -16,6 +16,7 @@ import numpy as np
 from hpcai.comm.algorithms.schedule import (
     ARRAY,
     DIGEST,
+    SCRATCH,
     Await,
     Check,
     Code,
@@ -138,7 +139,7 @@ class PythonExecutor:
         for step in routine.schedule.steps:
             match step:
                 case Send(slot, peer, span) if is_checked and self.coder is not None:
-                    is_as_given = span.buffer == ARRAY or routine.schedule.sends_16_bits
+                    is_as_given = span.buffer != SCRATCH or routine.schedule.sends_16_bits
                     dtype = routine.dtype if is_as_given else routine.fold_dtype
                     in_flight[slot] = self.coder.send(
                         slot, memory(span), peer, LANE, dtype.itemsize

@@ -10,7 +10,8 @@ import numpy as np
 
 from hpcai.comm.algorithms import compressed, out_of_place, table
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.algorithms.schedule import MAY_ROUND, Builder, Call, Pacing, Schedule, split
+from hpcai.comm.algorithms.hierarchical import Place
+from hpcai.comm.algorithms.schedule import MAY_ROUND, Builder, Call, Pacing, Schedule
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.checking import checks
@@ -39,7 +40,10 @@ ONLY_COMPARED = 2
 """Added to the first number of a key, so that a call that is only compared has its own digest."""
 
 WITH_OUT = 1
-"""Changes the digest under which the fast path finds a call, as in network/python.cpp."""
+"""Changes the digest under which a plan with a source is kept, as in network/python.cpp.
+
+The ranks compare the digest without it, since each may or may not have a source.
+"""
 
 CODED_DIGEST = 0x636F_6465_645F_5F5F
 """Changes the digest of a coded call, so that no rank can mistake a frame for plain bytes."""
@@ -159,12 +163,23 @@ class Runner:
         digest = checks.digest((validity + ONLY_COMPARED, *other_fields))
         return self._execute(Call("agree"), (NOTHING,), "", "", name, digest, Way())
 
-    def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
-        """Compare a collective with the other ranks' calls, and run it on the flat array x.
+    def run(
+        self,
+        key: checks.Key,
+        kind: str,
+        x: Array,
+        op: str,
+        root: int,
+        algorithm: str,
+        source: Array | None = None,
+    ) -> int:
+        """Compare a collective with the other ranks' calls, and run it.
 
+        x, source: as `flat` and `source` of `Dispatch.run`.
         Returns: a status, as `agree`.
         """
-        call = call_of(kind, x, op, root, self.layout.size)
+        whole = source if source is not None and kind == "reduce_scatter" else x
+        call = call_of(kind, whole, op, root, self.layout.size)
         if algorithm == "auto":
             algorithm = self.choose(call)
         if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
@@ -173,7 +188,12 @@ class Runner:
             algorithm = "ring"
         if algorithm == "mpi" and op in checks.BIT_OPERATIONS:
             algorithm = "ring"
-        execute = partial(self._execute, call, (x,), op, algorithm, kind)
+        if source is not None and algorithm == "mpi":  # which is called in place
+            x[...] = source
+            source = None
+        arrays = (x,) if source is None else (x, source)
+        call = call._replace(has_source=source is not None)
+        execute = partial(self._execute, call, arrays, op, algorithm, kind)
         if links.is_long(call, algorithm):
             return self._run_long(key, call, x.dtype, algorithm, execute)
         status = execute(checks.digest(key), Way(has_fast_path=algorithm != "mpi"))
@@ -189,10 +209,9 @@ class Runner:
         Returns: a status, as `agree`.
         """
         whole = Call(call.kind, sum(call.lengths), F32.itemsize)
-        is_exact = call.form == compressed.EXACT
         # The links must know whether it is a ring, as the exchange of two nodes is.
         is_ring = len(self.layout.nodes) == 2
-        if is_exact and not is_ring:
+        if call.is_exact and not is_ring:
             is_ring = all(
                 self._choose_f32(length) == "hierarchical" for length in set(call.lengths)
             )
@@ -200,7 +219,7 @@ class Runner:
         execute = partial(
             self._execute, call, arrays, "", algorithm, checks.COMPRESSED, random_key=random_key
         )
-        if is_exact:
+        if call.is_exact:
             return self._run_long(key, whole, F32, algorithm, execute)
         if links.is_long(whole, algorithm):
             # Records are bytes in reused memory: neither for the lossless codec nor for zero-copy.
@@ -212,7 +231,7 @@ class Runner:
     ) -> Schedule:
         """Return this rank's schedule of a call, for any executor. opens: as for `Builder`."""
         if isinstance(call, CompressedCall):
-            if call.form == compressed.EXACT:
+            if call.is_exact:
                 return table.build_joined(
                     self.layout, self.transport.rank, call.lengths, self._choose_f32, pacing
                 )
@@ -287,19 +306,27 @@ class Runner:
         Return a status, as `agree`. name: names the call in errors.
         """
         executor = self.links.executor_of(way)
-        plan = self._plans.get(digest)
+        has_source = isinstance(call, Call) and call.has_source
+        plan_digest = digest ^ WITH_OUT if has_source else digest
+        plan = self._plans.get(plan_digest)
         if plan is None:
             overlaps = executor.native is not None and self._overlaps and call.kind in OVERLAPPED
             pacing = (way.pacing or self.pacing)._replace(overlaps=overlaps)
             schedule = self.schedule(call, algorithm, pacing)
+            temporary_bytes = 0
+            if isinstance(call, Call) and has_source:
+                place = Place(self.layout, self.transport.rank)
+                schedule, temporary_bytes = out_of_place.rewrite(schedule, call, place)
             assert arrays[-1] is not None
             routine = Routine(schedule, arrays[-1].dtype, checks.FOLD_NAMES[op], way.link)
-            plan = Plan.of(executor, routine)
-            if way.has_fast_path and isinstance(call, Call) and executor.native is not None:
-                executor.native.add_fast_path(digest, plan.routine, digest)
-                plan = plan._replace(details=(call, algorithm, pacing, routine[1:]))
-            self._plans.keep(digest, plan)
+            plan = Plan.of(executor, routine)._replace(details=temporary_bytes)
+            has_fast_path = way.has_fast_path and isinstance(call, Call) and not temporary_bytes
+            if has_fast_path and executor.native is not None:
+                executor.native.add_fast_path(plan_digest, plan.routine, digest)
+            self._plans.keep(plan_digest, plan)
             self._log_plan(call, op, routine.dtype, algorithm, way.link)
+        if plan.details:
+            arrays = (*arrays, np.empty(plan.details, np.uint8))  # out_of_place.TEMPORARY
         return executor.run(plan.routine, digest, arrays, name, random_key)
 
     def _log_plan(
@@ -312,22 +339,6 @@ class Runner:
         elif call.kind != "agree":
             way = "MPI_Allreduce" if algorithm == "mpi" else f"algorithm {algorithm}, {over}"
             self._log.call(call.kind, op, dtype, call.array.nbytes, way)
-
-    def plan_out(self, key: checks.Key) -> None:
-        """Give a call that has the fast path in place one with `out` too."""
-        digest = checks.digest(key)
-        in_place = self._plans.get(digest)
-        if in_place is None or not in_place.details or (digest, "out") in self._plans:
-            return
-        call, algorithm, pacing, folds = in_place.details
-        chunk = split(call.length, self.layout.size, self.transport.rank)
-        built = self.schedule(call._replace(has_source=True), algorithm, pacing)
-        rewritten = out_of_place.rewrite(built, call, call.array.elements(chunk, call.itemsize))
-        plan = Plan(None)
-        if rewritten is not None and self.executor.native is not None:
-            plan = Plan.of(self.executor, Routine(rewritten, *folds))
-            self.executor.native.add_fast_path(digest ^ WITH_OUT, plan.routine, digest)
-        self._plans.keep((digest, "out"), plan)
 
 
 def run_library(transport: Transport, x: Array, op: str) -> None:

@@ -46,6 +46,15 @@ MAX_PACKED_PER_ROUND = 3 << 13
 It was measured on two nodes. More nodes need more rounds, so their limit is higher.
 """
 
+MAX_PACKED_ON_NODE = 1 << 15
+"""The same for f32 among ranks that share memory, where the longer arrays make one call, as a list.
+
+For a shorter array, checking and weighting it costs more than packing; measured on two ranks.
+"""
+
+MIN_LIST_ELEMENTS = 1 << 18
+"""A shorter list is packed too, which saves a call."""
+
 MAX_PACKED_FOR_WIRE = 1 << 13
 """The same for a wire format, where an array costs no call unless a node must sum it."""
 
@@ -110,7 +119,8 @@ class GradientGroup:
     """Arrays that are averaged together, after one vote on mistakes, weights and NaN.
 
     Short arrays are packed into buffers, and long ones stay where they lie. Short host arrays
-    without a codec travel with the votes. Arrays with a codec form buckets.
+    without a codec travel with the votes. On a node, those of medium length make one call, as a
+    *list*. Arrays with a codec form buckets.
 
     Attributes:
         layout: of the flat gradient, to which residuals refer. The buckets come first.
@@ -172,6 +182,8 @@ class GradientGroup:
         longest_f32 = MAX_PACKED_ELEMENTS
         if joins and layout.largest == 1:
             longest_f32 = min(longest_f32, MAX_PACKED_PER_ROUND * (layout.size - 1).bit_length())
+        self._listed = self._for_list(indices)
+        listed = set(self._listed)
         for index in indices:
             spec = self.specs[index]
             if spec.on_gpu:  # the votes stay on the host, which would else wait to read them
@@ -180,14 +192,34 @@ class GradientGroup:
                 continue
             # The votes need the precision of a long array too, for its weight.
             with_votes = short[accumulation_dtype(spec.dtype)]
+            if index in listed:
+                continue
             if self._sizes[index] <= (longest_f32 if spec.dtype == F32 else MAX_PACKED_ELEMENTS):
                 with_votes.append(index)
             else:
                 (self._joined if joins and spec.dtype == F32 else self._long).append(index)
         self._with_votes = [self._pack(short[dtype], dtype, VOTE_COUNT) for dtype in sorted(short)]
         self._on_gpu = [self._pack(members, dtype) for dtype, members in on_gpu.items()]
-        runs = tuple(((0, self._sizes[index]),) for index in self._joined)
-        self._joined_call = CompressedCall(EXACT, runs)
+        self._joined_call, self._listed_call = (
+            CompressedCall(EXACT, tuple(((0, self._sizes[index]),) for index in members))
+            for members in (self._joined, self._listed)
+        )
+
+    def _for_list(self, indices: list[int]) -> list[int]:
+        """Return the arrays that a node sums as a list.
+
+        Longer ones keep their own calls, which may use cross-memory attach or symmetric memory.
+        """
+        dispatch = self._comm.dispatch
+        if self._xp is not np or dispatch.memory is None or dispatch.algorithm != "auto":
+            return []
+        listed = [
+            index
+            for index in indices
+            if self.specs[index].dtype == F32
+            and MAX_PACKED_ON_NODE < self._sizes[index] <= MAX_PACKED_ELEMENTS
+        ]
+        return listed if sum(self._sizes[index] for index in listed) >= MIN_LIST_ELEMENTS else []
 
     def _plan_buckets(
         self, indices: list[int], compression: BucketCompression, bucket_bytes: int
@@ -263,8 +295,15 @@ class GradientGroup:
                 arrays = gradients.arrays
         except UsageError as error:  # this rank still votes, which tells the others
             problem = str(error)
-        factor, is_finite = self._vote(arrays, weight, problem, gradients and gradients.parameter)
+        means = self._vote(arrays, weight, problem, gradients and gradients.parameter)
         assert gradients is not None
+        factor = 1.0 if weight is None else weight / means[-1].weight
+        is_finite = not means[-1].nonfinite
+
+        # Memory that arrays share must keep its input until all of them have read it.
+        listed = [arrays[i].copy() if self._overlaps else arrays[i] for i in self._listed]
+        if listed:
+            self._reduce_list(listed, weight, means[0].weight)
 
         # Short arrays join the call of the first bucket, which saves the hosts a meeting.
         uncoded = self._on_gpu if self.reducers and self._xp is not np and weight is None else []
@@ -282,17 +321,28 @@ class GradientGroup:
                     with _scaled([packed, *map(separate.get, apart)], F32, factor) as (x, *runs):
                         reducer.reduce(x, self._comm, runs, is_finite, uncoded)
                     uncoded = []
+        if self._overlaps:
+            for index, mean in zip(self._listed, listed, strict=True):
+                arrays[index][...] = mean
         gradients.unpack(self._slots)
         if self._unplaced is not None and is_finite:
             self._deliver(self._unplaced, arrays)
             self._unplaced = None
 
+    def _reduce_list(self, arrays: list[Array], weight: float | None, mean_weight: float) -> None:
+        """Average the listed arrays. They are weighted as packed ones, and so get the same bits."""
+        with _scaled(arrays, F32, 1.0 if weight is None else weight) as runs:
+            self._comm.compressed_mean(self._listed_call, runs, None)
+            if weight is not None:
+                for run in runs:
+                    run /= mean_weight
+
     def _vote(
         self, arrays: list[Array], weight: float | None, problem: str, parameter: Any
-    ) -> tuple[float, bool]:
+    ) -> list[MeanVotes]:
         """Average the votes, and the short arrays that travel with them. Collective.
 
-        Returns: this rank's weight over the mean weight, and whether all ranks can compress.
+        Returns: the votes' means in each dtype of those arrays, the most precise last.
         """
         if self.reducers and self._padding.size:
             self._coded[self._padding] = 0  # decoding may have written there
@@ -301,6 +351,7 @@ class GradientGroup:
         unusual = bool(problem) or overlaps != self._overlaps or parameter is not self._parameter
         # The fields of MeanVotes; numpy reads a plain tuple much faster.
         own = (unusual, weight is not None, weight is None, weight or 0, nonfinite)
+        means = []
         for buffer in self._with_votes or [np.empty(VOTE_COUNT)]:  # f64 comes last
             if weight is not None:
                 _scale(buffer[:-VOTE_COUNT], weight)
@@ -316,7 +367,8 @@ class GradientGroup:
             mean.require_valid_weights(self._comm, weight)
             if weight is not None:
                 buffer[:-VOTE_COUNT] /= mean.weight
-        return 1.0 if weight is None else weight / mean.weight, not mean.nonfinite
+            means.append(mean)
+        return means
 
     def _finds_nonfinite(self, arrays: list[Array]) -> bool:
         """Search this rank's gradients for values that must not be compressed."""
@@ -324,7 +376,8 @@ class GradientGroup:
         if not self._check_finite and self._is_wire and self._unplaced is None:
             return False
         # What is coded first is read last, so that it is still in the cache.
-        unpacked = [arrays[index] for index in self._long + self._joined + self._apart[::-1]]
+        exact = self._listed + self._long + self._joined
+        unpacked = [arrays[index] for index in exact + self._apart[::-1]]
         runs: Iterable[Array] = unpacked + self._buffers
         if self._xp is not np or not _are_plain_on_host(runs, F32):
             runs = (to_library(_plain(x, F32), self._xp) for x in runs)

@@ -202,15 +202,17 @@ inline Status Executor::check(const Routine& routine) {
 Status Executor::on_node(const Routine& routine, const Step& step) {
     if (node_differs_) return DONE;
     const auto itemsize = std::size_t(step.itemsize);
-    Work work{Kind(step.kind),    BYTES,           routine.op,
-              long(step.divisor), int(step.peer),  node_->rank,
-              node_->size,        at(step.place),  std::size_t(step.nbytes) / itemsize,
-              itemsize,           int(step.owners)};
+    Work work{Kind(step.kind), BYTES,           routine.op,  long(step.divisor),
+              int(step.peer),  node_->rank,     node_->size, std::size_t(step.nbytes) / itemsize,
+              itemsize,        int(step.owners)};
     if (work.reduces()) work.type = routine.fold_type;
-    if (step.slot) work.out = at(step.left);
     if (step.right >= 0) work.owner_ranks = routine.tables.data() + step.right;
     if (step.windows >= 0) work.windows = routine.tables.data() + step.windows;
     work.lag = int(step.lag);
+    if (step.slot)
+        work.set_buffers(at(step.left), at(step.place));
+    else
+        work.set_buffers(at(step.place));
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     if (in_flight_) node_->barrier.advance = [this] { advance(); };
     node_->barrier.shares_core = work.windows && yields_core();

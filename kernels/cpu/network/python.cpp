@@ -76,11 +76,12 @@ Status run_fast(PythonExecutor& executor, std::uint64_t arguments_digest, unsign
 
 Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
     PlainCall call;
-    if (!read_plain_call(executor.caller, executor.rank, executor.size, arguments, call))
+    if (!is_this_thread(executor.caller) ||
+        !read_plain_call(executor.rank, executor.size, arguments, call))
         return NOT_HERE;
     const std::uint64_t digest = call_digest(call.key);
-    return run_fast(executor, call.source ? digest ^ kWithOut : digest,
-                    call.work.out ? call.work.out : call.work.x, call.source, arguments);
+    return run_fast(executor, call.source ? digest ^ kWithOut : digest, call.result, call.source,
+                    arguments);
 }
 
 // The arguments kind, x, op, root and out of a reduce or a gather. Only the root has an `out`.

@@ -84,23 +84,23 @@ bool Attach::run(const Work& work, int announcement) {
         const auto fold = [&](Range bytes, int copier) { return reduce(work, bytes, copier); };
         return on_threads(work.part(rank_), fold, std::max(1, size_ - 1));
     }
+    work.keep(work.kind == ALLTOALL ? work.part(rank_) : work.sent_by(rank_));
     if (work.windows) return gather_windows(work);
-    // the root of a broadcast writes these bytes, while the others fetch the rest
-    const Range pushed = work.part(work.root);
+    // The root of a broadcast writes these bytes, while the others fetch the rest. With a target of
+    // its own to fill, it is as busy as they are.
+    const Range pushed = is_in_place(work.root) ? work.part(work.root) : Range{};
     bool copied = true;
     for (int step = 1; step < size_ && copied; ++step) {
         const int r = work.peer(step);
         if (work.kind == ALLTOALL)
-            copied = on_threads(work.half_row(r), [&](Range bytes, int copier) {
-                return swap_rows(work, r, bytes, copier);
-            });
+            copied = exchange_rows(work, r);
         else if (work.kind == ALLGATHER)
-            copied = copy_range(READ, r, work.part(r), work.x);
+            copied = copy_range(READ, r, work.part(r), work);
         else if (rank_ == work.root)
-            copied = copy_range(WRITE, r, pushed, work.x);
+            copied = copy_range(WRITE, r, pushed, work);
         else if (r == work.root)
-            copied = copy_range(READ, r, {0, pushed.first}, work.x) &&
-                     copy_range(READ, r, {pushed.second, work.bytes()}, work.x);
+            copied = copy_range(READ, r, {0, pushed.first}, work) &&
+                     copy_range(READ, r, {pushed.second, work.bytes()}, work);
     }
     return copied;
 }
@@ -112,7 +112,8 @@ bool Attach::run(const Fetch& fetch, int announcement) {
         const int r = int(piece.rank);
         if (r == rank_)
             copy(fetch.target(piece), fetch.offer + piece.offset, bytes);
-        else if (!copy_long(READ, r, array_of(r) + piece.offset, fetch.target(piece), bytes))
+        else if (!copy_long(READ, r, announced(r).source + piece.offset, fetch.target(piece),
+                            bytes))
             return false;
     }
     return true;
@@ -132,29 +133,30 @@ bool Attach::deliver(const Fetch& fetch) {
     if (delivery.opening != barrier_.epoch()) return false;  // an earlier call's array may be freed
     const int reader = delivery.reader;
     const std::uint64_t address = delivery.address;
-    auto* const offer = const_cast<unsigned char*>(fetch.offer);
-    if (reader != rank_) return copy_long(WRITE, reader, address, offer, fetch.offer_bytes);
-    copy_past_cache(reinterpret_cast<void*>(address), offer, fetch.offer_bytes);
+    if (reader != rank_) return copy_long(WRITE, reader, address, fetch.offer, fetch.offer_bytes);
+    copy_past_cache(reinterpret_cast<void*>(address), fetch.offer, fetch.offer_bytes);
     return true;
 }
 
 // Fetch each piece of the range from all ranks, fold it, and write it back to all.
 bool Attach::reduce(const Work& work, Range range, int copier) {
-    void* pieces[kMaxRanksToFold];
+    const void* pieces[kMaxRanksToFold];
     const auto [first, last] = range;
     for (std::size_t at = first, bytes; at < last; at += bytes) {
         bytes = next_piece(last - at);
-        void* mine = pieces[rank_] = work.x + at;
+        pieces[rank_] = work.input(at);
         for (int step = 1; step < size_; ++step) {
             const int r = work.peer(step);
-            pieces[r] = scratch_for(r, array_of(r) + at);
-            if (!copy_piece(READ, r, array_of(r) + at, pieces[r], bytes, copier)) return false;
+            const std::uint64_t theirs = announced(r).source + at;
+            pieces[r] = scratch_for(r, theirs);
+            if (!copy_piece(READ, r, theirs, pieces[r], bytes, copier)) return false;
         }
         void* result = work.result(at);
         work.fold(&result, 1, pieces, {0, bytes / work.itemsize});
         for (int step = 1; step < size_ && work.kind == ALLREDUCE; ++step) {
             const int r = work.peer(step);
-            if (!copy_piece(WRITE, r, array_of(r) + at, mine, bytes, copier)) return false;
+            if (!copy_piece(WRITE, r, announced(r).target + at, result, bytes, copier))
+                return false;
         }
     }
     return true;
@@ -166,25 +168,38 @@ bool Attach::gather_windows(const Work& work) {
         bool copied = true;
         for (auto [at, end] = range; at < end; at += kMaxCopyBytes)
             work.for_each_run({at, std::min(at + kMaxCopyBytes, end)}, [&](const Run& run) {
-                const std::uint64_t theirs = array_of(run.owner) + run.offset;
+                const std::uint64_t theirs = announced(run.owner).source + run.offset;
                 copied &=
-                    copy_piece(READ, run.owner, theirs, work.x + run.offset, run.bytes, copier);
+                    copy_piece(READ, run.owner, theirs, work.result(run.offset), run.bytes, copier);
             });
         return copied;
     });
+}
+
+// A row can be fetched only while its sender does not overwrite it. So a rank that works in place
+// makes both swap.
+bool Attach::exchange_rows(const Work& work, int other) {
+    if (is_in_place(rank_) || is_in_place(other))
+        return on_threads(work.half_row(other), [&](Range bytes, int copier) {
+            return swap_rows(work, other, bytes, copier);
+        });
+    const auto [from, to] = work.part(other);
+    const std::uint64_t theirs = announced(other).source + work.part(rank_).first;
+    return copy_long(READ, other, theirs, work.result(from), to - from);
 }
 
 bool Attach::swap_rows(const Work& work, int other, Range range, int copier) {
     const auto [from, to] = range;
     for (std::size_t at = from, bytes; at < to; at += bytes) {
         bytes = next_piece(to - at);
-        const std::uint64_t theirs = array_of(other) + work.part(rank_).first + at;
-        unsigned char* mine = work.x + work.part(other).first + at;
-        unsigned char* fetched = scratch_for(0, theirs);
-        if (!copy_piece(READ, other, theirs, fetched, bytes, copier) ||
-            !copy_piece(WRITE, other, theirs, mine, bytes, copier))
+        const Announcement& peer = announced(other);
+        const std::size_t theirs = work.part(rank_).first + at;
+        const std::size_t mine = work.part(other).first + at;
+        unsigned char* fetched = scratch_for(0, peer.source + theirs);
+        if (!copy_piece(READ, other, peer.source + theirs, fetched, bytes, copier) ||
+            !copy_piece(WRITE, other, peer.target + theirs, work.input(mine), bytes, copier))
             return false;
-        copy(mine, fetched, bytes);
+        copy(work.result(mine), fetched, bytes);
     }
     return true;
 }
@@ -202,14 +217,16 @@ unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
     return begin + (source + kPage / 2 - reinterpret_cast<std::uintptr_t>(begin)) % kPage;
 }
 
-// Copy between the same bytes of x and of another rank's array.
-bool Attach::copy_range(Direction direction, int other, Range bytes, unsigned char* x) {
+// Copy from another rank's source to the same bytes of this rank's target, or the other way.
+bool Attach::copy_range(Direction direction, int other, Range bytes, const Work& work) {
     const auto [from, to] = bytes;
-    return copy_long(direction, other, array_of(other) + from, x + from, to - from);
+    if (direction == READ)
+        return copy_long(READ, other, announced(other).source + from, work.result(from), to - from);
+    return copy_long(WRITE, other, announced(other).target + from, work.input(from), to - from);
 }
 
-bool Attach::copy_long(Direction direction, int other, std::uint64_t remote, unsigned char* local,
-                       std::size_t bytes) {
+bool Attach::copy_long(Direction direction, int other, std::uint64_t remote,
+                       const unsigned char* local, std::size_t bytes) {
     return on_threads({0, bytes}, [&](Range range, int copier) {
         for (auto [at, end] = range; at < end; at += kMaxCopyBytes)
             if (!copy_piece(direction, other, remote + at, local + at,
@@ -222,9 +239,9 @@ bool Attach::copy_long(Direction direction, int other, std::uint64_t remote, uns
 // This rank writes the length and then checks who has left; a rank leaves and then zeroes the
 // length. Linux reads the length when the system call begins, and stops a process only outside of
 // this call.
-bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, void* local,
+bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, const void* local,
                         std::size_t bytes, int copier) {
-    iovec here{local, bytes};
+    iovec here{const_cast<void*>(local), bytes};  // one type for both directions
     iovec& there = slots_[rank_].remote[copier];
     there.iov_base = reinterpret_cast<void*>(remote);
     __atomic_store_n(&there.iov_len, bytes, __ATOMIC_SEQ_CST);

@@ -37,17 +37,19 @@ private:
     // `copier` numbers the threads that share a call.
     bool reduce(const Work& work, Range range, int copier);
     bool gather_windows(const Work& work);
+    bool exchange_rows(const Work& work, int other);
     bool swap_rows(const Work& work, int other, Range range, int copier);
     std::size_t next_piece(std::size_t rest) const;
     unsigned char* scratch_for(int index, std::uint64_t source) const;
-    bool copy_range(Direction direction, int other, Range bytes, unsigned char* x);
-    bool copy_long(Direction direction, int other, std::uint64_t remote, unsigned char* local,
+    bool copy_range(Direction direction, int other, Range bytes, const Work& work);
+    bool copy_long(Direction direction, int other, std::uint64_t remote, const unsigned char* local,
                    std::size_t bytes);
-    bool copy_piece(Direction direction, int other, std::uint64_t remote, void* local,
+    bool copy_piece(Direction direction, int other, std::uint64_t remote, const void* local,
                     std::size_t bytes, int copier = 0);
-    std::uint64_t array_of(int other) const {
-        return slots_[other].announcements[announcement_].address;
+    const Announcement& announced(int rank) const {
+        return slots_[rank].announcements[announcement_];
     }
+    bool is_in_place(int rank) const { return announced(rank).source == announced(rank).target; }
 
     const int rank_, size_;
     Slot* const slots_;

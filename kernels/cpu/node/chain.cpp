@@ -186,7 +186,7 @@ void Chain::put(const Segment& segment) const {
     unsigned char* const staged = ring_.of(rank_) + writes_;
     const auto copy_in = [&](Range range) {
         in_array(work, range, [&](const Run& run) {
-            copy(staged + (run.at - segment.bytes.first), work.x + run.offset, run.bytes);
+            copy(staged + (run.at - segment.bytes.first), work.input(run.offset), run.bytes);
         });
     };
     if (work.reduces()) return around(segment.bytes, part_of(segment.bytes), copy_in);
@@ -207,7 +207,7 @@ bool Chain::fold(const Segment& segment) {
         if (domain() > 0)
             operands[count++] = sums(domain() - 1, in_turns_ ? writes_ : reads_) + partial_offset;
         for (const int r : neighbors())
-            operands[count++] = r == rank_ ? work.x + run.offset : input(segment, r, run);
+            operands[count++] = r == rank_ ? work.input(run.offset) : input(segment, r, run);
         unsigned char* const out = sums(domain(), writes_) + (is_last ? offset : partial_offset);
         work.fold_link(out, operands, count, run.bytes / work.itemsize, domain() == 0, is_last);
     };
@@ -238,8 +238,9 @@ void Chain::get(const Segment& segment, const unsigned char* finished) const {
             copy(work.result(run.offset), finished + (run.at - segment.bytes.first), run.bytes);
         });
     };
-    if (!work.reduces()) return around(segment.bytes, own_bytes(work), copy_out);
-    copy_out(work.kind == ALLREDUCE ? segment.bytes : overlap(segment.bytes, work.share(rank_)));
+    if (work.kind == REDUCE_SCATTER) return copy_out(overlap(segment.bytes, work.share(rank_)));
+    if (work.kind == ALLREDUCE || !work.is_in_place()) return copy_out(segment.bytes);
+    around(segment.bytes, own_bytes(work), copy_out);
 }
 
 // The bytes that this rank folds or relays. Parts are whole cache lines, so few ranks share a short
@@ -253,7 +254,7 @@ Range Chain::part_of(Range segment) const {
 
 // Where a rank has a run of its array, which belongs to the segment of the previous tick.
 const unsigned char* Chain::input(const Segment& segment, int rank, const Run& run) const {
-    if (segment.stride) return segment.work->x + (rank - rank_) * segment.stride + run.offset;
+    if (segment.stride) return segment.work->input(run.offset) + (rank - rank_) * segment.stride;
     return ring_.of(rank) + reads_ + (run.at - segment.bytes.first);
 }
 

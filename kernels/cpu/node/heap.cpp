@@ -33,7 +33,7 @@ void gather_windows(const Work& work, std::ptrdiff_t stride) {
     const Range all = work.foreign();
     parallel_for(all.second - all.first, 1, [&](std::size_t first, std::size_t count) {
         work.for_each_run({all.first + first, all.first + first + count}, [&](const Run& run) {
-            unsigned char* const mine = work.x + run.offset;
+            unsigned char* const mine = work.array() + run.offset;
             copy(mine, mine + (run.owner - work.rank) * stride, run.bytes);
         });
     });
@@ -69,7 +69,7 @@ const Heap::Block& Heap::block_of(std::int64_t place) const {
 // Each rank reduces its own chunk from all ranks' arrays, and writes it to all of them or keeps it.
 void Heap::run(const Work& work, std::int64_t place) {
     const std::ptrdiff_t stride = stride_of(place);
-    for (int r = 0; r < work.ranks; ++r) arrays_[r] = work.x + (r - rank_) * stride;
+    for (int r = 0; r < work.ranks; ++r) arrays_[r] = work.array() + (r - rank_) * stride;
     if (work.kind == ALLREDUCE)
         return work.fold(arrays_.data(), work.ranks, arrays_.data(), work.elements(rank_));
     if (work.kind == REDUCE_SCATTER) {
@@ -87,15 +87,15 @@ void Heap::run(const Work& work, std::int64_t place) {
         auto* theirs = static_cast<unsigned char*>(arrays_[r]);
         if (work.kind == ALLTOALL) {
             const auto [from, to] = work.half_row(r);
-            swap(work.x + work.part(r).first + from, theirs + work.part(rank_).first + from,
+            swap(work.array() + work.part(r).first + from, theirs + work.part(rank_).first + from,
                  to - from);
         } else if (work.kind == ALLGATHER) {
-            copy_range(work.x, theirs, work.part(r));
+            copy_range(work.array(), theirs, work.part(r));
         } else if (rank_ == work.root) {
-            copy_range(theirs, work.x, pushed);
+            copy_range(theirs, work.array(), pushed);
         } else if (r == work.root) {
-            copy_range(work.x, theirs, {0, pushed.first});
-            copy_range(work.x, theirs, {pushed.second, work.bytes()});
+            copy_range(work.array(), theirs, {0, pushed.first});
+            copy_range(work.array(), theirs, {pushed.second, work.bytes()});
         }
     }
 }
@@ -105,7 +105,7 @@ void Heap::run(const Work& work, std::int64_t place) {
 bool Heap::unshare(const Work& work, std::int64_t place) const {
     const Block& block = block_of(place);
     const std::size_t page = sysconf(_SC_PAGESIZE);
-    const std::size_t offset = work.x - block.base;
+    const std::size_t offset = work.array() - block.base;
     const std::size_t begin = offset / page * page;
     if (block.file < 0) return false;
     constexpr int kFlags = MAP_PRIVATE | MAP_FIXED | MAP_POPULATE | MAP_NORESERVE;

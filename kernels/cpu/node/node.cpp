@@ -3,6 +3,8 @@
 //
 //   arrays                                      path           file        barriers in all
 //   private sums that were tuned so (c)         MPI            Python      1
+//   a list, with 2 or 3 ranks of one thread     STAGE          ring.cpp    1 per segment
+//   other lists                                 CHAIN          chain.cpp   as below
 //   all-reduce up to 32 bytes; in a tree 512    FOLD_INLINE    node.cpp    1
 //   private all-reduce up to unshared_bytes     STAGE          ring.cpp    1
 //   in several NUMA domains, but all-to-all;    CHAIN          chain.cpp   1 per segment and
@@ -106,19 +108,21 @@ Status Node::fetch(const Fetch& fetch, const std::int64_t* key) {
 // Calls alternate between two announcements: a rank overwrites one two calls later, after a barrier
 // that all its readers had to reach (announcements.pml). It is written right before the arrival:
 // other ranks spin on its line, and would fetch it twice.
-inline void Node::announce(const std::int64_t* key, std::int64_t place, const void* address) {
+inline void Node::announce(const std::int64_t* key, std::int64_t place, std::uintptr_t source,
+                           std::uintptr_t target) {
     const std::uint64_t digest = checks ? digest_of(key) : 0;
     ++calls_;
     Announcement& mine = announced(rank);
     mine.digest = digest;
     mine.place = place;
-    mine.address = reinterpret_cast<std::uintptr_t>(address);
+    mine.source = source;
+    mine.target = target;
 }
 
 // The opening barrier. inlined: an all-reduce that travels with it, or null.
 inline bool Node::open(const Work* inlined) {
     if (barrier.is_tree()) return open_tree(inlined);
-    if (inlined) std::memcpy(announced(rank).message, inlined->x, inlined->bytes());
+    if (inlined) std::memcpy(announced(rank).message, inlined->input(), inlined->bytes());
     return barrier.gather(turn());
 }
 
@@ -135,7 +139,7 @@ bool Node::open_tree(const Work* inlined) {
     }
     Report& report = slots_[rank].report;
     if (inlined && barrier.group().empty())
-        std::memcpy(report.message, inlined->x, inlined->bytes());
+        std::memcpy(report.message, inlined->input(), inlined->bytes());
     else if (inlined && !fold_group(*inlined))
         return false;
     report.agreement = agreement;
@@ -151,7 +155,7 @@ bool Node::fold_group(const Work& work) {
     int count = 0;
     if (!is_first) messages_[count++] = slots_[previous].report.message;
     for (const int r : barrier.group()) {
-        const unsigned char* const message = r == rank ? work.x : slots_[r].report.message;
+        const unsigned char* const message = r == rank ? work.input() : slots_[r].report.message;
         for (std::size_t at = 0; at < work.bytes(); at += kLine) __builtin_prefetch(message + at);
         messages_[count++] = message;
     }
@@ -163,8 +167,8 @@ bool Node::fold_group(const Work& work) {
 
 // No rank writes another's array here, so one that leaves has nothing to protect.
 Status Node::enqueue(const Work& work, const std::int64_t* key) {
-    const std::int64_t place = heap.place_of(work.x, work.array_bytes());
-    announce(key, place, work.x);
+    const std::int64_t place = heap.place_of(work.array(), work.array_bytes());
+    announce(key, place, work.source, work.target);
     if (!open(nullptr)) return barrier.failure();
     const Agreement agreed = agreement();
     if (!agreed.same_call) return MISMATCH;
@@ -175,10 +179,17 @@ Status Node::enqueue(const Work& work, const std::int64_t* key) {
 Status Node::run(const Work& work, const std::int64_t* key) {
     if (!chain.is_drained()) return ABANDONED;
     const std::int64_t place = work.bytes() <= kTiny ? -1 : place_of(work);
+    if (place >= 0 && work.array() != work.input()) {
+        // A symmetric target takes the place of the ring, and MPI is called in place.
+        work.keep(work.sent_by(rank));
+        Work in_target = work;
+        in_target.source = work.target;
+        return run(in_target, key);
+    }
     const Path expected = place < 0 ? private_path(work) : NOTHING;
     if (expected == STAGE) ring.put(work, 0);
     if (expected == CHAIN) chain.start(work);
-    announce(key, place, work.x);
+    announce(key, place, work.source, work.target);
     if (!open(expected == FOLD_INLINE ? &work : nullptr))
         return protect_array(work, barrier.epoch());
 
@@ -207,7 +218,7 @@ Status Node::run(const Fetch& fetch, const std::int64_t* key) {
     const bool awaits_deliveries = !is_staged && fetch.is_the_reader();
     if (is_staged) ring.put(fetch, 0);
     if (awaits_deliveries) attach.ask_for_deliveries(fetch);
-    announce(key, -1, fetch.offer);
+    announce(key, -1, reinterpret_cast<std::uintptr_t>(fetch.offer), 0);
     const bool opened = open(nullptr);
     const std::uint32_t opening = barrier.epoch();
     const auto leave = [&] {
@@ -250,7 +261,7 @@ inline bool Node::prefers_mpi(const Work& work) const {
 }
 
 inline std::int64_t Node::place_of(const Work& work) const {
-    const std::int64_t place = heap.place_of(work.x, work.array_bytes());
+    const std::int64_t place = heap.place_of(work.array(), work.array_bytes());
     return place < 0 && prefers_mpi(work) ? kPlaceOfMpi : place;
 }
 
@@ -262,6 +273,7 @@ inline bool Node::needs_chain(const Work& work) const {
 
 inline Node::Path Node::private_path(const Work& work) const {
     if (work.n == 0) return NOTHING;
+    if (work.is_list()) return size > kFew || ring.width() > 1 || needs_chain(work) ? CHAIN : STAGE;
     if (work.kind == ALLREDUCE && work.bytes() <= inline_bytes_) return FOLD_INLINE;
     if (work.kind == ALLREDUCE && work.bytes() <= unshared_bytes) return STAGE;
     if (needs_chain(work)) return CHAIN;
@@ -282,12 +294,12 @@ inline Node::Path Node::choose(const Work& work, Agreement agreement) const {
 
 inline void Node::fold_inline(const Work& work) {
     if (barrier.is_tree()) {
-        std::memcpy(work.x, barrier.verdict().message, work.bytes());
+        std::memcpy(work.result(), barrier.verdict().message, work.bytes());
         return;
     }
     auto message = messages_.begin();
-    for (const int r : domains.order) *message++ = r == rank ? work.x : announced(r).message;
-    void* const out = work.x;
+    for (const int r : domains.order) *message++ = r == rank ? work.input() : announced(r).message;
+    void* const out = work.result();
     work.fold(&out, 1, messages_.data(), {0, work.n});
 }
 

@@ -58,7 +58,8 @@ private:
     Status run(const Work& work, const std::int64_t* key);
     Status enqueue(const Work& work, const std::int64_t* key);
     Status run(const Fetch& fetch, const std::int64_t* key);
-    void announce(const std::int64_t* key, std::int64_t place, const void* address);
+    void announce(const std::int64_t* key, std::int64_t place, std::uintptr_t source,
+                  std::uintptr_t target);
     bool open(const Work* inlined);
     bool open_tree(const Work* inlined);
     bool fold_group(const Work& work);

@@ -86,15 +86,9 @@ void serve_python(PythonNode& node, unsigned long main_thread, nb::object counte
     node.barrier.on_wait = serving_python(main_thread, counter, progress);
 }
 
-// Run the work on the memory of `array`, without the GIL. source: the input, if it lies elsewhere.
-Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject* array,
-           const unsigned char* source = nullptr) {
+// Run the work without the GIL. array: keeps the target alive.
+Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject* array) {
     PyThreadState* state = PyEval_SaveThread();
-    if (source && (work.kind != BROADCAST || work.rank == work.root)) {
-        const auto [from, to] =
-            work.kind == ALLGATHER ? work.part(work.rank) : Range{0, work.bytes()};
-        copy(work.x + from, source, to - from);
-    }
     const Status status = node.collective(work, key);
     PyEval_RestoreThread(state);
     if (status == DONE) return status;
@@ -106,37 +100,60 @@ Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject
 // NOT_HERE: nothing was done, and Python must check the call.
 Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
     PlainCall call;
-    if (!read_plain_call(node.caller, node.rank, node.size, arguments, call)) return NOT_HERE;
+    if (!is_this_thread(node.caller) || !read_plain_call(node.rank, node.size, arguments, call))
+        return NOT_HERE;
     ++node.fast_calls;
     call.work.allows_mpi = true;
-    const bool works_in_out = call.source && !call.work.out;
-    return run(node, call.work, call.key, arguments[works_in_out ? 4 : 1],
-               works_in_out ? call.source : nullptr);
+    return run(node, call.work, call.key, arguments[call.source ? 4 : 1]);
 }
 
-// A call that Python has checked, on a contiguous numpy array. out: the address for Work::out, or
-// 0. owner_ranks: as in Work, or empty.
+// A call that Python has checked, on contiguous numpy arrays. source: None in place; else as the
+// input of Work::set_buffers. owner_ranks: as in Work, or empty.
 int collective(PythonNode& node, int kind, int type, int op, long divisor, int root,
-               nb::handle array, std::vector<std::int64_t> key, int owners, Address out,
+               nb::handle array, std::vector<std::int64_t> key, int owners, nb::handle source,
                std::vector<std::int64_t> owner_ranks, bool allows_mpi) {
-    if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
-    auto* x = reinterpret_cast<PyArrayObject*>(array.ptr());
-    const Work work{Kind(kind),
-                    Type(type),
-                    Op(op),
-                    divisor,
-                    root,
-                    node.rank,
-                    node.size,
-                    static_cast<unsigned char*>(PyArray_DATA(x)),
-                    std::size_t(PyArray_SIZE(x)),
-                    std::size_t(PyArray_ITEMSIZE(x)),
-                    owners,
-                    reinterpret_cast<unsigned char*>(out),
-                    owner_ranks.empty() ? nullptr : owner_ranks.data(),
-                    allows_mpi};
+    if (!PyArray_Check(array.ptr()) || !(source.is_none() || PyArray_Check(source.ptr())))
+        throw nb::type_error("expected a numpy array");
+    auto* result = reinterpret_cast<PyArrayObject*>(array.ptr());
+    auto* input = source.is_none() ? nullptr : reinterpret_cast<PyArrayObject*>(source.ptr());
+    PyArrayObject* whole = input && kind == REDUCE_SCATTER ? input : result;
+    Work work{Kind(kind),
+              Type(type),
+              Op(op),
+              divisor,
+              root,
+              node.rank,
+              node.size,
+              std::size_t(PyArray_SIZE(whole)),
+              std::size_t(PyArray_ITEMSIZE(whole)),
+              owners,
+              owner_ranks.empty() ? nullptr : owner_ranks.data(),
+              allows_mpi};
+    work.set_buffers(PyArray_DATA(result), input ? PyArray_DATA(input) : nullptr);
     key.resize(kKey);
     return run(node, work, key.data(), array.ptr());
+}
+
+// The mean of a list of arrays, which Python has checked: they are f32, writable, in C order, and
+// do not overlap.
+int mean_of_list(PythonNode& node, nb::tuple arrays, std::vector<std::int64_t> key) {
+    const std::size_t count = arrays.size();
+    std::vector<std::int64_t> windows(2 * (count + 1));
+    std::int64_t* const bounds = windows.data() + count + 1;
+    for (std::size_t i = 0; i < count; ++i) {
+        PyObject* const object = PyTuple_GET_ITEM(arrays.ptr(), i);
+        if (!PyArray_Check(object)) throw nb::type_error("expected numpy arrays");
+        auto* x = reinterpret_cast<PyArrayObject*>(object);
+        windows[i] = reinterpret_cast<std::intptr_t>(PyArray_DATA(x));
+        bounds[i + 1] = bounds[i] + PyArray_NBYTES(x);
+    }
+    windows[count] = bounds[count];
+    const std::size_t n = std::size_t(bounds[count]) / sizeof(float);
+    Work work{ALLREDUCE, F32,       SUM, node.size,     0,
+              node.rank, node.size, n,   sizeof(float), int(count)};
+    work.windows = windows.data();
+    key.resize(kKey);
+    return run(node, work, key.data(), arrays.ptr());
 }
 
 // Run the fetch without the GIL. owner: keeps its buffers alive.
@@ -167,8 +184,8 @@ int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t 
 
 int agree(PythonNode& node, std::vector<std::int64_t> key) {
     key.resize(kKey);
-    return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1, node.size},
-               key.data(), Py_None);
+    return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, 0, 1, node.size}, key.data(),
+               Py_None);
 }
 
 unsigned char* data_of(PyArrayObject* x) { return static_cast<unsigned char*>(PyArray_DATA(x)); }
@@ -267,22 +284,23 @@ bool read_integers(PyObject* object, std::int64_t* integers, Py_ssize_t length) 
 }
 
 // A subclass of numpy's array may mean something else by its elements.
-bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* arguments,
-                     PlainCall& call) {
+bool read_plain_call(int rank, int size, PyObject* const* arguments, PlainCall& call) {
     PyObject* kind_name = arguments[0];
     PyObject* object = arguments[1];
     PyObject* op = arguments[2];
     PyObject* root = arguments[3];
-    if (!is_this_thread(caller) || Py_TYPE(object) != &PyArray_Type) return false;
+    if (Py_TYPE(object) != &PyArray_Type) return false;
     auto* x = reinterpret_cast<PyArrayObject*>(object);
     const int kind = kinds.find(kind_name);
     const int operation = operations.find(op);
     const std::int64_t code = dtype_code(x);
     if (kind <= AGREE || operation < 0 || code < 0) return false;
     auto* out = arguments[4] == Py_None ? nullptr : reinterpret_cast<PyArrayObject*>(arguments[4]);
+    call.result = data_of(x);
     if (out) {
         if (!is_plain_pair(kind, rank, size, x, out)) return false;
         call.source = data_of(x);
+        call.result = data_of(out);
         if (kind != REDUCE_SCATTER) x = out;  // the ranks compare the whole array
     }
     const bool is_fortran = !out && !PyArray_ISCARRAY(x);  // aligned, writeable, native bytes
@@ -318,11 +336,10 @@ bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* 
                  int(root_rank),
                  rank,
                  size,
-                 data_of(x),
                  n,
                  itemsize,
-                 size,
-                 out && kind == REDUCE_SCATTER ? data_of(out) : nullptr};
+                 size};
+    call.work.set_buffers(call.result, call.source);
     return true;
 }
 
@@ -348,6 +365,11 @@ void add_node(nb::module_& module) {
                [](nb::handle bfloat16, const std::map<int, std::int64_t>& codes) {
                    if (!prepare_fast_path(bfloat16.ptr(), codes)) throw nb::python_error();
                });
+    module.def("is_plain_call", [](int rank, int size, nb::tuple arguments) {
+        PlainCall call;
+        return arguments.size() == 5 &&
+               read_plain_call(rank, size, &PyTuple_GET_ITEM(arguments.ptr(), 0), call);
+    });
     using N = PythonNode;
     nb::class_<N>(module, "Node")
         .def("__init__",
@@ -357,8 +379,9 @@ void add_node(nb::module_& module) {
         .def_prop_ro("try_fast_path", &bind_fast_path<N, try_fast_path>)
         .def_prop_ro("try_chunk", &bind_fast_path<N, try_fast_path, true>)
         .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
-             nb::arg(), nb::arg(), nb::arg(), nb::arg("out") = 0,
+             nb::arg(), nb::arg(), nb::arg(), nb::arg("source") = nb::none(),
              nb::arg("owner_ranks") = std::vector<std::int64_t>(), nb::arg("allows_mpi") = false)
+        .def("mean_of_list", &mean_of_list)
         .def("agree", &agree)
         .def("fetch", &fetch)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())

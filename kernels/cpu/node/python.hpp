@@ -46,14 +46,13 @@ bool read_integers(PyObject* object, std::int64_t* integers, Py_ssize_t length);
 struct PlainCall {
     std::int64_t key[kKey] = {};
     Work work;
-    const unsigned char* source = nullptr;  // with `out`, the input; else null
+    unsigned char* result;
+    const unsigned char* source = nullptr;  // null in place
 };
 
 // Read the arguments kind, x, op, root and out of a call among `size` ranks. False: Python must
 // check it.
-// caller: the thread that may take the fast path.
-bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* arguments,
-                     PlainCall& call);
+bool read_plain_call(int rank, int size, PyObject* const* arguments, PlainCall& call);
 
 // The `on_wait` of long waits. It runs the signal handlers and `progress` on the main thread, where
 // the program may have MPI requests of its own, and on any thread if it is called with true. An

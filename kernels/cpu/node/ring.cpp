@@ -60,6 +60,13 @@ __attribute__((always_inline)) inline void for_each_rank(int ranks, std::size_t 
     });
 }
 
+// Call use(run) for some bytes of the array: once, or for each array of a list that has some.
+template <class Use>
+void in_array(const Work& work, Range bytes, const Use& use) {
+    if (work.is_list()) return work.for_each_run(bytes, use);
+    use(Run{Barrier::kNobody, bytes.first, bytes.first, bytes.second - bytes.first});
+}
+
 // bytes that are copied one way before the other way has its turn
 constexpr std::size_t kTurn = 512;
 
@@ -90,8 +97,8 @@ bool Ring::run(const Work& work, bool has_first) {
     if (has_first && is_short(work)) {
         auto array = arrays_.begin();
         for (const int r : domains_.order)
-            *array++ = r == rank_ ? work.x : segment(r, work.bytes());
-        fold_segments(work, work.x, work.bytes());
+            *array++ = r == rank_ ? work.input() : segment(r, work.bytes());
+        fold_segments(work, work.result(), work.bytes());
         advance(work.bytes());
         return true;
     }
@@ -178,8 +185,9 @@ bool Ring::gather_both_ways(const Work& work, bool has_first) {
         advance(bytes);
         unsigned char* segment_next =
             next < end ? segment(rank_, segment_bytes(work, next)) : nullptr;
-        copy_both_ways(work.x + theirs + at, segment_here, std::min(length, incoming), segment_next,
-                       work.x + mine + next, std::min(length, outgoing));
+        work.keep({mine + at, std::min(mine + next, mine_end)});
+        copy_both_ways(work.result(theirs + at), segment_here, std::min(length, incoming),
+                       segment_next, work.input(mine + next), std::min(length, outgoing));
         if (next < end && !barrier_.pass()) return false;
     }
     return true;
@@ -246,38 +254,41 @@ void Ring::fold_segments(const Work& work, void* out, std::size_t bytes) const {
 }
 
 void Ring::put(const Work& work, std::size_t at) {
-    if (is_short(work)) return copy(segment(rank_, work.bytes()), work.x, work.bytes());
+    if (is_short(work)) return copy(segment(rank_, work.bytes()), work.input(), work.bytes());
     const std::size_t bytes = segment_bytes(work, at);
     const std::size_t bytes_per_rank = bytes / unsigned(size_);
     unsigned char* mine = segment(rank_, bytes);
     if (work.scatters()) {
         return for_each_rank(size_, bytes_per_rank, [=, &work](int r) {
             if (auto [from, to] = work.part(r); r != rank_ && from + at < to)
-                copy(mine + r * bytes_per_rank, work.x + from + at,
+                copy(mine + r * bytes_per_rank, work.input(from + at),
                      std::min(bytes_per_rank, to - from - at));
         });
     }
     auto [from, to] = work.sent_by(rank_);
     from = std::min(from + at, to);
     to = std::min(from + step(work), to);
-    copy(mine, work.x + from, to - from);
+    in_array(work, {from, to}, [&, first = from](const Run& run) {
+        copy(mine + (run.at - first), work.input(run.offset), run.bytes);
+    });
 }
 
-// Copy this rank's data from the other ranks' segments.
+// Copy this rank's data from the other ranks' segments, and from its own source.
 void Ring::copy_out(const Work& work, std::size_t at) {
     const std::size_t bytes = segment_bytes(work, at);
     const std::size_t bytes_per_rank = bytes / unsigned(size_);
     for_each_rank(size_, work.kind == ALLTOALL ? bytes_per_rank : 0, [=, &work](int ahead) {
         const int r = work.peer(ahead);
         auto [from, to] = work.kind == ALLTOALL ? work.part(r) : work.sent_by(r);
-        if (r == rank_ || from + at >= to) return;
+        if (from + at >= to) return;
+        const std::size_t count = std::min(step(work), to - from - at);
+        if (r == rank_) return work.keep({from + at, from + at + count});
         const unsigned char* theirs =
             segment(r, bytes) + (work.kind == ALLTOALL ? rank_ * bytes_per_rank : 0);
-        const std::size_t count = std::min(step(work), to - from - at);
         if (claims())
-            copy_claiming(work.x + from + at, theirs, count);
+            copy_claiming(work.result(from + at), theirs, count);
         else
-            copy(work.x + from + at, theirs, count);
+            copy(work.result(from + at), theirs, count);
     });
 }
 
@@ -287,10 +298,14 @@ void Ring::reduce(const Work& work, std::size_t at) {
     const std::size_t offset = work.scatters() ? rank_ * (bytes / unsigned(size_)) : 0;
     const auto [first, last] = work.scatters() ? work.part(rank_) : Range{0, work.bytes()};
     if (first + at >= last) return;
-    auto array = arrays_.begin();
-    for (const int r : domains_.order)
-        *array++ = r == rank_ ? work.x + first + at : segment(r, bytes) + offset;
-    fold_segments(work, work.result(first + at), std::min(step(work), last - first - at));
+    const std::size_t from = first + at;
+    in_array(work, {from, std::min(from + step(work), last)}, [&](const Run& run) {
+        const std::size_t in_segment = offset + (run.at - from);
+        auto array = arrays_.begin();
+        for (const int r : domains_.order)
+            *array++ = r == rank_ ? work.input(run.offset) : segment(r, bytes) + in_segment;
+        fold_segments(work, work.result(run.offset), run.bytes);
+    });
 }
 
 }  // namespace hpcai::cpu

@@ -12,7 +12,9 @@ namespace hpcai::cpu {
 constexpr std::size_t kShort = 8192;
 static_assert(kShort <= kSegment, "a short all-reduce is one segment");
 
-inline bool is_short(const Work& work) { return work.kind == ALLREDUCE && work.bytes() <= kShort; }
+inline bool is_short(const Work& work) {
+    return work.kind == ALLREDUCE && work.bytes() <= kShort && !work.is_list();
+}
 
 class Ring {
 public:
@@ -77,8 +79,8 @@ private:
     Barrier& barrier_;
     std::size_t ring_begin_ = 0;  // of the segment that was used last
     std::size_t ring_end_ = 0;
-    bool swapped_ = false;       // two ranks write into each other's rings, in this lap
-    std::vector<void*> arrays_;  // one of each rank, in the order of a fold
+    bool swapped_ = false;             // two ranks write into each other's rings, in this lap
+    std::vector<const void*> arrays_;  // one of each rank, in the order of a fold
 };
 
 }  // namespace hpcai::cpu

@@ -24,11 +24,14 @@ using Word = std::atomic<std::uint32_t>;
 // A rank's call, as the other ranks see it. Processors fetch cache lines in pairs, so the second
 // line stays unused.
 struct alignas(2 * kLine) Announcement {
-    Word arrivals;          // the slot's count, written when the rest is complete
-    std::uint64_t digest;   // of the call's key
-    std::int64_t place;     // of the array in the symmetric heap, or -1
-    std::uint64_t address;  // of the array in its rank's own memory
-    unsigned char message[kInline];
+    Word arrivals;         // the slot's count, written when the rest is complete
+    std::uint64_t digest;  // of the call's key
+    std::int64_t place;    // of the array in the symmetric heap, or -1
+    std::uint64_t source;  // of the work, in its rank's own memory
+    union {                // no rank writes the target of a call that has a message
+        std::uint64_t target;
+        unsigned char message[kInline];
+    };
 };
 
 // The summary of several ranks' announcements.

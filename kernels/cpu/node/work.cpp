@@ -3,8 +3,14 @@
 #include <cstring>
 
 #include "../base/parallel.hpp"
+#include "../fold/copy.hpp"
 
 namespace hpcai::cpu {
+
+void Work::keep(Range bytes) const {
+    const auto [from, to] = bytes;
+    if (!is_in_place() && from < to) copy_past_cache(result(from), input(from), to - from);
+}
 
 Range Work::window_of(int owner) const {
     const auto [from, to] = share(owner);

@@ -80,20 +80,18 @@ struct Run {
 
 constexpr int kNoLag = -1;
 
-// A collective on this rank's array x: n elements of `itemsize` bytes. Reductions need a `type`
-// that fold_ranks knows.
+// A collective on an array of n elements of `itemsize` bytes. It reads its input from a *source*, and
+// writes its result to a *target*; in place they are equal. Each rank chooses that for itself.
+// Reductions need a `type` that fold_ranks knows.
 struct Work {
     Kind kind;
     Type type;
     Op op;
     long divisor;
     int root, rank, ranks;
-    unsigned char* x;
     std::size_t n, itemsize;
     // so many ranks have chunks; fewer than all only in a reduce-scatter or an all-gather
     int owners;
-    // if set, a reduce-scatter writes this rank's chunk here, and only reads x
-    unsigned char* out = nullptr;
     // the ranks that have chunks, ascending; null if they are the first ranks
     const std::int64_t* owner_ranks = nullptr;
     // the caller can pass the work on to MPI
@@ -102,11 +100,40 @@ struct Work {
     int lag = kNoLag;
     // If set, the n elements lie in one *window* of the array for each owner. The table has, in
     // bytes, the offsets of the windows and the array's end; then the sums of their lengths, from 0.
+    // The windows of an all-reduce are a *list* of arrays: `owners` counts them, and their offsets
+    // are their addresses. Other ranks do not know those, so a list always takes the rings.
     const std::int64_t* windows = nullptr;
+    // The addresses of the whole array. A buffer that has only this rank's chunk counts as if the
+    // other chunks lay around it, so that an offset means the same in both, and on all ranks.
+    std::uintptr_t source = 0, target = 0;
+
+    // Call it last. input: null in place. Otherwise the input of an all-gather, and the result of a
+    // reduce-scatter, have only this rank's chunk.
+    void set_buffers(void* result, const void* input = nullptr) {
+        source = target = reinterpret_cast<std::uintptr_t>(result);
+        if (!input) return;
+        source = reinterpret_cast<std::uintptr_t>(input);
+        if (kind == ALLGATHER) source -= part(rank).first;
+        if (kind == REDUCE_SCATTER) target -= part(rank).first;
+    }
+    bool is_in_place() const { return source == target; }
+    const unsigned char* input(std::size_t offset = 0) const {
+        return reinterpret_cast<const unsigned char*>(source + offset);
+    }
+    unsigned char* result(std::size_t offset = 0) const {
+        return reinterpret_cast<unsigned char*>(target + offset);
+    }
+    // The buffer that has room for all chunks.
+    unsigned char* array() const {
+        return reinterpret_cast<unsigned char*>(kind == REDUCE_SCATTER ? source : target);
+    }
+    // Copy these bytes from the source to the target, unless the work is in place.
+    void keep(Range bytes) const;
 
     std::size_t bytes() const { return n * itemsize; }
     std::size_t array_bytes() const { return windows ? std::size_t(windows[owners]) : bytes(); }
     const std::int64_t* window_bounds() const { return windows + owners + 1; }
+    bool is_list() const { return windows && kind == ALLREDUCE; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
     // partial sums are f32, and twice as long as the array's elements
     bool widens() const { return reduces() && (type == F16 || type == BF16); }
@@ -173,11 +200,6 @@ struct Work {
     Range sent_by(int sender) const {
         if (kind == ALLGATHER) return part(sender);
         return {0, kind == BROADCAST && sender != root ? 0 : bytes()};
-    }
-
-    // Where the reduced value of this byte of x goes.
-    unsigned char* result(std::size_t at) const {
-        return out ? out + (at - part(rank).first) : x + at;
     }
 
     // Two ranks swap a row of an all-to-all, each one half of it: the bytes of the row that this

@@ -284,16 +284,21 @@ def bytes_of(elements, itemsize):
 
 
 def check(layout, call, schedules, overlaps=False):
-    """Assert that the schedules of all ranks give the call's result."""
+    """Assert that the schedules of all ranks give the call's result, from a source if it has one."""
     size = layout.size
     inputs = symbols(np.random.default_rng(0), (size, call.array.nbytes))
     chunks = [bytes_of(split(call.length, size, rank), call.itemsize) for rank in range(size)]
     total = divided(inputs.sum(0), call.divisor)
     gathered = np.concatenate([inputs[rank, chunk] for rank, chunk in enumerate(chunks)])
-    simulation = Simulation(layout, schedules, inputs, overlaps=overlaps)
+    arrays, sources = inputs, None
+    if call.has_source:
+        own_chunks = [inputs[rank, chunk] for rank, chunk in enumerate(chunks)]
+        sources = own_chunks if call.kind == "allgather" else inputs
+        arrays = list(map(np.zeros_like, own_chunks if call.kind == "reduce_scatter" else inputs))
+    simulation = Simulation(layout, schedules, arrays, sources=sources, overlaps=overlaps)
     for rank, result in enumerate(simulation.run()):
         if call.kind == "reduce_scatter":
-            result = result[chunks[rank]]
+            result = result if call.has_source else result[chunks[rank]]
             expected = total[chunks[rank]]
         elif call.kind == "alltoall":
             expected = inputs[:, chunks[rank]].reshape(-1)

@@ -6,12 +6,14 @@ import numpy as np
 import pytest
 
 from hpcai.comm.algorithms import out_of_place, table
-from hpcai.comm.algorithms.schedule import Call, Copy, Pacing, split
+from hpcai.comm.algorithms.hierarchical import Place
+from hpcai.comm.algorithms.schedule import FABRIC, SOURCE, Call, Copy, Pacing
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.calls import arrays
 from hpcai.comm.executors.python import Routine
 from hpcai.comm.executors.runner import call_of
 from hpcai.errors import RankMismatch
+from hpcai.ops import native
 from tests.support.nodes import on_nodes
 
 OPS = {
@@ -36,8 +38,7 @@ def operands(comm, kind, length, dtype):
 
 def rewritten(layout, rank, call, algorithm, pacing):
     built = table.build(layout, rank, call._replace(has_source=True), algorithm, pacing)
-    chunk = call.array.elements(split(call.length, layout.size, rank), call.itemsize)
-    return out_of_place.rewrite(built, call, chunk)
+    return out_of_place.rewrite(built, call, Place(layout, rank))
 
 
 @pytest.mark.slow
@@ -53,7 +54,7 @@ def test_schedules(hosts, kind):
             whole, result, x, out = operands(comm, kind, length, dtype)
             call = call_of(kind, whole, OPS[kind], 1, comm.size)
             in_place = table.build(comm.layout, comm.rank, call, algorithm, pacing)
-            with_out = rewritten(comm.layout, comm.rank, call, algorithm, pacing)
+            with_out, _ = rewritten(comm.layout, comm.rank, call, algorithm, pacing)
             turns = [(in_place, (whole.ravel(),)), (with_out, (out.ravel(), x.ravel()))]
             for built, buffers in turns[:: 1 if comm.rank % 2 else -1]:
                 routine = executor.compile(Routine(built, x.dtype, "sum"))
@@ -63,18 +64,51 @@ def test_schedules(hosts, kind):
     on_nodes(hosts, program)
 
 
-@pytest.mark.parametrize(
-    "kind, chunks", [("allreduce", 0), ("reduce_scatter", 0), ("allgather", 1), ("alltoall", 1)]
-)
-def test_only_what_stays_on_its_rank_is_copied(kind, chunks):
-    layout = NodeLayout.of_sizes([1] * 16)
-    built = rewritten(layout, 3, Call(kind, 1 << 20, 4), "hierarchical", Pacing(1 << 16, 3))
-    assert sum(step.nbytes for step in built.steps if isinstance(step, Copy)) == chunks << 18
+def copied_from_source(schedule):
+    copies = (step for step in schedule.steps if isinstance(step, Copy))
+    return sum(step.nbytes for step in copies if step.source.buffer == SOURCE)
 
 
-def test_long_partial_sums_are_not_kept():
-    call = Call("reduce_scatter", 1 << 24, 4)
-    assert not rewritten(NodeLayout.of_sizes([1] * 4), 0, call, "hierarchical", Pacing(1 << 22, 3))
+@pytest.mark.parametrize("per_node", [1, 8])
+@pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
+@pytest.mark.parametrize("kind", OPS)
+def test_only_what_stays_on_its_rank_is_copied(kind, algorithm, per_node):
+    layout = NodeLayout.of_sizes([per_node] * 16)
+    call = Call(kind, 1 << 24, 4)  # a reduce-scatter or all-to-all takes several blocks
+    own_bytes = call.array.nbytes // layout.size
+    # An all-gather through a table copies its chunk there too.
+    most = {"allgather": 2 * own_bytes, "alltoall": own_bytes}.get(kind, 0)
+    built, _ = rewritten(layout, 3, call, algorithm, FABRIC._replace(overlaps=True))
+    assert copied_from_source(built) <= most
+
+
+def test_long_partial_sums_are_not_kept(monkeypatch):
+    monkeypatch.setattr(out_of_place, "BLOCK_BYTES", 100_000)
+
+    def program(comm):
+        whole, result, x, out = operands(comm, "reduce_scatter", 1_000_000, "f4")
+        comm.reduce_scatter(whole)
+        scratch_bytes = comm.runner.executor._scratch.size
+        comm.reduce_scatter(x, out=out)
+        assert comm.runner.executor._scratch.size == scratch_bytes
+        assert out.tobytes() == result.tobytes()
+
+    on_nodes("abcd", program)
+
+
+@pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+@pytest.mark.parametrize("hosts", ["aaa", "abc", "aabb"])
+def test_a_first_call_works_on_no_copy(hosts, monkeypatch):
+    monkeypatch.delattr(arrays, "_on_copy")
+
+    def program(comm):
+        for (kind, op), algorithm in itertools.product(OPS.items(), ("auto", "ring")):
+            whole, result, x, out = operands(comm, kind, 30_001, "f4")
+            comm.collective(kind, x, op, 0, algorithm, out)
+            comm.collective(kind, whole, op, 0, algorithm)
+            assert out.tobytes() == result.tobytes(), (kind, algorithm)
+
+    on_nodes(hosts, program)
 
 
 @pytest.mark.mpi(min_size=2)

@@ -1,6 +1,6 @@
 """Random collectives under real MPI: kind, size, dtype, operation, algorithm, symmetric or not (or
-on some ranks), through segments or not, on sub-communicators too; a few of them are refused, since
-a rank calls something else.
+on some ranks), in place or not, through segments or not, on sub-communicators too; a few of them
+are refused, since a rank calls something else.
 
 `make fuzz` runs 100,000 of them, with the ways between ranks forced on and off; the test suite some
 hundreds. All ranks draw the same calls from one seed. Rank 0 prints how many went which way
@@ -186,7 +186,9 @@ def call(group, drawn, x, parts):
     kind = drawn.kind
     op = drawn.op
     algorithm = "auto" if drawn.algorithm == "auto" else "ring"
-    if kind in ("allreduce", "iallreduce"):
+    if has_source(group, drawn):
+        from_source(group, drawn, x, parts, algorithm)
+    elif kind in ("allreduce", "iallreduce"):
         returned = getattr(group, kind)(x, op, algorithm=drawn.algorithm)
         if kind == "iallreduce":
             returned.wait()
@@ -209,6 +211,47 @@ def call(group, drawn, x, parts):
         refused(group, drawn, x)
     else:
         stream(group, drawn, x, parts)
+
+
+def has_source(group, drawn):
+    """Return whether this rank passes `out`. In a call none do, every other one, or all."""
+    if drawn.kind == "allgather" and drawn.n % group.size:
+        return False
+    is_ordinary = drawn.kind in (
+        "allreduce",
+        "reduce_scatter",
+        "allgather",
+        "broadcast",
+        "alltoall",
+    )
+    return is_ordinary and (False, group.rank % 2, True)[drawn.seed // 6 % 3]
+
+
+def from_source(group, drawn, x, parts, algorithm):
+    """As `call`, with `out`. x, which may be symmetric, is the source or the target."""
+    kind = drawn.kind
+    chunk = group.chunk(drawn.n)
+    source, out = x.copy(), x
+    if drawn.seed // 18 % 2:
+        source, out = x[:], x.copy()
+    out[:] = 77
+    source.flags.writeable = False
+    if kind == "allreduce":
+        group.allreduce(source, drawn.op, out=out, algorithm=drawn.algorithm)
+        check_reduced(out, parts, slice(None), drawn)
+    elif kind == "reduce_scatter":
+        group.reduce_scatter(source, drawn.op, out=out[chunk], algorithm=algorithm)
+        check_reduced(out[chunk], parts, chunk, drawn)
+    elif kind == "allgather":
+        group.allgather(source[chunk], out, algorithm=algorithm)
+        assert_same(out, gathered(group, parts))
+    elif kind == "alltoall":
+        group.alltoall(source.reshape(group.size, -1), out.reshape(group.size, -1))
+        assert_same(out, np.concatenate([parts.of(rank, chunk) for rank in range(group.size)]))
+    else:
+        root = drawn.root % group.size
+        assert_same(group.broadcast(source, root, out=out, algorithm=algorithm), parts.of(root))
+    assert_same(source, parts.of(group.rank))
 
 
 def check_reduced(result, parts, part, drawn):

@@ -1,6 +1,5 @@
 """What the runner of collectives between nodes chooses, and what it measures."""
 
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import numpy as np
@@ -83,7 +82,7 @@ def test_the_links_learn_whether_a_bucket_is_a_ring_of_floats(hosts, form, lengt
     runner = runner_of(hosts)
     runner.links = Mock(is_due=lambda call, dtype: False)
     runner._execute = Mock(return_value=0)
-    bucket = SimpleNamespace(kind="allreduce", form=form, lengths=lengths)
+    bucket = compressed.CompressedCall(form, tuple(((0, length),) for length in lengths))
     assert runner.run_compressed((1,), bucket, (), 0) == 0
     assert [call.args[1:] for call in runner.links.way.mock_calls] == asked
     assert runner.links.count.call_count == len(asked)

@@ -194,6 +194,9 @@ class History:
             if kernels.waiting_since:
                 raise KeyboardInterrupt
 
+        source = None
+        if kind in ("allreduce", "broadcast", "alltoall") and self.rng.choice([0, rank % 2, 1]):
+            source = x.copy()
         fault = self.fault if number == self.faulty_call else ""
         timer = None
         chance = self.rng.random()
@@ -218,9 +221,8 @@ class History:
         try:
             if kind == "gather":
                 return gather(kernels, rank, self.size, x, root, [number])
-            return kernels.collective(
-                checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number], self.size
-            )
+            work = checks.KINDS.index(kind), CODES[x.dtype], 0, 1, root, x, [number], self.size
+            return kernels.collective(*work, source)
         except KeyboardInterrupt:
             return node.INTERRUPTED
         finally:

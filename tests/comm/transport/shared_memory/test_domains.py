@@ -87,6 +87,21 @@ def check_random_calls(comm, order, seed, count):
         mine = x()[: n // size * size].reshape(size, -1)
         check(comm.alltoall(mine), np.stack([of_rank[rank] for of_rank in rows]))
 
+        has_out = rng.choice([True, rank % 2])
+
+        def out_like(x, has_out=has_out):
+            return np.zeros_like(x) if has_out else None
+
+        check(comm.allreduce(x(), str(op), out=out_like(total)), total)
+        check(comm.broadcast(x(), root, out=out_like(total)), arrays[root])
+        whole = rows[rank].copy()
+        gathered = (
+            comm.allgather(whole[rank], out_like(whole)) if has_out else comm.allgather(whole)
+        )
+        check(gathered, np.stack([rows[r][r] for r in range(size)]))
+        exchanged = comm.alltoall(rows[rank].copy(), out_like(whole))
+        check(exchanged, np.stack([of_rank[rank] for of_rank in rows]))
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("HPCAI_FUZZ", "120")) // 10))
