@@ -11,12 +11,12 @@ the same steps, so a rank on no rail follows the rails' algorithm with empty chu
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import Builder, OnNode, Span, Windows
+from hpcai.comm.algorithms.schedule import Builder, OnNode, Pack, Span, Windows
 from hpcai.comm.base import rank_lists
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.core.xp import Array
@@ -91,6 +91,8 @@ class NodeSide:
     Attributes:
         summed, gathered: the chunks of the first lap and of the second, in the current block.
         outs: where this rank's sum of each chunk goes; empty if it stays in place.
+        packs: returns the steps that bring a node's chunks into a table before they are summed, or
+            out of it once they are spread; None if the grid is in the array itself.
     """
 
     summed: ChunkGrid
@@ -99,6 +101,7 @@ class NodeSide:
     def __init__(self, builder: Builder, owners: Sequence[int], rail: int | None, is_alone: bool):
         """owners: the local rank of each rail. is_alone: whether the node has only this rank."""
         self.outs: Sequence[Span] = ()
+        self.packs: Callable[[int], list[Pack]] | None = None
         self._builder = builder
         self._owners = owners
         self._rail = rail
@@ -111,6 +114,8 @@ class NodeSide:
         if self.outs:
             (chunk,) = column.chunks
             out = self.outs[chunk].cut(column.segments, self.summed.itemsize)[column.segment]
+        if column.segment == 0:
+            self._pack(column)
         self._add("reduce_scatter", self.summed, column, out)
 
     def spread(self, column: Column) -> None:
@@ -126,14 +131,21 @@ class NodeSide:
         """Spread the postponed columns."""
         for grid, column in self._postponed:
             self._add("allgather", grid, column)
+            if column.segment == column.segments - 1:
+                self._pack(column)
         self._postponed.clear()
+
+    def _pack(self, column: Column) -> None:
+        """Add packs without the builder's waits, which would cover the rest of the table."""
+        if self.packs is not None:
+            for node in column.chunks:
+                self._builder.steps += self.packs(node)
 
     def _add(self, kind: str, grid: ChunkGrid, column: Column, out: Span | None = None) -> None:
         windows = column.windows(grid)
-        if self._is_alone or not any(windows.lengths):
-            return
         if self._rail is not None:  # this rank's messages touch no other window
             own = grid.span.at(windows.starts[self._rail], windows.lengths[self._rail])
             self._builder.wait_for(own, only_reads=kind == "allgather")
-        step = OnNode(kind, grid.span, grid.itemsize, self._owners, 0, out, windows=windows)
-        self._builder.steps.append(step)
+        if any(windows.lengths) and not self._is_alone:
+            step = OnNode(kind, grid.span, grid.itemsize, self._owners, 0, out, windows=windows)
+            self._builder.steps.append(step)

@@ -6,7 +6,7 @@ that half begins, and folds what it receives into the nearer half, until only it
 The same rounds backwards are the all-gather. Every rank sends N - 1 chunks a lap, even if N is not
 a power of two.
 
-A node may sum its chunks during the first round, and spread them during the last (columns.py).
+A node may sum and spread its chunks part by part, while others travel (columns.py).
 
 Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms", arXiv:2410.14234.
 """
@@ -14,13 +14,22 @@ Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms"
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from hpcai.comm.algorithms.columns import ChunkGrid, Column, NodeSide
 from hpcai.comm.algorithms.ring import Arrival, stream
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, split
 from hpcai.core.integers import ceil_div
+
+SHORTEST_PART = 1 / 2
+"""The parts in which a node sums beside the halving have at least this share of a segment.
+
+The link idles for a few parts at the start, and the node at the end, so short ones overlap better.
+Still shorter ones would keep too few of a rank's threads busy.
+"""
 
 
 def rounds(size: int, radix: int = 2) -> list[tuple[int, int]]:
@@ -46,34 +55,123 @@ def reduce_scatter(
     builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], node: NodeSide | None = None
 ) -> None:
     """Leave position c with the fold of chunk c. The chunks are adjacent."""
-    cut = partial(builder.segments, itemsize=call.fold_itemsize)
     all_rounds = rounds(rail.size)
-
-    def exchange(kept: int, part: range, summed: Sequence[Column] = ()) -> None:
-        """Add a part of a round, during which the node sums some columns."""
-
-        def meanwhile(index: int) -> None:
-            if node is not None and index == builder.pacing.depth - 1:
-                for column in summed:
-                    node.sum(column)
-
-        divisor = call.divisor if kept == 1 else 1
-        outgoing = _messages(chunks, rail.position + kept + part.start, len(part), cut)
-        incoming = _messages(chunks, rail.position + part.start, len(part), cut)
-        arrivals = [Arrival(segment, folds=True, divisor=divisor) for segment in incoming]
-        to, source = rail.peer(kept), rail.peer(-kept)
-        stream(builder, to, outgoing, source, arrivals, builder.pacing.depth, meanwhile)
-
     if node is not None:
-        kept, sent = all_rounds.pop(0)
-        parts = _parts(builder, sent, node.summed)
-        for column in _columns(rail, parts[0], kept):
-            node.sum(column)
-        for part, following in itertools.pairwise(parts):
-            exchange(kept, part, _columns(rail, part) + _columns(rail, following, kept))
-        exchange(kept, parts[-1], _columns(rail, range(parts[-1].start, kept)))
+        shortest = builder.pacing.segment_bytes * SHORTEST_PART
+        overlapped = max(1, sum(kept * node.summed.longest >= shortest for kept, _ in all_rounds))
+        _reduce_beside_node(builder, rail, call, chunks, all_rounds[:overlapped], node)
+        all_rounds = all_rounds[overlapped:]
     for kept, sent in all_rounds:
-        exchange(kept, range(sent))
+        outgoing, arrivals = Exchange(kept, range(sent)).segments(builder, rail, call, chunks)
+        stream(builder, rail.peer(kept), outgoing, rail.peer(-kept), arrivals, builder.pacing.depth)
+
+
+class Exchange(NamedTuple):
+    """A part of a round of the halving. A chunk's *distance* counts from the rank's own chunk.
+
+    Attributes:
+        kept: the number of chunks that the round keeps, and so the distance of its peers.
+        folded: the distances of the chunks that arrive.
+    """
+
+    kept: int
+    folded: range
+
+    @property
+    def sent(self) -> range:
+        """The distances of the chunks that leave."""
+        return range(self.folded.start + self.kept, self.folded.stop + self.kept)
+
+    def segments(
+        self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]
+    ) -> tuple[list[Span], list[Arrival]]:
+        """Return the messages that leave, and those that arrive."""
+        cut = partial(builder.segments, itemsize=call.fold_itemsize)
+        outgoing, incoming = (
+            _messages(chunks, rail.position + distances.start, len(distances), cut)
+            for distances in (self.sent, self.folded)
+        )
+        divisor = call.divisor if self.kept == 1 else 1
+        return outgoing, [Arrival(segment, folds=True, divisor=divisor) for segment in incoming]
+
+
+def _depth_first(first_rounds: Sequence[tuple[int, int]]) -> list[Exchange]:
+    """Return the exchanges of some rounds, in an order that needs the node's sums one by one.
+
+    Round after round, the first would need all sums, and the node would idle during the others.
+    Each chunk still gets its terms in the order of the rounds, so no result changes.
+
+    >>> [(exchange.sent[0], exchange.folded[0]) for exchange in _depth_first(rounds(8))]
+    [(4, 0), (6, 2), (5, 1), (2, 0), (7, 3), (3, 1), (1, 0)]
+    """
+    timed: list[tuple[int, Exchange]] = []
+    leaves = 0
+
+    def complete(part: range, round_count: int) -> None:
+        nonlocal leaves
+        for number, (kept, sent) in enumerate(first_rounds[:round_count]):
+            exchange = Exchange(kept, range(part.start, min(part.stop, sent)))
+            if exchange.folded:
+                complete(exchange.sent, number)
+                leaves += number == 0
+                # It waits for its last term, so another exchange goes first to keep the link busy.
+                timed.append((leaves + number, exchange))
+
+    last_kept, _ = first_rounds[-1]
+    complete(range(last_kept), len(first_rounds))
+    return [exchange for _, exchange in sorted(timed, key=lambda pair: (pair[0], -pair[1].kept))]
+
+
+def _reduce_beside_node(
+    builder: Builder,
+    rail: Rail,
+    call: Call,
+    chunks: Sequence[Span],
+    first_rounds: Sequence[tuple[int, int]],
+    node: NodeSide,
+) -> None:
+    """Add some rounds, during which the node sums each chunk just before its first use."""
+    depth = builder.pacing.depth
+    exchanges = _depth_first(first_rounds)
+    messages = [exchange.segments(builder, rail, call, chunks) for exchange in exchanges]
+    lengths = (arrival.target.nbytes for _, arrivals in messages for arrival in arrivals)
+    longest = max(lengths, default=0)
+    buffers = itertools.cycle(builder.scratch(("segment", i), longest) for i in range(depth))
+    unfolded = deque[tuple[Arrival, Span]]()
+    # The parts by their first distance. A round with fewer chunks folds only into a part's start.
+    unsummed = {exchange.sent.start: exchange.sent for exchange in exchanges}
+    unsummed[0] = range(first_rounds[-1][0])
+
+    def sum_once(distances: range) -> None:
+        for column in _columns(rail, unsummed.pop(distances.start, range(0))):
+            node.sum(column)
+
+    def fold_oldest() -> None:
+        arrival, buffer = unfolded.popleft()
+        builder.fold(arrival.target, arrival.target, buffer, arrival.divisor)
+
+    def start(kept: int, sent: Span | None, arrival: Arrival | None) -> None:
+        while sent and any(sent.overlaps(earlier.target) for earlier, _ in unfolded):
+            fold_oldest()
+        if arrival:
+            if len(unfolded) == depth:
+                fold_oldest()
+            buffer = next(buffers).at(0, arrival.target.nbytes)
+            builder.receive(rail.peer(-kept), buffer)
+            unfolded.append((arrival, buffer))
+        if sent:
+            builder.send(rail.peer(kept), sent)
+
+    for exchange, (outgoing, arrivals) in zip(exchanges, messages, strict=True):
+        pairs = list(itertools.zip_longest(outgoing, arrivals))
+        sum_once(exchange.sent)
+        for pair in pairs[:depth]:  # these fold only into parts of earlier exchanges
+            start(exchange.kept, *pair)
+        sum_once(exchange.folded)
+        for pair in pairs[depth:]:
+            start(exchange.kept, *pair)
+    while unfolded:
+        fold_oldest()
 
 
 def allgather(
@@ -178,12 +276,12 @@ def _runs(size: int, first: int, count: int) -> list[range]:
 
 
 def _parts(builder: Builder, count: int, grid: ChunkGrid) -> list[range]:
-    """Cut the chunks of a round into parts, each of which has at least a segment on a rail."""
+    """Cut a round of the doubling into parts, each of which has at least a segment on a rail."""
     parts = max(1, min(count, count * grid.longest // builder.pacing.segment_bytes))
     return [range(count)[split(count, parts, index)] for index in range(parts)]
 
 
-def _columns(rail: Rail, distances: range, further: int = 0) -> list[Column]:
+def _columns(rail: Rail, distances: range) -> list[Column]:
     """Return the columns that lie so far to the right of this rank's own."""
-    first = rail.position + further + distances.start
+    first = rail.position + distances.start
     return list(map(Column, _runs(rail.size, first, len(distances))))

@@ -29,9 +29,11 @@ from hpcai.comm.algorithms.schedule import (
     Call,
     ChunkPieces,
     Fetch,
+    Pack,
     Rail,
     Slots,
     Span,
+    packs_of_ranks,
     split,
 )
 from hpcai.comm.base.layout import NodeLayout
@@ -314,15 +316,17 @@ def reduce_scatter(
         _reduce_scatter_from_array(builder, place, call, side)
         return
     for table in _tables(builder, place, call):
-        for node, ranks in enumerate(place.layout.nodes):
-            builder.pack_ranks(ranks, table.pieces, table.slots(node))
         side = place.node_side(builder, table.span.nbytes, rail_algorithm)
         if side is not None and not sends_16_bits:
+            builder.wait_for_all()  # the table before may still be sent
             side.summed = table.grid()
+            side.packs = table.packs
             cells = side.summed.row(place.rail_index)
             with running_chain.throughout(builder, place.layout):
                 rail_algorithm.reduce_scatter(builder, place.followed_rail, call, cells, side)
         else:
+            for node in range(len(place.layout.nodes)):
+                builder.pack_all(table.packs(node))
             place.reduce_to_rails(builder, table.span, call.fold_itemsize, node_divisor)
             if rail is not None and sends_16_bits:
                 _reduce_rounded(builder, rail, table.row(), call.divisor // node_divisor)
@@ -403,17 +407,14 @@ def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
             if rail is not None:
                 builder.copy(table.row()[place.node], place.rail_part(table.of_node, call.itemsize))
         if side := place.node_side(builder, table.span.nbytes, rail_algorithm):
+            side.packs = table.unpacks
             in_columns(table.grid(), side)
         else:
             if rail is not None:
                 rail_algorithm.allgather(builder, rail, call, table.row())
             place.spread(builder, table.span, call.itemsize)
-        for node, ranks in enumerate(place.layout.nodes):
-            slots = table.slots(node)
-            if node == place.node:  # this rank's own piece is in place
-                builder.pack_ranks(ranks[: place.local_rank], table.pieces, slots, unpacks=True)
-                slots = slots._replace(first=place.local_rank + 1)
-            builder.pack_ranks(ranks[slots.first :], table.pieces, slots, unpacks=True)
+            for node in range(len(place.layout.nodes)):
+                builder.pack_all(table.unpacks(node))
 
 
 class ChunkTable:
@@ -466,7 +467,22 @@ class ChunkTable:
         stop = min(start + pieces.length, chunk.stop)
         return pieces.array.elements(slice(start, stop), pieces.itemsize)
 
-    def slots(self, node: int) -> Slots:
+    def packs(self, node: int) -> list[Pack]:
+        """Return the steps that copy the pieces of a node's ranks into the table."""
+        return packs_of_ranks(self._place.layout.nodes[node], self.pieces, self._slots(node))
+
+    def unpacks(self, node: int) -> list[Pack]:
+        """Return the steps that copy them back. This rank's own piece is in place."""
+        ranks = self._place.layout.nodes[node]
+        slots = self._slots(node)
+        if node != self._place.node:
+            return packs_of_ranks(ranks, self.pieces, slots, unpacks=True)
+        own = self._place.local_rank
+        before = packs_of_ranks(ranks[:own], self.pieces, slots, unpacks=True)
+        slots = slots._replace(first=own + 1)
+        return before + packs_of_ranks(ranks[own + 1 :], self.pieces, slots, unpacks=True)
+
+    def _slots(self, node: int) -> Slots:
         """Return the slots of a node's ranks."""
         column = self.span._replace(start=self.span.start + self._columns[node] * self._itemsize)
         return Slots(column, self._itemsize, self._cell_lengths[node], pitch=self._columns[-1])

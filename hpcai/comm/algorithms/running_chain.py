@@ -7,9 +7,11 @@ Here sums start some steps early, and all-gathers end some steps late, by `OnNod
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
-from hpcai.comm.algorithms.schedule import DIGEST, Builder, Copy, OnNode, Span, Step
+from hpcai.comm.algorithms.schedule import DIGEST, Builder, Copy, OnNode, Pack, Span, Step
 from hpcai.comm.base.layout import NodeLayout
 
 GATHER_TICKS = 2
@@ -20,8 +22,9 @@ GATHER_TICKS = 2
 def throughout(builder: Builder, layout: NodeLayout) -> Iterator[None]:
     """Give a lag to the body's steps on the node, which are reduce-scatters and all-gathers.
 
-    Only a `Copy` of the whole span may write the input of a sum. No step of the body may use the
-    result of an all-gather, or change its input afterwards.
+    Only a `Copy` of the whole span, or the `Pack`s since the sum before, may write the input of a
+    sum. Only a `Pack` may use the result of an all-gather, and no step may change its input
+    afterwards. These `Pack`s move with their steps.
     """
     first = len(builder.steps)
     yield
@@ -35,38 +38,61 @@ def throughout(builder: Builder, layout: NodeLayout) -> Iterator[None]:
 
 def _with_lags(steps: Sequence[Step], ahead: int, gathers: int) -> Iterator[Step]:
     turns = (turn for sums in _ready_together(steps) for turn in _start_early(sums, ahead))
+    unpacks = deque[list[Pack]]([[]])  # of each all-gather that may be unfinished
     for step in steps:
         if isinstance(step, OnNode) and step.kind == "reduce_scatter":
             yield from next(turns)
         elif isinstance(step, OnNode):
             gathers -= 1
-            yield step._replace(lag=GATHER_TICKS if gathers else 0)
-        else:
+            lag = GATHER_TICKS if gathers else 0
+            yield step._replace(lag=lag)
+            unpacks.append([])
+            while len(unpacks) > max(lag, 1):
+                yield from unpacks.popleft()
+        elif not isinstance(step, Pack):
             yield step
+        elif step.unpacks:
+            unpacks[-1].append(step)
+    yield from unpacks[-1]
 
 
-def _ready_together(steps: Sequence[Step]) -> Iterator[list[OnNode]]:
+class _Sum(NamedTuple):
+    """A reduce-scatter on the node, and the steps that pack its input."""
+
+    packs: list[Pack]
+    step: OnNode
+
+
+def _ready_together(steps: Sequence[Step]) -> Iterator[list[_Sum]]:
     """Yield the sums in groups. A new one begins where a `Copy` writes the input of a sum."""
-    sums: list[OnNode] = []
+    sums: list[_Sum] = []
     written: list[Span] = []
+    packs: list[Pack] = []
     for step in steps:
         if isinstance(step, Copy):
             written.append(step.out)
+        elif isinstance(step, Pack) and not step.unpacks:
+            packs.append(step)
         elif isinstance(step, OnNode) and step.kind == "reduce_scatter":
             if step.span in written:
                 yield sums
                 sums = []
-            sums.append(step)
+            sums.append(_Sum(packs, step))
             written = []
+            packs = []
     yield sums
 
 
-def _start_early(sums: Sequence[OnNode], ahead: int) -> Iterator[list[OnNode]]:
+def _start_early(sums: Sequence[_Sum], ahead: int) -> Iterator[list[Step]]:
     """Yield for each sum the steps that take its place: they start later sums, and finish it."""
     started = 0
-    for due, finished in enumerate(sums, 1):
+    for due, (_, finished) in enumerate(sums, 1):
         starting = sums[started : due + ahead]
         started += len(starting)
         empty = finished._replace(span=DIGEST.at(0, 0), out=None, windows=None)
-        *others, last = starting or [empty]
-        yield [*(step._replace(lag=started) for step in others), last._replace(lag=started - due)]
+        *others, last = [step for _, step in starting] or [empty]
+        yield [
+            *(pack for packs, _ in starting for pack in packs),
+            *(step._replace(lag=started) for step in others),
+            last._replace(lag=started - due),
+        ]

@@ -222,6 +222,16 @@ class Pack(NamedTuple):
                 position += length
 
 
+def packs_of_ranks(
+    ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False
+) -> list[Pack]:
+    """Return the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`."""
+    return [
+        Pack(pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks)
+        for index, run in rank_lists.runs(ranks)
+    ]
+
+
 class Windows(NamedTuple):
     """Disjoint parts of a span, by their offsets in it and their bytes."""
 
@@ -534,10 +544,13 @@ class Builder:
     def pack_ranks(
         self, ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False
     ) -> None:
-        """Add the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`."""
-        for index, run in rank_lists.runs(ranks):
-            run_slots = slots._replace(first=slots.first + index)
-            self.pack(pieces._replace(chunks=run), run_slots, unpacks)
+        """Add `packs_of_ranks`."""
+        self.pack_all(packs_of_ranks(ranks, pieces, slots, unpacks))
+
+    def pack_all(self, packs: Sequence[Pack]) -> None:
+        """Add some `Pack`s."""
+        for step in packs:
+            self.pack(*step)
 
     def on_node(
         self,

@@ -1,11 +1,12 @@
 """A node works between the steps of its rails, and every result keeps its bits."""
 
 import itertools
+import math
 
 import pytest
 
 from bench.core import node_model
-from hpcai.comm.algorithms import compressed, hierarchical, table
+from hpcai.comm.algorithms import compressed, halving, hierarchical, out_of_place, table
 from hpcai.comm.algorithms.schedule import FABRIC, Await, Call, OnNode, Pacing, Pack, Send
 from hpcai.comm.base import domains
 from hpcai.comm.base.layout import NodeLayout
@@ -49,6 +50,11 @@ def test_each_input_counts_once(kind, algorithm, hosts, domain_count, bits, monk
             for rank in range(layout.size)
         ]
         symbolic.check(layout, call, schedules, overlaps=True)
+        schedules = [
+            out_of_place.rewrite(schedule, call, hierarchical.Place(layout, rank)).schedule
+            for rank, schedule in enumerate(schedules)
+        ]
+        symbolic.check(layout, call._replace(has_source=True), schedules, overlaps=True)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -63,6 +69,32 @@ def test_the_link_idles_for_one_column_of_each_lap(kind):
             exposed_bytes += step.nbytes
     assert exposed_bytes == (2 if kind == "allreduce" else 1) * 4 * BUCKET // 16
     assert not any(isinstance(step, Pack) for step in steps)
+
+
+@pytest.mark.parametrize("size", [*range(2, 20), 100, 256, 1000])
+def test_halving_beside_the_node_adds_each_chunks_terms_in_the_order_of_the_rounds(size):
+    all_rounds = halving.rounds(size)
+    for count in range(1, len(all_rounds) + 1):
+        missing = {
+            distance: [kept for kept, sent in all_rounds[:count] if distance < sent]
+            for distance in range(size)
+        }
+        for exchange in halving._depth_first(all_rounds[:count]):
+            assert all(missing.pop(distance) == [] for distance in exchange.sent)
+            assert all(missing[distance].pop(0) == exchange.kept for distance in exchange.folded)
+        kept, _ = all_rounds[count - 1]
+        assert missing == {distance: [] for distance in range(kept)}
+
+
+@pytest.mark.parametrize("nodes", [200, 256, 1024])
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_modeled_link_and_node_overlap_on_many_nodes(kind, nodes):
+    """The link needs as long as the node. Without any overlap the ratio would be 2."""
+    plan = node_model.exact(node_model.shape_of(nodes, 2, 1), BUCKET, kind)
+    machine = node_model.Machine(1, 1, gbit=math.inf, latency_s=0)
+    node_s = node_model.seconds(plan, machine)
+    both_s = node_model.seconds(plan, machine._replace(gbit=plan.link_s(1) / node_s))
+    assert both_s < 1.3 * node_s
 
 
 @pytest.mark.parametrize("domain_count", [8, 2])
