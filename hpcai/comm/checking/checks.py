@@ -182,7 +182,7 @@ def key(
         dtype = dtype_code(x.dtype)
         shape = shape_code(x.shape) | (is_fortran(x) << SHAPE_BITS)
     if isinstance(choice, str):
-        choice = int(hashlib.blake2b(choice.encode(), digest_size=7).hexdigest(), 16)
+        choice = _text_code(choice)
     algorithm_code = 0 if algorithm == "node" else ALGORITHM_NAMES.index(algorithm)
     if namespace(x) is not np:
         algorithm_code += ON_DEVICE
@@ -191,6 +191,11 @@ def key(
 
 
 _cached_key = functools.lru_cache(maxsize=256)(key)
+
+
+@functools.lru_cache(maxsize=256)
+def _text_code(text: str) -> int:
+    return int(hashlib.blake2b(text.encode(), digest_size=7).hexdigest(), 16)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -353,11 +358,12 @@ def bucket_problem(
             f"{call.form} expected arrays of the lengths {lengths}, got {[x.size for x in arrays]}"
         )
     xp = namespace(runs[0])
+    f32 = np.dtype(np.float32)  # comparing with the scalar type would convert it for each array
     for x in arrays:
         is_plain = isinstance(x, xp.ndarray) and (
             x.flags.carray if xp is np else x.flags.c_contiguous
         )
-        if not is_plain or x.dtype != np.float32:
+        if not is_plain or x.dtype != f32:
             return ValueError(
                 f"{call.form} expected contiguous, writeable f32 arrays on one device, got "
                 f"{x.dtype}{list(x.shape)}"

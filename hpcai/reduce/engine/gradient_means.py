@@ -451,6 +451,8 @@ def _scaled(arrays: list[Any], dtype: np.dtype, factor: float) -> Iterator[list[
         for run in runs:
             _scale(run, factor)
     yield runs
+    if runs is arrays:
+        return
     for array, run in zip(arrays, runs, strict=True):
         if run is not array:
             assign(array, run)

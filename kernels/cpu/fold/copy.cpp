@@ -5,6 +5,7 @@
 #include <cstring>
 
 #if defined(__x86_64__)
+#include <cpuid.h>
 #include <immintrin.h>
 #endif
 
@@ -13,11 +14,19 @@
 namespace hpcai::cpu {
 namespace {
 
+CopyMethod method_of_processor() {
 #if defined(__x86_64__)
-const bool kAmd = __builtin_cpu_is("amd");
-#else
-constexpr bool kAmd = false;
+    constexpr unsigned kZen5 = 0x1a;
+    unsigned eax = 0, ebx, ecx, edx;
+    __get_cpuid(1, &eax, &ebx, &ecx, &edx);
+    const unsigned family = (eax >> 8 & 0xf) + (eax >> 20 & 0xff);
+    __builtin_cpu_init();
+    if (__builtin_cpu_is("amd")) return family < kZen5 ? CopyMethod::VECTORS : CopyMethod::STRING;
 #endif
+    return CopyMethod::MEMCPY;
+}
+
+const CopyMethod kMethod = method_of_processor();
 
 // glibc copies long arrays by `rep movsb`. On AMD's Zen 3 that is twenty times slower if the
 // target's page offset is up to 16 bytes after the source's (glibc's bug 30994). Pieces of this
@@ -39,15 +48,28 @@ void stream(unsigned char* out, const unsigned char* x, std::size_t bytes) {
 }
 #endif
 
+// This fills a ring up to twice as fast as vector stores do, which first fetch
+// each line from the core that read it. memcpy would not do: newer glibc never chooses the
+// instruction on AMD's processors. Sanitizers cannot see into assembly, so they get memcpy.
+void copy_string(unsigned char* out, const unsigned char* x, std::size_t bytes) {
+#if defined(__x86_64__) && !defined(__SANITIZE_ADDRESS__) && !defined(__SANITIZE_THREAD__)
+    asm volatile("rep movsb" : "+D"(out), "+S"(x), "+c"(bytes) : : "memory");
+#else
+    std::memcpy(out, x, bytes);
+#endif
+}
+
 }  // namespace
 
-bool on_amd() { return kAmd; }
+CopyMethod copy_method() { return kMethod; }
 
 void copy(void* out, const void* x, std::size_t bytes) {
     auto* to = static_cast<unsigned char*>(out);
     const auto* from = static_cast<const unsigned char*>(x);
     parallel_for(bytes, 1, [=](std::size_t first, std::size_t count) {
-        const std::size_t piece = kAmd ? kPiece : count;
+        if (kMethod == CopyMethod::STRING && count > kPiece)
+            return copy_string(to + first, from + first, count);
+        const std::size_t piece = kMethod == CopyMethod::VECTORS ? kPiece : count;
         for (std::size_t at = first, end = first + count; at < end; at += piece)
             std::memcpy(to + at, from + at, std::min(piece, end - at));
     });
@@ -55,7 +77,7 @@ void copy(void* out, const void* x, std::size_t bytes) {
 
 void copy_past_cache(void* out, const void* x, std::size_t bytes) {
 #if defined(__x86_64__)
-    if (kAmd && bytes >= kLong) {
+    if (kMethod != CopyMethod::MEMCPY && bytes >= kLong) {
         auto* to = static_cast<unsigned char*>(out);
         const auto* from = static_cast<const unsigned char*>(x);
         const std::size_t head = (64 - reinterpret_cast<std::uintptr_t>(to) % 64) % 64;

@@ -6,7 +6,13 @@
 
 namespace hpcai::cpu {
 
-bool on_amd();
+// How `copy` moves bytes on this processor.
+enum class CopyMethod {
+    MEMCPY,   // as the C library chooses
+    VECTORS,  // AMD before Zen 5
+    STRING,   // AMD since Zen 5: `rep movsb`, which overwrites a cache line without fetching it
+};
+CopyMethod copy_method();
 
 // Copy bytes that will soon be read again, like memcpy.
 void copy(void* out, const void* x, std::size_t bytes);

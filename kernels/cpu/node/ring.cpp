@@ -20,8 +20,9 @@ inline void prefetch_for_write(const unsigned char* x, std::size_t bytes) {
     }
 }
 
-// bytes of a segment that one of two ranks reads while the other writes the next
-constexpr std::size_t kOneWay = 16 << 10;
+// Bytes of a segment that one of two ranks reads while the other writes the next. String copies are
+// so fast that the barriers between shorter segments took a fifth of the time.
+std::size_t one_way_bytes() { return copy_method() == CopyMethod::STRING ? 64 << 10 : 16 << 10; }
 
 constexpr std::size_t kClaim = 1024;  // bytes that are claimed ahead
 
@@ -119,7 +120,7 @@ bool Ring::run(const Work& work, bool has_first) {
 }
 
 std::size_t Ring::step(const Fetch& fetch) const {
-    return std::min(fetch.longest, width_ * (size_ > 2 ? kSegment : kOneWay));
+    return std::min(fetch.longest, width_ * (size_ > 2 ? kSegment : one_way_bytes()));
 }
 
 // The bytes of a rank's offer that a round passes. Ranks begin at different places, or one reader
@@ -156,7 +157,7 @@ bool Ring::run(const Fetch& fetch) {
             unsigned char* const target = fetch.target(piece) + (from - offset);
             if (r == rank_)
                 copy(target, fetch.offer + from, to - from);
-            else if (claims())
+            else if (claims_)
                 copy_claiming(target, segment(r, length) + (from - first), to - from);
             else
                 copy(target, segment(r, length) + (from - first), to - from);
@@ -197,7 +198,7 @@ bool Ring::gather_both_ways(const Work& work, bool has_first) {
 // of two ranks copy in while the other copies out; with more ranks the barriers between segments
 // cost more than that saves.
 std::size_t Ring::step_of_thread(const Work& work) const {
-    if (size_ == 2 && work.owners == 1 && work.scatters()) return kOneWay;
+    if (size_ == 2 && work.owners == 1 && work.scatters()) return one_way_bytes();
     if (work.scatters()) return kSegment / unsigned(size_) / kLine * kLine;
     if (work.kind == ALLREDUCE) return longest_segment;
     if (size_ > 2) return kSegment;
@@ -224,12 +225,12 @@ std::size_t Ring::next(std::size_t bytes) const {
     return begin + bytes <= kRing || bytes > ring_begin_ ? begin : 0;
 }
 
-// A rank's next segment. With two ranks, each claims the lines that it reads, and writes its own
-// segments there in the next lap. So a line crosses between the cores once for each message,
+// A rank's next segment. With two ranks, each writes its own segments where it has read the other's
+// in the lap before. So a line crosses between the cores once for each message,
 // instead of being read by one core and taken back by the other.
 unsigned char* Ring::segment(int rank, std::size_t bytes) const {
     const std::size_t begin = next(bytes);
-    const bool swapped = claims() && swapped_ != (begin == 0 && ring_end_ > 0);
+    const bool swapped = size_ == 2 && swapped_ != (begin == 0 && ring_end_ > 0);
     return of(swapped ? 1 - rank : rank) + begin;
 }
 
@@ -249,7 +250,7 @@ void Ring::fold_segments(const Work& work, void* out, std::size_t bytes) const {
     const auto fold = [&](std::size_t from, std::size_t to) {
         work.fold(&out, 1, arrays_.data(), {from >> shift, to >> shift});
     };
-    if (!claims()) return fold(0, bytes);
+    if (!claims_) return fold(0, bytes);
     read_claiming(static_cast<const unsigned char*>(arrays_[1 - rank_]), bytes, fold);
 }
 
@@ -285,7 +286,7 @@ void Ring::copy_out(const Work& work, std::size_t at) {
         if (r == rank_) return work.keep({from + at, from + at + count});
         const unsigned char* theirs =
             segment(r, bytes) + (work.kind == ALLTOALL ? rank_ * bytes_per_rank : 0);
-        if (claims())
+        if (claims_)
             copy_claiming(work.result(from + at), theirs, count);
         else
             copy(work.result(from + at), theirs, count);

@@ -43,8 +43,8 @@ public:
     bool run(const Fetch& fetch);
 
     // In an all-gather each of two ranks copies its own segments and the other's in turn, which
-    // pays on AMD's processors. Equal on all ranks.
-    bool both_ways = on_amd();
+    // pays if it copies by vectors. Equal on all ranks.
+    bool both_ways = copy_method() == CopyMethod::VECTORS;
 
     // The bytes of an all-reduce's segment for each thread, at most: a power of two from kShort on.
     // Equal on all ranks.
@@ -69,9 +69,11 @@ private:
     std::size_t step(const Work& work) const { return width_ * step_of_thread(work); }
     std::size_t segment_bytes(const Work& work, std::size_t at) const;
     unsigned char* segment(int rank, std::size_t bytes) const;
-    bool claims() const { return size_ == 2; }
 
     const int rank_, size_;
+    // One of two ranks takes over the cache lines that it reads, since it writes them in the next
+    // lap. A string copy needs no such help, and prefetches only slow the read.
+    const bool claims_ = size_ == 2 && copy_method() != CopyMethod::STRING;
     unsigned char* rings_;
     std::size_t stride_ = sizeof(Slot);
     std::size_t width_ = 1;
