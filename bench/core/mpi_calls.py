@@ -106,6 +106,18 @@ def reduce_scatter(comm: Communicator, world: Any, n: int) -> Sides:
     )
 
 
+def broadcast(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, n)
+    out = np.zeros_like(x)
+
+    def by_mpi() -> None:
+        if comm.rank == 0:  # MPI_Bcast has only one buffer
+            out[...] = x
+        world.Bcast(out)
+
+    return Sides(lambda: comm.broadcast(x, out=out), by_mpi, x, out)
+
+
 def bitwise(comm: Communicator, world: Any, n: int) -> Sides:
     from mpi4py import MPI
 
@@ -213,6 +225,7 @@ ROWS = {
     "allgather-out": Row(allgather),
     "alltoall-out": Row(alltoall),
     "reduce_scatter-out": Row(reduce_scatter),
+    "broadcast-out": Row(broadcast),
     "bor-out": Row(bitwise),
     "number": Row(number, to_bytes=SIZES[0]),
     "short-messages": Row(messages, to_bytes=4 << 10),
@@ -275,6 +288,9 @@ def main() -> None:
     parser.add_argument(
         "-e", "--end", type=size_of, default=SIZES[-1], help="largest size in bytes (K, M, G)"
     )
+    parser.add_argument(
+        "--sizes", nargs="+", type=size_of, help="these sizes for every row, instead of its own"
+    )
     parser.add_argument("-n", "--rounds", type=int, default=7, help="turns of each side")
     parser.add_argument(
         "--all-sizes", action="store_true", help="show the time and the ratio at every size"
@@ -290,7 +306,7 @@ def main() -> None:
     records = []
     for name in arguments.rows.split(","):
         row = ROWS[name]
-        sizes = [
+        sizes = arguments.sizes or [
             size for size in SIZES if row.from_bytes <= size <= min(row.to_bytes, arguments.end)
         ]
         if not sizes:

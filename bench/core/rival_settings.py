@@ -94,6 +94,37 @@ ON_FULL_HOSTS = {
 """The settings for hosts of several ranks, by MPI and name. The default comes first."""
 
 
+_POINT_TO_POINT = {"I_MPI_FABRICS": "shm", "I_MPI_COLL_INTRANODE": "pt2pt"}
+
+ONLY_MESSAGES = {
+    "openmpi": {
+        "no han": {"OMPI_MCA_coll_han_priority": "0"},
+        **{
+            f"tuned {n}": FORCED
+            | {"OMPI_MCA_mpi_yield_when_idle": "0", _TUNED.format(call="allreduce"): str(n)}
+            for n in TUNED["allreduce"]
+        },
+    },
+    "mpich": {
+        f"{name}, cma {cma}": _NO_DEVICE
+        | {_MPICH.format(CALL="ALLREDUCE"): name, "MPIR_CVAR_CH4_CMA_ENABLE": cma}
+        for name in ("recursive_doubling", "reduce_scatter_allgather", "ring")
+        for cma in "01"
+    },
+    "intel": {
+        "pt2pt": _POINT_TO_POINT,
+        **{
+            f"pt2pt, {n}": _POINT_TO_POINT | {"I_MPI_ADJUST_ALLREDUCE": str(n)}
+            for n in (1, 2, 7, 8)
+        },
+    },
+}
+"""The settings of all-reduces on one node that never sum in shared memory, by MPI and name.
+
+A real fabric offers no others.
+"""
+
+
 class Side(NamedTuple):
     """An MPI with its settings, as variables of the environment."""
 
@@ -102,10 +133,11 @@ class Side(NamedTuple):
     variables: dict[str, str]
 
 
-def settings(mpi: str, collective: str, link: str) -> Iterator[Side]:
+def settings(mpi: str, collective: str, link: str, only_messages: bool = False) -> Iterator[Side]:
     """Yield the settings of an MPI that are tried."""
-    if link:
-        yield from (Side(mpi, name, variables) for name, variables in BETWEEN_HOSTS[mpi].items())
+    if link or only_messages:
+        by_mpi = BETWEEN_HOSTS if link else ONLY_MESSAGES
+        yield from (Side(mpi, name, variables) for name, variables in by_mpi[mpi].items())
         return
     theirs = THEIRS.get(collective, collective)
     if mpi == "openmpi":
@@ -135,7 +167,7 @@ def settings(mpi: str, collective: str, link: str) -> Iterator[Side]:
             yield Side(mpi, "release_gather, 1 MiB", shared | more | cells)
     else:
         yield Side(mpi, "shm", {"I_MPI_FABRICS": "shm"})
-        yield Side(mpi, "shm, pt2pt", {"I_MPI_FABRICS": "shm", "I_MPI_COLL_INTRANODE": "pt2pt"})
+        yield Side(mpi, "shm, pt2pt", _POINT_TO_POINT)
         for number in INTEL[theirs]:
             yield Side(
                 mpi,
