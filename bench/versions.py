@@ -249,7 +249,7 @@ def in_a_gpu_run(
 
 
 def make_generation(comm: Any, requests: str) -> Callable[[], Any]:
-    from hpcai.inference.engine import Engine, GenerationRequest
+    from hpcai.tools.inference.engine import Engine, GenerationRequest
 
     random_gpt = importlib.import_module("bench.random_gpt")
     shape = random_gpt.SHAPE._replace(layers=4, width=128, context=128)

@@ -28,7 +28,7 @@ nitpick_ignore_regex = [
     ("py:class", r"hpcai\.comm\.watchdog\.background\.Deferred"),
     ("py:class", r"hpcai\.data\.(language\.text\.Tokens|source\.SampleSource)"),
     ("py:class", r"hpcai\.data\.loading\.loader\.LoaderState"),
-    ("py:class", r"hpcai\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
+    ("py:class", r"hpcai\.tools\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
     ("py:class", r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared)"),
     ("py:class", r"hpcai\.reduce\.reducers\.combine\.ErrorFeedbackState"),
 ]

@@ -37,13 +37,13 @@ from hpcai.errors import RanksLost as RanksLost
 from hpcai.errors import SilentCorruption as SilentCorruption
 from hpcai.errors import StallError as StallError
 from hpcai.errors import UsageError as UsageError
-from hpcai.inference.complete import complete as complete
-from hpcai.predict.predictions import Predictions as Predictions
-from hpcai.predict.predictions import predictions as predictions
 from hpcai.reduce.gradients import GradientReducer as GradientReducer
 from hpcai.run.run import Run as Run
 from hpcai.run.tracked.declarations import per_rank as per_rank
 from hpcai.run.tracked.declarations import sharded as sharded
+from hpcai.tools.inference.complete import complete as complete
+from hpcai.tools.predict.predictions import Predictions as Predictions
+from hpcai.tools.predict.predictions import predictions as predictions
 from hpcai.train.api import Saved as Saved
 from hpcai.train.api import Trained as Trained
 from hpcai.train.api import fit as fit

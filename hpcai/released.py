@@ -2,7 +2,8 @@
 
 The table is released.txt. An old module path or module attribute gives today's object and a
 DeprecationWarning. Old names of class members and of keyword arguments are added when their module
-is imported, and do not warn.
+is imported, and do not warn. Nor do the short paths of the tools, such as `hpcai.registry`, which
+are their public names.
 
 Programs also reach modules that they never imported, as in `hpcai.nn.sparse.fm`. So every package
 imports its modules on demand, whichever of them a release happened to load.
@@ -28,7 +29,7 @@ FUNCTIONS = {
     *(f"hpcai.compress.{name}" for name in ("dynamiq", "random_k", "sign", "top_k")),
     *(f"hpcai.reduce.{name}" for name in ("integer_sum", "policy", "power_sgd", "reproducible")),
     *(f"hpcai.nn.{name}" for name in ("external", "gpt", "llama")),
-    *("hpcai.data.files", "hpcai.shrink.smaller"),
+    *("hpcai.data.files", "hpcai.shrink.smaller", "hpcai.tools.shrink.smaller"),
 }
 """Paths of released modules at which their package now offers a function. It has the module's
 names as attributes, so that `top_k.top_k(0.01)` works beside `top_k(0.01)`.
@@ -62,6 +63,12 @@ MOVED, _RENAMED = _read_table()
 _PARENTS = {path.rpartition(".")[0] for path in MOVED}
 
 
+def _is_short_path(path: str) -> bool:
+    """Return whether a path of MOVED is the public name of a tool, or of its command."""
+    is_top_level = path.removesuffix(".__main__").count(".") == 1
+    return is_top_level and MOVED[path] == path.replace("hpcai.", "hpcai.tools.", 1)
+
+
 def _entries(module: str) -> list[list[str]]:
     """Return [old, new] for each line of a released module in the table."""
     return [line.split(" -> ") for line in _RENAMED.get(module, "").split(";") if line]
@@ -90,8 +97,9 @@ def old_attribute(module: str, name: str) -> Any:
 
     Raises: AttributeError if it had none, or if the name was internal and has no successor.
     """
-    if f"{module}.{name}" in MOVED or _is_submodule(module, name):
-        return importlib.import_module(f"{module}.{name}")
+    path = f"{module}.{name}"
+    if path not in FUNCTIONS and (path in MOVED or _is_submodule(module, name)):
+        return importlib.import_module(path)
     new_module, new = locate(module, name)
     if new == REMOVED:
         raise AttributeError(
@@ -215,11 +223,19 @@ class _PickledByName(ModuleType):
         return importlib.import_module, (self.__name__,)
 
 
-class _MovedModule(_PickledByName):
+class _PackageOfFunctions(_PickledByName):
+    """A package with some of FUNCTIONS. Python would replace them when it imports their modules."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not isinstance(value, ModuleType) or f"{self.__name__}.{name}" not in FUNCTIONS:
+            super().__setattr__(name, value)
+
+
+class _MovedModule(_PackageOfFunctions):
     """A module at its old path. It reads and sets attributes in today's module."""
 
     def __getattr__(self, name: str) -> Any:
-        if name == "__all__":  # for `from module import *`
+        if name == "__all__" and not _is_short_path(self.__name__):  # for `from module import *`
             return [name for name in dir(self) if not name.startswith("_")]
         return old_attribute(self.__name__, name)
 
@@ -259,8 +275,9 @@ class _MovedLoader:
         return _MovedModule(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        _warn(f"{module.__name__} is now {MOVED[module.__name__]}")
-        importlib.import_module(MOVED[module.__name__])
+        if not _is_short_path(module.__name__):
+            _warn(f"{module.__name__} is now {MOVED[module.__name__]}")
+        module.__doc__ = importlib.import_module(MOVED[module.__name__]).__doc__
 
     def get_code(self, name: str) -> CodeType:
         """Return the code for `python -m OLD_PATH`."""
@@ -268,14 +285,6 @@ class _MovedLoader:
             f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)"
         )
         return compile(source, name, "exec")
-
-
-class _PackageOfFunctions(_PickledByName):
-    """A package with some of FUNCTIONS. Python would replace them when it imports their modules."""
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        if not isinstance(value, ModuleType) or f"{self.__name__}.{name}" not in FUNCTIONS:
-            super().__setattr__(name, value)
 
 
 def share_module_names(path: str, function: Any) -> None:

@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 import yaml
 
-from hpcai.serve import settings
+from hpcai.tools.serve import settings
 from hpcai.train.options import parser
 
 ROOT = Path(__file__).parents[1]

@@ -19,8 +19,8 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core import environment
 from hpcai.reduce.buckets.counting import Counting, sent_bytes
 from hpcai.reduce.reducers.codec_table import CHOICES, by_name
-from hpcai.shrink.methods import METHODS
-from hpcai.shrink.methods import OPTIONS as METHOD_OPTIONS
+from hpcai.tools.shrink.methods import METHODS
+from hpcai.tools.shrink.methods import OPTIONS as METHOD_OPTIONS
 from hpcai.train.options.options import GROUPS, RENAMED, Options
 from tests.support import pages, reference
 

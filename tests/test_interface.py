@@ -20,7 +20,10 @@ pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed witho
 GROUPS = {"data.transforms", "optim.clip", "optim.schedules", "reduce.robust", "reduce.verify"}
 """Public names of packages that group functions, whose short names would mean little alone."""
 
-PACKAGES = [name for name in hpcai.__all__ if Path(hpcai.__file__).with_name(name).is_dir()]
+SOURCE = Path(hpcai.__file__).parent
+PACKAGES = [
+    name for name in hpcai.__all__ if (SOURCE / name).is_dir() or (SOURCE / "tools" / name).is_dir()
+]
 
 
 def test_the_reference_names_each_object_in_its_package():
@@ -67,7 +70,7 @@ def test_pages_and_examples_import_only_public_names():
 
 def test_a_package_imports_its_modules_on_demand():
     done = python(
-        "import hpcai; hpcai.nn.fields.fcn, hpcai.compress.cast.bf16, hpcai.inference.engine.Engine,"
+        "import hpcai; hpcai.nn.fields.fcn, hpcai.compress.cast.bf16, hpcai.tools.rl.loop,"
         "hpcai.data.sources.load, hpcai.run.run.Run, hpcai.train.options.options.Options;"
         "assert not hasattr(hpcai.train, '__main__')"
     )

@@ -49,7 +49,7 @@ LIBRARIES = {
             "data/table/cells.py",
             "data/table/csv_text.py",
             "data/table/formats.py",
-            "predict/tables.py",
+            "tools/predict/tables.py",
         ),
         *("data/loading/lazy_arrow.py", "data/loading/writing.py"),
     },
@@ -57,32 +57,37 @@ LIBRARIES = {
     "h5py": {"data/loading/formats/array_files.py"},
     "netCDF4": {"data/loading/formats/array_files.py"},
     "zarr": {"data/loading/formats/array_files.py"},
-    "xarray": {"predict/netcdf.py"},
+    "xarray": {"tools/predict/netcdf.py"},
     "PIL": {"data/media/resampling.py", "data/loading/media.py"},
     "pandas": {"data/table/formats.py"},
     "python_calamine": {"data/table/formats.py"},
-    "xlsxwriter": {"predict/tables.py"},
+    "xlsxwriter": {"tools/predict/tables.py"},
     "fsspec": {"checkpoint/remote.py", "data/loading/storage.py"},
     "s3fs": set(),
     "tokenizers": {"data/language/text.py"},
-    "llguidance": {"inference/grammar.py"},
+    "llguidance": {"tools/inference/grammar.py"},
     "jinja2": {"data/language/chat_sandbox.py"},
-    "cryptography": {"registry/signing/keys.py", "comm/launch/identity.py"},
+    "cryptography": {"tools/registry/signing/keys.py", "comm/launch/identity.py"},
     "huggingface_hub": {"checkpoint/pretrained/hub.py"},
     "dp_accounting": {"train/optional/private/accounting.py"},
-    "fastapi": {"serve/web.py"},
-    "starlette": {"serve/web.py"},
-    "uvicorn": {"serve/listener.py"},
-    "pydantic": {"serve/chat.py", "serve/completions.py", "serve/parsing.py", "serve/tensors.py"},
-    "onnx": {"export/onnx/graph.py"},
-    "onnxruntime": {"export/onnx/parity.py"},
+    "fastapi": {"tools/serve/web.py"},
+    "starlette": {"tools/serve/web.py"},
+    "uvicorn": {"tools/serve/listener.py"},
+    "pydantic": {
+        "tools/serve/chat.py",
+        "tools/serve/completions.py",
+        "tools/serve/parsing.py",
+        "tools/serve/tensors.py",
+    },
+    "onnx": {"tools/export/onnx/graph.py"},
+    "onnxruntime": {"tools/export/onnx/parity.py"},
     "prometheus_client": {"monitor/exposition.py"},
     "tensorboardX": {"monitor/tensorboard.py"},
-    "gymnasium": {"rl/library.py"},
+    "gymnasium": {"tools/rl/library.py"},
     "pynvml": {"monitor/nvidia.py"},
     "matplotlib": {
         "bench/plot.py",
-        "predict/confusion.py",
+        "tools/predict/confusion.py",
         "train/reporting/curve.py",
         "train/reporting/field_plot.py",
         "train/reporting/trace.py",
@@ -123,9 +128,7 @@ def modules():
 
 
 def test_a_package_imports_only_lower_tiers_and_layers(modules):
-    assert {
-        path.stem for path in PACKAGE.glob("[a-z]*") if path.is_dir() or path.suffix == ".py"
-    } - {"kernels"} == {*structure.LAYERS} - {"__main__"}
+    assert set(map(structure.package_of, modules)) - {"__init__", "kernels"} == {*structure.LAYERS}
     assert structure.upward_imports(modules) == LAZY_UPWARD_IMPORTS
     for name, target in (pair.split(">") for pair in LAZY_UPWARD_IMPORTS):
         assert target not in structure.imports(modules, modules[name].body)

@@ -23,9 +23,9 @@ from bench.harness.timing import interleaved, medians
 from hpcai import ops
 from hpcai.core import xp
 from hpcai.core.xp import Array
-from hpcai.inference.model import sparse_multiply
 from hpcai.nn import quantized
 from hpcai.ops import blas, native
+from hpcai.tools.inference.model import sparse_multiply
 
 SIZES = {
     (784, 512): (1, 64),

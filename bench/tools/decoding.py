@@ -35,12 +35,12 @@ from bench.harness.machine import machine
 from bench.harness.output import print_on_root, print_row
 from hpcai.comm.communicator import Communicator
 from hpcai.data.language.stored_tokenizer import load_tokenizer
-from hpcai.inference.decoder import ModelRunner, TokenBatch
-from hpcai.inference.engine import Engine, GenerationRequest
-from hpcai.inference.model import restore
 from hpcai.ops import blas
 from hpcai.ops.packed import PAGE
 from hpcai.parallel import mesh as meshes
+from hpcai.tools.inference.decoder import ModelRunner, TokenBatch
+from hpcai.tools.inference.engine import Engine, GenerationRequest
+from hpcai.tools.inference.model import restore
 
 FORMATS = ("f32", "bf16", "int8", "int4")
 PROMPT = 64

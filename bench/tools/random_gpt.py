@@ -11,13 +11,13 @@ import zlib
 import numpy as np
 
 from hpcai.comm import threads
-from hpcai.inference.model import Restored
 from hpcai.nn import models
 from hpcai.nn.gpt import Shape, gpt
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.stages import divide
+from hpcai.tools.inference.model import Restored
 
 SHAPE = Shape(layers=2, width=32, heads=4, context=48)
 

@@ -29,10 +29,10 @@ from bench.tools.smaller_models import METHODS, TASKS
 from hpcai.checkpoint import weights
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
-from hpcai.export.onnx import file, parity
-from hpcai.inference.model import restore, with_sparse_kernels
-from hpcai.inference.scores import scores
 from hpcai.ops import blas
+from hpcai.tools.export.onnx import file, parity
+from hpcai.tools.inference.model import restore, with_sparse_kernels
+from hpcai.tools.inference.scores import scores
 
 Call = Callable[[Array], Any]
 """Computes a batch of samples."""

@@ -15,8 +15,8 @@ from bench.tools import torch_pruning
 from hpcai.checkpoint import weights
 from hpcai.core import strict_json
 from hpcai.data import sources
-from hpcai.shrink.smaller import smaller
-from hpcai.shrink.structured import sizes_of
+from hpcai.tools.shrink.smaller import smaller
+from hpcai.tools.shrink.structured import sizes_of
 
 
 class Task(NamedTuple):

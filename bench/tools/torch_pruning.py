@@ -16,8 +16,8 @@ import numpy as np
 
 from hpcai.checkpoint import weights
 from hpcai.core.xp import Array
-from hpcai.shrink.structured import without_units
-from hpcai.shrink.units import UnitGroup, units
+from hpcai.tools.shrink.structured import without_units
+from hpcai.tools.shrink.units import UnitGroup, units
 
 
 def is_installed() -> bool:

@@ -26,8 +26,8 @@ from bench.harness.timing import interleaved
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.registry import pieces
-from hpcai.registry.pieces import PIECE_BYTES, CheckedFiles, Pieces
+from hpcai.tools.registry import pieces
+from hpcai.tools.registry.pieces import PIECE_BYTES, CheckedFiles, Pieces
 
 Measured = tuple[dict[str, list[float]], dict[str, float]]
 

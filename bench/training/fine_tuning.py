@@ -31,7 +31,7 @@ from hpcai.core import arena
 from hpcai.core.packing import packing_of
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
-from hpcai.export import peft as adapter_files
+from hpcai.tools.export import peft as adapter_files
 from hpcai.train.checkpoints import identity, initial_weights
 from hpcai.train.options.options import Options
 from hpcai.train.planning import files, resolve

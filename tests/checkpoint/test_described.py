@@ -7,12 +7,12 @@ import hpcai
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.described import ModelInputs, RunMetadata, StoredAdapters, StoredModel
 from hpcai.errors import UsageError
-from hpcai.export import pretrained
-from hpcai.inference import splitting
-from hpcai.inference.engine import Engine
-from hpcai.inference.model import restore
 from hpcai.nn import models
 from hpcai.nn.gpt import Shape, describe, gpt
+from hpcai.tools.export import pretrained
+from hpcai.tools.inference import splitting
+from hpcai.tools.inference.engine import Engine
+from hpcai.tools.inference.model import restore
 
 FIRST_GPT = {
     "model": "gpt",

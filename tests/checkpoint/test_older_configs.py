@@ -9,8 +9,8 @@ import pytest
 
 from hpcai.checkpoint.pretrained import llama, reader
 from hpcai.checkpoint.pretrained.config import ModelConfig
-from hpcai.inference.model import restore
-from hpcai.inference.scores import scores
+from hpcai.tools.inference.model import restore
+from hpcai.tools.inference.scores import scores
 from tests.support.export import tiny
 
 torch = pytest.importorskip("torch")

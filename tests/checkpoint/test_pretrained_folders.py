@@ -28,9 +28,9 @@ from hpcai.comm.base import votes
 from hpcai.comm.watchdog import heartbeat
 from hpcai.core import memory
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
-from hpcai.export import peft
-from hpcai.inference.engine import Engine
-from hpcai.inference.model import restore
+from hpcai.tools.export import peft
+from hpcai.tools.inference.engine import Engine
+from hpcai.tools.inference.model import restore
 from hpcai.train.planning.files import read_options
 from tests.support.checkpoint.pretrained_folders import CONFIG, SHARDS, folder_of
 

@@ -15,8 +15,8 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.registry import changes
-from hpcai.registry.folder import Registry
+from hpcai.tools.registry import changes
+from hpcai.tools.registry.folder import Registry
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import parser
 from tests.support.registry.checkpoints import checkpoint

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from hpcai.inference.model import restore
+from hpcai.tools.inference.model import restore
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

@@ -341,8 +341,8 @@ def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_anoth
 ):
     gymnasium = pytest.importorskip("gymnasium")
     from hpcai import rl
-    from hpcai.registry import changes
-    from hpcai.registry.folder import Registry
+    from hpcai.tools.registry import changes
+    from hpcai.tools.registry.folder import Registry
 
     alone = threads.alone()
     run = hpcai.fit("softmax", "digits", alone, steps=1, run_dir=tmp_path / "training")

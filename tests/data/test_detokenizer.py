@@ -93,8 +93,8 @@ def test_a_token_that_the_tokenizer_lacks_has_no_text():
 
 
 def test_the_servers_likeliest_tokens_are_decoded_after_whole_characters():
-    texts = pytest.importorskip("hpcai.serve.texts", exc_type=ImportError)
-    from hpcai.inference.engine import TokenOutput
+    texts = pytest.importorskip("hpcai.tools.serve.texts", exc_type=ImportError)
+    from hpcai.tools.inference.engine import TokenOutput
 
     known, _ = loaded(byte_fallback)
     prompt = known.encode("猫猫猫")
@@ -115,8 +115,8 @@ def test_the_servers_likeliest_tokens_are_decoded_after_whole_characters():
 
 @pytest.mark.parametrize("build", [None, byte_fallback, byte_level])
 def test_the_server_gives_each_token_its_own_bytes(build):
-    chat = pytest.importorskip("hpcai.serve.chat", exc_type=ImportError)
-    from hpcai.inference.engine import TokenOutput
+    chat = pytest.importorskip("hpcai.tools.serve.chat", exc_type=ImportError)
+    from hpcai.tools.inference.engine import TokenOutput
 
     known, _ = loaded(build)
     written = " 猫猫 a\n🙂é\ufffd b<s>í"

@@ -12,7 +12,7 @@ import pytest
 from hpcai.data.language import chat, text
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError
-from hpcai.export.pretrained import copy_files
+from hpcai.tools.export.pretrained import copy_files
 
 transformers = pytest.importorskip("transformers")
 tokenizers = pytest.importorskip("tokenizers")

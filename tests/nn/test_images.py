@@ -10,11 +10,11 @@ from hpcai.checkpoint import weights
 from hpcai.core import arena
 from hpcai.data import from_arrays
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.export.__main__ import state_dict
-from hpcai.inference.model import restore
 from hpcai.nn import models
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import stages
+from hpcai.tools.export.__main__ import state_dict
+from hpcai.tools.inference.model import restore
 from tests.support.serve.trained import trained
 from tests.support.train.loop import final, options, train
 from tests.support.train.planned import build_model

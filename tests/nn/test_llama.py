@@ -9,13 +9,13 @@ from hpcai import fit, ops, run_threads
 from hpcai.checkpoint import weights
 from hpcai.core import arena
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.inference.engine import Engine, GenerationRequest
-from hpcai.inference.model import restore
-from hpcai.inference.scores import scores
 from hpcai.nn import models
 from hpcai.nn.llama import LlamaShape, describe, llama
 from hpcai.nn.rotary import rotary
 from hpcai.ops.reference import gated as reference
+from hpcai.tools.inference.engine import Engine, GenerationRequest
+from hpcai.tools.inference.model import restore
+from hpcai.tools.inference.scores import scores
 from tests.support.nn.llama import EVERYTHING
 from tests.support.serve.trained import text
 

@@ -8,9 +8,9 @@ from hpcai import nn
 from hpcai.checkpoint import weights
 from hpcai.comm import threads
 from hpcai.core.choices import Choice
-from hpcai.export.__main__ import main, state_dict
 from hpcai.nn import table
-from hpcai.shrink.smaller import smaller
+from hpcai.tools.export.__main__ import main, state_dict
+from hpcai.tools.shrink.smaller import smaller
 
 
 def wide_kernel(inputs, outputs, loss, split, seed, channels, image_channels, hidden_width):

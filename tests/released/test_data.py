@@ -9,16 +9,16 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import CheckpointError
-from hpcai.export.__main__ import main as export
-from hpcai.generate import main as generate
 from hpcai.parallel.mesh import Sizes, mesh
-from hpcai.predict.predictions import predictions
-from hpcai.registry import changes, verifying
-from hpcai.registry.folder import Registry
-from hpcai.registry.verifying import verified
-from hpcai.report.__main__ import main as report
-from hpcai.serve import loading
-from hpcai.shrink.smaller import smaller
+from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.generate import main as generate
+from hpcai.tools.predict.predictions import predictions
+from hpcai.tools.registry import changes, verifying
+from hpcai.tools.registry.folder import Registry
+from hpcai.tools.registry.verifying import verified
+from hpcai.tools.report.__main__ import main as report
+from hpcai.tools.serve import loading
+from hpcai.tools.shrink.smaller import smaller
 from hpcai.train.options import parser
 from tests.released import runs
 from tests.support.train.loop import train

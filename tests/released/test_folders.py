@@ -10,8 +10,8 @@ from hpcai.comm import threads
 from hpcai.comm.work_group import WorkGroup
 from hpcai.data.loading import listing
 from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
-from hpcai.predict.predictions import predictions
 from hpcai.run.tracked.kinds import loader_position
+from hpcai.tools.predict.predictions import predictions
 from tests.released import folders
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -104,7 +104,7 @@ def test_an_old_field_of_a_named_tuple_is_also_taken_by_replace():
 
 
 def test_the_dict_of_a_tuple_answers_to_old_names():
-    from hpcai.inference.engine import GenerationRequest
+    from hpcai.tools.inference.engine import GenerationRequest
 
     fields = GenerationRequest([1], max_tokens=5)._asdict()
     assert "most" in fields

@@ -298,8 +298,8 @@ torture-histories: $(VENV)/dev-$(MPI)
 
 # Servers: 100 ranks killed, 100 frozen, 1,000 clients that hang up, ten minutes of overload.
 serve-torture: $(VENV)/dev-$(MPI)
-	python -m tests.serve.torture
-	HPCAI_TORTURE=1000 pytest tests/serve/test_server.py -k hang_up --timeout 600
+	python -m tests.tools.serve.torture
+	HPCAI_TORTURE=1000 pytest tests/tools/serve/test_server.py -k hang_up --timeout 600
 
 # Sdist and wheels into dist/, each tried in an empty environment (PYTHONS="python3.12 ..."; default: all installed).
 dist:

@@ -18,11 +18,13 @@ TIERS = {
     "core": ("errors released", "core", "ops monitor", "comm compress", "reduce"),
     "training": ("nn optim", "checkpoint", "run data parallel", "strategies embeddings", "train"),
     "bridges": ("torch coupling",),
-    "tools": (
-        "inference stage rl recommend",
-        "predict export generate",
-        "report shrink submit doctor registry",
-        "serve bench __main__",
+    "tools for a cluster": ("stage", "submit doctor", "bench __main__"),
+    "tools for a model": (
+        "tools",
+        "tools.inference tools.rl tools.recommend",
+        "tools.predict tools.export tools.generate",
+        "tools.report tools.shrink tools.registry",
+        "tools.serve",
     ),
 }
 """The layers of each tier, from the lowest."""
@@ -47,7 +49,9 @@ def parse(package: Path) -> Modules:
     for path in sorted(package.rglob("*.py")):
         name = ".".join(path.relative_to(package.parent).with_suffix("").parts)
         modules[name] = ast.parse(path.read_text())
-        if (stub := path.with_suffix(".pyi")).exists() and name.count(".") <= 2:  # a front
+        if (stub := path.with_suffix(".pyi")).exists() and name.replace(".tools", "").count(
+            "."
+        ) <= 2:  # a front
             modules[name].body += ast.parse(stub.read_text()).body
     return modules
 
@@ -66,11 +70,17 @@ def imports(modules: Modules, statements: list[ast.stmt] | list[ast.AST]) -> Ite
                     yield from [candidate for candidate in candidates if candidate in modules][:1]
 
 
+def package_of(module: str) -> str:
+    """Return a module's name in LAYERS."""
+    _, package, *inner = module.split(".")
+    return f"tools.{inner[0]}" if package == "tools" and inner != ["__init__"] else package
+
+
 def package_imports(modules: Modules) -> Iterator[tuple[str, str]]:
     """Yield each module with each module of another package that it imports anywhere."""
     for name, tree in modules.items():
         for target in sorted(set(imports(modules, nodes(tree)))):
-            if name != "hpcai.__init__" and name.split(".")[1] != target.split(".")[1]:
+            if name != "hpcai.__init__" and package_of(name) != package_of(target):
                 yield name, target
 
 
@@ -80,7 +90,7 @@ def upward_imports(modules: Modules) -> list[str]:
     return [
         f"{name}>{target}"
         for name, target in package_imports(modules)
-        if layers.get(target.split(".")[1], 0) >= layers.get(name.split(".")[1], layers["__init__"])
+        if layers[package_of(target)] >= layers[package_of(name)]
     ]
 
 

@@ -21,7 +21,7 @@ USERS_OF_KERNELS = {
     "fold": ("ops", "comm"),
     "codecs": ("ops", "compress", "reduce"),
     "layers": ("ops", "nn"),
-    "inference": ("ops", "inference"),
+    "inference": ("ops", "tools/inference"),
     "base": ("ops", "comm"),
     "python": ("ops", "core"),
 }
@@ -50,6 +50,10 @@ def changed_files(base: str | None, root: Path = ROOT) -> list[str]:
 def tests_of(path: str) -> list[str]:
     """Return pytest's names for the tests that cover a file; they need not exist."""
     match Path(path).parts:
+        case ("hpcai" | "tests", "tools", package, _, *_) if "/test_" not in path:
+            return [f"tests/tools/{package}"]
+        case ("tests", "support", package, _, *_) if (ROOT / "tests/tools" / package).is_dir():
+            return [f"tests/tools/{package}"]
         case ("hpcai", package, _, *_) | ("tests", "support", package, _, *_):
             return [f"tests/{package}"]
         case ("hpcai", _):

@@ -15,9 +15,9 @@ from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.errors import CheckpointError, DataError
-from hpcai.export.__main__ import main as export
-from hpcai.inference import columns, scores
-from hpcai.inference.model import restore
+from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.inference import columns, scores
+from hpcai.tools.inference.model import restore
 
 pytestmark = pytest.mark.slow
 

@@ -111,7 +111,7 @@ def test_each_variable_is_scored_in_its_unit_beside_persistence(options, capsys)
 
 def test_the_scores_of_a_large_field_add_up_over_the_parts_of_a_file(monkeypatch):
     monkeypatch.setattr("hpcai.data.loading.formats.format.BLOCK_BYTES", 1 << 16)
-    monkeypatch.setattr("hpcai.inference.rows.MAX_PART_VALUES", 1 << 12)
+    monkeypatch.setattr("hpcai.tools.inference.rows.MAX_PART_VALUES", 1 << 12)
     data = atmosphere(levels=13)
     data.to_netcdf("a.nc")
     fit("a.nc", lead=1)

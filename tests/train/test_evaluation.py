@@ -13,7 +13,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.nn import memory
 from hpcai.parallel import predictor
-from hpcai.predict import work
+from hpcai.tools.predict import work
 from hpcai.train import held_out
 from tests.support.train import planned
 from tests.support.train.loop import options

@@ -12,12 +12,12 @@ import hpcai
 from hpcai.checkpoint import weights
 from hpcai.data.language import chat
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.export.__main__ import main as export
-from hpcai.export.gpt2 import bytes_tokenizer
-from hpcai.inference import rows
-from hpcai.inference.model import restore
 from hpcai.parallel import mesh as meshes
-from hpcai.registry import copying
+from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.export.gpt2 import bytes_tokenizer
+from hpcai.tools.inference import rows
+from hpcai.tools.inference.model import restore
+from hpcai.tools.registry import copying
 from hpcai.train.planning.files import read_options
 from tests.support.serve.trained import TEMPLATE
 

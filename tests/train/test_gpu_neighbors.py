@@ -13,9 +13,9 @@ from hpcai.nn.metrics import MetricAccumulator
 from hpcai.reduce.reducers import robust
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.verify import Verified
-from hpcai.registry import changes
-from hpcai.registry.folder import Registry
-from hpcai.registry.reproducing import reproduce, require_same
+from hpcai.tools.registry import changes
+from hpcai.tools.registry.folder import Registry
+from hpcai.tools.registry.reproducing import reproduce, require_same
 from tests.support import device
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]

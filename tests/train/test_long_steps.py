@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai import generate
 from hpcai.checkpoint import format
 from hpcai.core import progress
 from hpcai.errors import Preempted, StallError
-from hpcai.inference import decoder
 from hpcai.nn import models
 from hpcai.parallel import pipeline, schedules
 from hpcai.run import signals
 from hpcai.run.saving import Saver
+from hpcai.tools import generate
+from hpcai.tools.inference import decoder
 from hpcai.train.checkpoints import resume
 from hpcai.train.optional import long_steps
 from hpcai.train.optional.long_steps import LongSteps

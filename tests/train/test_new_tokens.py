@@ -14,8 +14,8 @@ from hpcai.checkpoint.pretrained import reader
 from hpcai.core.packing import END, IGNORED
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError
-from hpcai.inference.model import restore
 from hpcai.parallel import mesh as meshes
+from hpcai.tools.inference.model import restore
 from hpcai.train.builders import base_model, new_tokens
 from hpcai.train.options import parser
 from hpcai.train.settings import TrainingSettings

@@ -121,7 +121,7 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
 def on_flat_arrays(
     module: torch.nn.Module,
 ) -> tuple[arena.Layout, Array, list[str], Any, Any, Callable[[Array], None]]:
-    """Return the fields of an `hpcai.rl.networks.Network` for a module.
+    """Return the fields of an `hpcai.tools.rl.networks.Network` for a module.
 
     They are the layout, the initial flat parameters, the layers' type names, `bind`, a context
     that limits PyTorch to one thread, and `store`, which copies flat parameters into the module.

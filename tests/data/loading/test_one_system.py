@@ -18,7 +18,7 @@ from hpcai.data.dataset import hold_out
 from hpcai.data.loading import fitting, held_out
 from hpcai.data.loading.feed import Feed
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.predict.__main__ import main as predict_command
+from hpcai.tools.predict.__main__ import main as predict_command
 from tests.data.loading import files
 from tests.support.data.training import assert_same, byte_tokenizer, fit
 
@@ -341,7 +341,7 @@ def test_only_a_checkpoint_without_checksums_of_files_passes_without_them():
 
 def test_predictions_of_images_keep_the_names_of_their_files_on_any_ranks(tmp_path, monkeypatch):
     pytest.importorskip("PIL")
-    monkeypatch.setattr("hpcai.inference.rows.PART_SIZE", 5)
+    monkeypatch.setattr("hpcai.tools.inference.rows.PART_SIZE", 5)
     photos = str(files.photos(tmp_path / "photos"))
     trained = fit(1, photos, tmp_path / "run", batch=4)
     for ranks in (1, 3):

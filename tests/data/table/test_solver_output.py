@@ -15,7 +15,7 @@ from hpcai.data import sources
 from hpcai.data.table import cells, csv_text, featurize
 from hpcai.data.table.apply import Table
 from hpcai.errors import DataError
-from hpcai.predict.predictions import predictions
+from hpcai.tools.predict.predictions import predictions
 
 NAMES = ["mach", "alpha", "drag"]
 ROWS = np.random.default_rng(0).uniform(1, 2, (40, 3))

@@ -1,12 +1,12 @@
-"""What export/onnx/test_file.py shares with other tests."""
+"""What tools/export/onnx/test_file.py shares with other tests."""
 
 import numpy as np
 import pytest
 
-from hpcai.export.__main__ import main
+from hpcai.tools.export.__main__ import main
 
 onnx = pytest.importorskip("onnx")
-from hpcai.export.onnx import graph, parity  # noqa: E402
+from hpcai.tools.export.onnx import graph, parity  # noqa: E402
 
 
 def exported(path, folder, form="onnx"):

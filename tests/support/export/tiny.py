@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcai.export.gpt2 import bytes_tokenizer
+from hpcai.tools.export.gpt2 import bytes_tokenizer
 
 TOKENS = 257
 POSITIONS = 48

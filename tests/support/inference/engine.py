@@ -1,10 +1,10 @@
-"""What inference/test_engine.py shares with other tests."""
+"""What tools/inference/test_engine.py shares with other tests."""
 
 import numpy as np
 
 from bench.tools import random_gpt
-from hpcai.inference.engine import GenerationRequest
 from hpcai.nn import models
+from hpcai.tools.inference.engine import GenerationRequest
 
 CONTEXT = random_gpt.SHAPE.context
 

@@ -1,4 +1,4 @@
-"""What inference/test_speed_options.py shares with other tests."""
+"""What tools/inference/test_speed_options.py shares with other tests."""
 
 import json
 
@@ -6,12 +6,12 @@ import numpy as np
 
 from bench.tools import random_gpt
 from hpcai.comm import threads
-from hpcai.inference.model import Restored
 from hpcai.nn import models
 from hpcai.nn.llama import LlamaShape, llama
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import tensor
 from hpcai.parallel.stages import divide
+from hpcai.tools.inference.model import Restored
 from tests.support.inference.engine import CONTEXT
 
 SHAPE = LlamaShape(

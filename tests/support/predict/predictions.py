@@ -1,4 +1,4 @@
-"""What predict/test_predictions.py shares with other tests."""
+"""What tools/predict/test_predictions.py shares with other tests."""
 
 import numpy as np
 

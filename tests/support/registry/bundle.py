@@ -1,4 +1,4 @@
-"""What registry/signing/test_bundle.py shares with other tests."""
+"""What tools/registry/signing/test_bundle.py shares with other tests."""
 
 import pytest
 

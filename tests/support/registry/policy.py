@@ -1,13 +1,13 @@
-"""What registry/test_policy.py shares with other tests."""
+"""What tools/registry/test_policy.py shares with other tests."""
 
 import json
 import shutil
 
 import pytest
 
-from hpcai.registry import changes, policy
-from hpcai.registry.folder import Registry
-from hpcai.registry.signing import keys
+from hpcai.tools.registry import changes, policy
+from hpcai.tools.registry.folder import Registry
+from hpcai.tools.registry.signing import keys
 from tests.support.registry.checkpoints import checkpoint
 
 pytest.importorskip("cryptography")

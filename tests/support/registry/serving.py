@@ -1,4 +1,4 @@
-"""What registry/test_serving.py shares with other tests."""
+"""What tools/registry/test_serving.py shares with other tests."""
 
 import pytest
 

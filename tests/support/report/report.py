@@ -1,4 +1,4 @@
-"""What report/test_report.py shares with other tests."""
+"""What tools/report/test_report.py shares with other tests."""
 
 from html.parser import HTMLParser
 

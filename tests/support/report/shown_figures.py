@@ -1,4 +1,4 @@
-"""What report/test_shown_figures.py shares with other tests."""
+"""What tools/report/test_shown_figures.py shares with other tests."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""What rl/test_state.py shares with other tests."""
+"""What tools/rl/test_state.py shares with other tests."""
 
 import copy
 

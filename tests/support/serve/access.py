@@ -1,4 +1,4 @@
-"""What serve/test_access.py shares with other tests."""
+"""What tools/serve/test_access.py shares with other tests."""
 
 from collections import Counter
 

@@ -20,7 +20,7 @@ from tests.support.command import (
     wait_for,
 )
 
-STANDIN = ("-m", "tests.serve.standin")
+STANDIN = ("-m", "tests.tools.serve.standin")
 LISTENS = re.compile(r" on (https?://\S+),")
 
 

@@ -10,7 +10,7 @@ import hpcai
 from hpcai.checkpoint import adapters
 from hpcai.checkpoint.pretrained import reader
 from hpcai.checkpoint.pretrained.config import ModelConfig
-from hpcai.export.gpt2 import bytes_tokenizer
+from hpcai.tools.export.gpt2 import bytes_tokenizer
 
 pytest.importorskip("jinja2")
 tokenizers = pytest.importorskip("tokenizers")

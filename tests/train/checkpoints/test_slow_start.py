@@ -14,10 +14,10 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.safetensors import StoredTensor
 from hpcai.comm import heartbeat, work_group
 from hpcai.errors import Preempted
-from hpcai.inference.engine import Engine
-from hpcai.inference.model import restore
 from hpcai.parallel import mesh
 from hpcai.run import folder
+from hpcai.tools.inference.engine import Engine
+from hpcai.tools.inference.model import restore
 from hpcai.train.state import random_init
 from tests.support.checkpoint.pretrained_folders import folder_of
 

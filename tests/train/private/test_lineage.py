@@ -11,11 +11,11 @@ import pytest
 from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError
-from hpcai.export.__main__ import FORMATS
-from hpcai.export.__main__ import main as export
-from hpcai.registry import copying
-from hpcai.shrink.methods import METHODS
-from hpcai.shrink.smaller import smaller
+from hpcai.tools.export.__main__ import FORMATS
+from hpcai.tools.export.__main__ import main as export
+from hpcai.tools.registry import copying
+from hpcai.tools.shrink.methods import METHODS
+from hpcai.tools.shrink.smaller import smaller
 from hpcai.train.optional.private import accounting
 from tests.support.train.models import tiny
 from tests.support.train.runs import NOISE, fit

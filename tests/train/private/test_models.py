@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from hpcai.errors import UsageError
-from hpcai.export.__main__ import main as export
 from hpcai.nn.table import LANGUAGE, MODELS
+from hpcai.tools.export.__main__ import main as export
 from tests.support.train.models import text, tiny
 from tests.support.train.runs import NOISE, fit
 

@@ -8,7 +8,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.export.gpt2 import bytes_tokenizer
+from hpcai.tools.export.gpt2 import bytes_tokenizer
 from hpcai.train import loop
 from hpcai.train.loop import fit
 from hpcai.train.options import parser

@@ -8,8 +8,8 @@ import pytest
 
 import hpcai
 from hpcai.errors import DataError
-from hpcai.inference.engine import Engine
-from hpcai.inference.model import restore
+from hpcai.tools.inference.engine import Engine
+from hpcai.tools.inference.model import restore
 
 pytest.importorskip("jinja2")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]

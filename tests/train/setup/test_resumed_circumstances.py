@@ -14,7 +14,7 @@ import hpcai
 from hpcai.checkpoint import finding, weights
 from hpcai.data.language import chat
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.export.gpt2 import bytes_tokenizer
+from hpcai.tools.export.gpt2 import bytes_tokenizer
 from hpcai.train.checkpoints import identity
 from hpcai.train.options.options import Options
 from hpcai.train.planning import inherited

@@ -1,0 +1,3 @@
+# For type checkers. At run time released.py maps this public path to the package below.
+
+from hpcai.tools.registry import *  # noqa: F403
