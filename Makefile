@@ -32,7 +32,7 @@ export I_MPI_PIN ?= 0
 export I_MPI_THREAD_YIELD ?= 2
 endif
 
-SOURCES := setup.py pyproject.toml hpcai/core/version.py CMakeLists.txt $(LOCK) $(wildcard kernels/cpu/*/*.?pp kernels/include/*/*.hpp)
+SOURCES := setup.py pyproject.toml hpcai/common/version.py CMakeLists.txt $(LOCK) $(wildcard kernels/cpu/*/*.?pp kernels/include/*/*.hpp)
 
 NATIVE = $(shell find kernels -name '*.[ch]pp' -o -name '*.cu')
 

@@ -23,7 +23,7 @@ nitpicky = True
 nitpick_ignore_regex = [
     ("py:.*", r"(?!hpcai\.).*"),
     ("py:.*", r"hpcai\..*\.[A-Z]"),
-    ("py:.*", r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split)\..*"),
+    ("py:.*", r"hpcai\.(common|ops|parallel|checkpoint|train\.options|nn\.split)\..*"),
     ("py:.*", r"hpcai\.comm\.(base|transport|executors)\..*"),
     ("py:class", r"hpcai\.comm\.watchdog\.background\.Deferred"),
     ("py:class", r"hpcai\.data\.(language\.text\.Tokens|source\.SampleSource)"),

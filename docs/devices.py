@@ -8,7 +8,7 @@ from __future__ import annotations
 import collections
 from collections.abc import Iterator
 
-from hpcai.core.choices import Requirements, allowed
+from hpcai.common.choices import Requirements, allowed
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.reducers.codec_table import CODECS

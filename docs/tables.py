@@ -18,8 +18,8 @@ import devices
 
 from hpcai import errors
 from hpcai.comm.algorithms.table import ALGORITHMS
-from hpcai.core import patches
-from hpcai.core.options import declaration_of
+from hpcai.common import patches
+from hpcai.common.options import declaration_of
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.sources import SOURCES
 from hpcai.monitor import metrics

@@ -1,4 +1,4 @@
-# The names of this package. core/front.py imports each at its first use.
+# The names of this package. common/front.py imports each at its first use.
 
 from hpcai import comm as comm
 from hpcai import compress as compress
@@ -20,7 +20,7 @@ from hpcai.comm.launch.programs import Program as Program
 from hpcai.comm.threads import run as _run_threads
 from hpcai.comm.watchdog.background import Background as Background
 from hpcai.comm.watchdog.background import Request as Request
-from hpcai.core.version import __version__ as __version__
+from hpcai.common.version import __version__ as __version__
 from hpcai.embeddings.tables import Embeddings as Embeddings
 from hpcai.errors import AccessDenied as AccessDenied
 from hpcai.errors import CheckpointError as CheckpointError

@@ -11,11 +11,11 @@ import sys
 import types
 from collections.abc import Sequence
 
-from hpcai.core import commands
-from hpcai.core.commands import COMMANDS
-from hpcai.core.importing import launcher_rank
-from hpcai.core.text import did_you_mean, short_repr
-from hpcai.core.version import __version__
+from hpcai.common import commands
+from hpcai.common.commands import COMMANDS
+from hpcai.common.importing import launcher_rank
+from hpcai.common.text import did_you_mean, short_repr
+from hpcai.common.version import __version__
 from hpcai.errors import UsageError
 
 HELP = ("help", "-h", "--help")

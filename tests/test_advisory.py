@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.run.tracked import forgotten, unsaved
 from tests.support.run.loops import start
 from tests.support.run.ranks import on_ranks

@@ -16,7 +16,7 @@ import pytest
 import hpcai
 from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.core import environment
+from hpcai.common import environment
 from hpcai.reduce.buckets.counting import Counting, sent_bytes
 from hpcai.reduce.reducers.codec_table import CHOICES, by_name
 from hpcai.tools.shrink.methods import METHODS

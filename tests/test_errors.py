@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core.text import MAX_LINE_LENGTH, one_line
+from hpcai.common.text import MAX_LINE_LENGTH, one_line
 from hpcai.errors import DataError
 
 

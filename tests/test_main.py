@@ -47,7 +47,7 @@ def test_the_list_has_a_line_for_each_command_and_loads_no_library():
         line.split()[0] for line in process.stdout.splitlines() if line.startswith("  ")
     ] == list(COMMANDS)
     imported = {line.rpartition("|")[2].strip() for line in process.stderr.splitlines()}
-    assert "hpcai.core" in imported
+    assert "hpcai.common" in imported
     assert not imported & {"numpy", "mpi4py", "numba"}
     assert "warning" not in process.stderr.replace("warnings", "")
 
@@ -217,5 +217,5 @@ def test_a_program_of_a_job_has_one_name(way):
 @pytest.mark.slow
 def test_a_plain_folder_named_hpcai_does_not_hide_the_package(tmp_path):
     (tmp_path / "hpcai").mkdir()
-    process = python("-c", "import hpcai.core; print(hpcai.Run.__name__)", folder=tmp_path)
+    process = python("-c", "import hpcai.common; print(hpcai.Run.__name__)", folder=tmp_path)
     assert (process.stdout, process.stderr) == ("Run\n", "")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common.version import PACKAGE_DIR
 from hpcai.ops import native
 from tests.support.command import MPIRUN, environment, needs_mpirun
 from tests.support.file_calls import STRACE, calls_below, require_strace

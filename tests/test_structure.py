@@ -29,11 +29,11 @@ LIBRARIES = {
     "numba": {"ops/numba_compiler.py"},
     "cupy": {"ops/gpu/dispatch.py"},
     "cudnn": {"ops/gpu/cudnn.py"},
-    "ml_dtypes": {"core/xp.py"},
+    "ml_dtypes": {"common/xp.py"},
     "threadpoolctl": {"ops/blas.py"},
     "yaml": {"train/options/config_file.py"},
     "xxhash": {
-        "core/cells.py",
+        "common/cells.py",
         "data/fingerprint.py",
         "checkpoint/shards.py",
         "data/loading/changes.py",

@@ -36,7 +36,7 @@ from bench.harness.timing import interleaved, medians, slowest_rank_seconds
 from hpcai.bench.collectives import BATCH_BYTES
 from hpcai.bench.timing import rounds_of
 from hpcai.comm.communicator import Communicator
-from hpcai.core.text import format_size
+from hpcai.common.text import format_size
 from hpcai.ops import foreign
 from hpcai.torch.backend.calls import COMPLETED
 from hpcai.torch.backend.group import ProcessGroupIdentity

@@ -23,7 +23,7 @@ from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import ROOT, free_port, launcher_of
 from bench.harness.stats import median_with_interval, paired_ratios
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 
 WARM_UP_STEPS = 3
 

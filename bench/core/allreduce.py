@@ -46,8 +46,8 @@ from hpcai.bench.patterns import KnownValues
 from hpcai.bench.sizes import geometric_sizes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import strict_json
-from hpcai.core.xp import DTYPES, Array, accumulation_dtype
+from hpcai.common import strict_json
+from hpcai.common.xp import DTYPES, Array, accumulation_dtype
 from hpcai.ops import native
 
 LABELS = {

@@ -29,7 +29,7 @@ from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
 from hpcai.bench.timing import Work
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 MODELS = {4: (208, 2), 27: (384, 4), 108: (768, 4)}
 """The width and the layers of a transformer with a gradient of so many MiB."""

@@ -28,8 +28,8 @@ from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import ROOT, launcher_of
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import split_at_dashes
-from hpcai.core.text import format_size
+from hpcai.common.arguments import split_at_dashes
+from hpcai.common.text import format_size
 
 ON_ONE_HOST = {"node": {}, "fabric": {"HPCAI_RANKS_PER_NODE": "1"}}
 

@@ -13,7 +13,7 @@ from bench.harness.output import print_header, print_row
 from hpcai.comm.algorithms import node_counter
 from hpcai.comm.algorithms.schedule import CACHE_LINE, Call, OnNode
 from hpcai.comm.base import domains
-from hpcai.core.text import format_bytes, format_size
+from hpcai.common.text import format_bytes, format_size
 
 RANKS = 128
 DOMAINS = (2, 8)

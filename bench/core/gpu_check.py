@@ -36,7 +36,7 @@ from bench.harness.cli import new_parser
 from bench.harness.machine import processor
 from bench.harness.output import table_header, table_row
 from bench.harness.processes import MPIRUN
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 
 ROOT = Path(__file__).parents[2]
 WHOLE_S = 30 * 60

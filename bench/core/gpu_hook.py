@@ -22,7 +22,7 @@ from bench.core.gpu_kernels import NOT_TRIED, Row
 from bench.harness.cli import new_parser
 from bench.harness.output import print_on_root
 from hpcai.comm import Communicator
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 
 ERRORS = {"none": (0, 1e-3), "fp8": (1e-3, 0.1)}
 """The range of a gradient's relative error. Below it, nothing was compressed."""

@@ -10,9 +10,9 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
+from hpcai.common.xp import bfloat16
 from hpcai.compress import random_k
 from hpcai.compress.top_k import largest
-from hpcai.core.xp import bfloat16
 from hpcai.ops.gpu.collective_launches import fold_pair, fold_ranks
 from hpcai.ops.gpu.copy_launches import copy_arrays
 from hpcai.reduce.reducers.power_sgd import power_sgd

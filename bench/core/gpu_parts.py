@@ -34,9 +34,9 @@ from hpcai import ops
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import device_of
-from hpcai.core import strict_json
-from hpcai.core.text import one_line
-from hpcai.core.xp import DTYPES, to_host
+from hpcai.common import strict_json
+from hpcai.common.text import one_line
+from hpcai.common.xp import DTYPES, to_host
 from hpcai.ops.gpu import cudnn, cudnn_trial, device
 from hpcai.ops.gpu.cublas import AMPERE
 from hpcai.train.loop import fit

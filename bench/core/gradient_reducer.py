@@ -24,7 +24,7 @@ from bench.harness.output import print_on_root, table_header, table_row
 from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 LOOP = "loop"
 COLUMNS = ("list", "dict of dicts", "weighted", "int8")

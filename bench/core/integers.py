@@ -21,8 +21,8 @@ from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.timing import interleaved, medians
 from hpcai import ops
-from hpcai.core import xp
-from hpcai.core.xp import Array
+from hpcai.common import xp
+from hpcai.common.xp import Array
 from hpcai.nn import quantized
 from hpcai.ops import blas, native
 from hpcai.tools.inference.model import sparse_multiply

@@ -29,7 +29,7 @@ from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
 from bench.training.trainings import Training
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 
 ARRAYS = "f32:1M,f32:16M,bf16:16M,bits:4M"
 MLP = "--data fashion-mnist --model mlp --hidden 1024,1024 --optimizer momentum --lr 0.01"

@@ -36,9 +36,9 @@ from hpcai.bench.site_mpi import SiteMpi
 from hpcai.bench.timing import rounds_of
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.plan_cache import MAX_PLANS
-from hpcai.core import strict_json
-from hpcai.core.text import format_size
-from hpcai.core.xp import Array
+from hpcai.common import strict_json
+from hpcai.common.text import format_size
+from hpcai.common.xp import Array
 
 SIZES = sorted([*(8 << power for power in range(1, 23, 2)), 48 << 10, 96 << 10, 3 << 20])
 SHOWN = (16, 4 << 10, 64 << 10, 256 << 10, 3 << 20, 16 << 20)

@@ -34,7 +34,7 @@ from hpcai.comm.algorithms.schedule import (
 )
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.reduce.reducers.wire import flat_call
 
 CORES = 128

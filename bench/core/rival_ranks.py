@@ -18,8 +18,8 @@ import numpy as np
 from bench.harness.jobs import answer_lines
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.patterns import KnownValues
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import DTYPES
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import DTYPES
 
 FROM_REWRITTEN = 4 << 10
 """Bytes from which arrays are written anew before each call."""

@@ -37,7 +37,7 @@ from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import ROOT, launcher_of
 from bench.harness.stats import median_ratio, ratio_with_interval
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 KINDS = ("ordinary", "symmetric")

@@ -31,8 +31,8 @@ from hpcai.comm.algorithms.schedule import (
 )
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors.cost_model import UNSEGMENTED, Constants
-from hpcai.core import strict_json
-from hpcai.core.integers import ceil_div
+from hpcai.common import strict_json
+from hpcai.common.integers import ceil_div
 
 PYTHONS = (sys.executable, "/usr/bin/python3")
 """Debian's python3-simgrid is installed for the second."""

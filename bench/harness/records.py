@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 
 
 def read_records(path: Path) -> list[dict[str, Any]]:

@@ -33,7 +33,7 @@ from bench.headline.record import (
     Record,
 )
 from hpcai.bench.machine import processor_name
-from hpcai.core.text import format_size
+from hpcai.common.text import format_size
 
 MPIS = {"Open MPI": "openmpi", "Intel MPI": "intel", "MPICH": "mpich"}
 """The folders that `make bench-mpis` makes in build/mpis."""

@@ -22,7 +22,7 @@ from bench.harness.stats import ratio_with_interval
 from bench.harness.timing import interleaved
 from bench.headline.record import BUCKET_MIB
 from hpcai.comm.communicator import Communicator
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 
 CODECS = ["none", "bf16", "fp8", "int8", "int4", "sign"]
 GRADIENT_MIB = ("4", BUCKET_MIB)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench.harness.processes import ROOT
 from bench.harness.stats import Interval
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 
 PATH = ROOT / "bench/results/headline.json"
 

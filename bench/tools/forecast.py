@@ -32,7 +32,7 @@ from hpcai.bench import forecast
 from hpcai.bench.forecast_report import StepForecast
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 

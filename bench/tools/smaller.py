@@ -28,7 +28,7 @@ from bench.tools import smaller_models
 from bench.tools.smaller_models import METHODS, TASKS
 from hpcai.checkpoint import weights
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import blas
 from hpcai.tools.export.onnx import file, parity
 from hpcai.tools.inference.model import restore, with_sparse_kernels

@@ -13,7 +13,7 @@ import hpcai
 from bench.harness.output import silenced
 from bench.tools import torch_pruning
 from hpcai.checkpoint import weights
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.data import sources
 from hpcai.tools.shrink.smaller import smaller
 from hpcai.tools.shrink.structured import sizes_of

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import weights
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.tools.shrink.structured import without_units
 from hpcai.tools.shrink.units import UnitGroup, units
 

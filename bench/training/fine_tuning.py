@@ -27,8 +27,8 @@ from bench.harness.processes import start_gloo
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
-from hpcai.core import arena
-from hpcai.core.packing import packing_of
+from hpcai.common import arena
+from hpcai.common.packing import packing_of
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.tools.export import peft as adapter_files

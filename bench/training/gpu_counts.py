@@ -19,7 +19,7 @@ from unittest import mock
 
 from bench.harness.output import print_header, print_row, silenced
 from hpcai.comm import threads
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.train import loop, start
 from hpcai.train.options import parser
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from bench.harness.cli import new_parser
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import launcher_of, python_module
-from hpcai.core import linux, strict_json
+from hpcai.common import linux, strict_json
 from hpcai.tools.export.gpt2 import bytes_tokenizer
 
 RANKS = 4

@@ -33,7 +33,7 @@ from bench.harness.cli import new_parser
 from bench.harness.output import print_header, print_row
 from bench.harness.timing import seconds_per_call
 from hpcai.comm.communicator import Communicator
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 BATCH = 256
 REPEATS = 3

@@ -34,7 +34,7 @@ from bench.harness.cli import new_parser
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import python_module
 from hpcai.comm import threads
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.data import __main__ as commands
 
 ALLOWANCE_MB = 100

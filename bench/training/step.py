@@ -56,10 +56,10 @@ from bench.training.torch_gpt import torch_gpt
 from bench.training.torch_images import torch_images
 from hpcai.bench.step import random_samples
 from hpcai.comm.communicator import Communicator
-from hpcai.core import memory
-from hpcai.core.arena import views
-from hpcai.core.text import counted
-from hpcai.core.xp import namespace, to_library
+from hpcai.common import memory
+from hpcai.common.arena import views
+from hpcai.common.text import counted
+from hpcai.common.xp import namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models
 from hpcai.ops import blas

@@ -25,7 +25,7 @@ SIZES = (512, 4096, 32768)
 
 OURS = """
 import sys, time, hpcai
-from hpcai.core.arguments import Parser
+from hpcai.common.arguments import Parser
 from hpcai.data.tokenizer import bpe
 comm, parser = hpcai.init(), Parser("tokenizer", None, bpe.TokenizerOptions)
 begin = time.perf_counter()

@@ -23,7 +23,7 @@ from bench.harness.jobs import Job, answer_lines
 from bench.harness.output import print_header, print_row
 from bench.harness.processes import launcher_of, python_module
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.train.options.parser import from_values
 from hpcai.train.settings import TrainingSettings
 from hpcai.train.setup import data

@@ -16,7 +16,7 @@ from hpcai.bench.site_mpi import SiteMpi, with_synchronize
 from hpcai.bench.sweep import Contest, LeftOut, Measured, probes_for
 from hpcai.bench.timing import Budget, Work
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import DTYPES, Array, to_library
+from hpcai.common.xp import DTYPES, Array, to_library
 
 HPCAI = "hpcai"
 NCCL = "NCCL"

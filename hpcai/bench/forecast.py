@@ -28,9 +28,16 @@ from hpcai.comm.executors import cost_model
 from hpcai.comm.jobs.command import asks_help, run_main
 from hpcai.comm.launch import placement
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import Parser, integer, local_file, number, require_file, split_at_dashes
-from hpcai.core.options import REQUIRED, option
-from hpcai.core.text import counted, one_line
+from hpcai.common.arguments import (
+    Parser,
+    integer,
+    local_file,
+    number,
+    require_file,
+    split_at_dashes,
+)
+from hpcai.common.options import REQUIRED, option
+from hpcai.common.text import counted, one_line
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import blas, wire

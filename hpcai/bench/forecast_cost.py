@@ -17,7 +17,7 @@ from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
-from hpcai.core.environment import host_algorithm
+from hpcai.common.environment import host_algorithm
 from hpcai.errors import UsageError
 from hpcai.reduce import CORE_BYTE_S, HANDOVER_S, ThreadWork, exposed_s
 

@@ -14,8 +14,8 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.launch import topology
-from hpcai.core import arguments
-from hpcai.core.text import counted
+from hpcai.common import arguments
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.reduce import measure_seconds
 

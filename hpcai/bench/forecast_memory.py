@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted, format_bytes
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted, format_bytes
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.train.builders.device import ARRAYS

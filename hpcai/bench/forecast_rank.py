@@ -20,7 +20,7 @@ from hpcai.comm.base.levels import Levels, has_two_levels
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.cost_model import Constants
-from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.common.xp import Array, accumulation_dtype
 from hpcai.reduce import SilentRank
 
 T = TypeVar("T")

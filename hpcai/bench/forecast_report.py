@@ -10,7 +10,7 @@ from hpcai.bench.forecast_machine import ASSUMED, TargetMachine
 from hpcai.bench.forecast_step import RankSpeed
 from hpcai.comm.executors.cost_model import MAX_SHARING_CORES
 from hpcai.comm.executors.links import FAST_BYTES_PER_S, SLOW_BYTES_PER_S
-from hpcai.core.text import counted, format_bytes
+from hpcai.common.text import counted, format_bytes
 
 JSON_VERSION = 1
 WIDTH = 110

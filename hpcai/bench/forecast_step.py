@@ -18,9 +18,9 @@ from hpcai.comm.base.timing import slowest
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.watchdog.background import Background, Deferred
-from hpcai.core.choices import OFF, Requirements, allowed, because, other_than, unmet_requirements
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.choices import OFF, Requirements, allowed, because, other_than, unmet_requirements
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.parallel import mesh

@@ -18,9 +18,9 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.launch import host, topology
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import linux, memory
-from hpcai.core.text import counted
-from hpcai.core.version import __version__
+from hpcai.common import linux, memory
+from hpcai.common.text import counted
+from hpcai.common.version import __version__
 from hpcai.doctor import gpus
 from hpcai.ops import blas
 from hpcai.ops.gpu import device

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
-from hpcai.core.arguments import Parser, integer, local_path, nonempty, number, require_file
-from hpcai.core.options import option
-from hpcai.core.text import did_you_mean, format_size, short_repr
+from hpcai.common.arguments import Parser, integer, local_path, nonempty, number, require_file
+from hpcai.common.options import option
+from hpcai.common.text import did_you_mean, format_size, short_repr
 from hpcai.errors import UsageError
 from hpcai.reduce import by_name
 

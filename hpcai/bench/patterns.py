@@ -14,8 +14,8 @@ from collections.abc import Iterator
 import numpy as np
 
 from hpcai.bench.kinds import CollectiveKind
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, copy_into, to_host
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, copy_into, to_host
 
 BLOCK = 1 << 16
 """Elements that are made or compared at a time."""

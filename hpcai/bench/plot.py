@@ -12,7 +12,7 @@ from typing import Any
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CollectiveDuel, SideTime
 from hpcai.bench.verdict import BenchVerdict
-from hpcai.core.text import format_size, one_line
+from hpcai.common.text import format_size, one_line
 from hpcai.errors import UsageError
 
 COLORS = {"hpcai": "tab:blue", "MPI": "tab:orange"}

@@ -15,8 +15,8 @@ from hpcai.bench.machine import JobMachine
 from hpcai.bench.options import BenchOptions
 from hpcai.bench.sweep import LeftOut, Measured
 from hpcai.comm.executors.links import NodeLink
-from hpcai.core import strict_json
-from hpcai.core.files import atomic_write
+from hpcai.common import strict_json
+from hpcai.common.files import atomic_write
 from hpcai.errors import HpcaiError
 
 JSON_VERSION = 1

@@ -22,8 +22,8 @@ from hpcai.comm.base import votes
 from hpcai.comm.base.protocols import is_encrypted
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import visible_gpus
-from hpcai.core.output import ignoring_write_errors
-from hpcai.core.text import counted
+from hpcai.common.output import ignoring_write_errors
+from hpcai.common.text import counted
 from hpcai.doctor import fabric
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device

@@ -15,7 +15,7 @@ from hpcai.comm.gpu.device import device_of
 from hpcai.comm.gpu.nccl import Nccl
 from hpcai.comm.gpu.pinned import Pinned
 from hpcai.comm.transport.mpi import library
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.ops.gpu import device
 
 DATATYPES = {"float32": "FLOAT", "float64": "DOUBLE"}

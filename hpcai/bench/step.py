@@ -15,7 +15,7 @@ from hpcai.bench.setting import BenchSetting
 from hpcai.bench.site_mpi import SiteMpi, with_synchronize
 from hpcai.bench.sweep import Contest, LeftOut
 from hpcai.bench.timing import Budget
-from hpcai.core.xp import Array, to_host, to_library
+from hpcai.common.xp import Array, to_host, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models
 from hpcai.nn.models import Model

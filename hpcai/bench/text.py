@@ -16,7 +16,7 @@ from hpcai.bench.results import (
 from hpcai.bench.sweep import LeftOut
 from hpcai.bench.verdict import BenchVerdict, outcome_of
 from hpcai.comm.executors.links import NodeLink
-from hpcai.core.text import counted, format_size, printable
+from hpcai.common.text import counted, format_size, printable
 
 WIDTH = 100
 

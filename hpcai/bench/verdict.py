@@ -11,7 +11,7 @@ from typing import NamedTuple
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, Duel
 from hpcai.bench.sweep import MIN_ROUNDS
-from hpcai.core.text import counted, format_size
+from hpcai.common.text import counted, format_size
 from hpcai.reduce import UNCOMPRESSED
 
 TIE = 1.1

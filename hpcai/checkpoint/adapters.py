@@ -21,8 +21,8 @@ from hpcai.checkpoint.described import StoredAdapters, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.streams import Block
-from hpcai.core import arena
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
 
 IDENTITY = ("lora_rank", "lora_alpha", "lora_targets", "base", "lora_tokens")

@@ -23,9 +23,9 @@ from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
 from hpcai.checkpoint.streams import Block, Destination, Destinations
 from hpcai.comm import Communicator
-from hpcai.core.arena import merge_slices
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.arena import merge_slices
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 
 MIN_PORTION_BYTES = 1 << 24
 """Several ranks read from one shard only if each of them gets this many bytes of the array."""

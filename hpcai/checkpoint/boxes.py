@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import prod
 from typing import Any, NamedTuple
 
-from hpcai.core.arena import merge_slices
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.arena import merge_slices
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 
 Box = tuple[tuple[int, int], ...]
 """(start, stop) in each dim."""

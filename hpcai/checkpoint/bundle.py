@@ -13,7 +13,7 @@ from math import prod
 import numpy as np
 
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
 
 UNTRAINED = "untrained"

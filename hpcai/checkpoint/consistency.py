@@ -20,10 +20,10 @@ from hpcai.checkpoint.boxes import Box
 from hpcai.checkpoint.contents import ArraySpan, Manifest, Shard
 from hpcai.checkpoint.schema import SchemaError, describe_json
 from hpcai.checkpoint.shards import itemsize
-from hpcai.core import cells
-from hpcai.core.arena import ALIGN
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.text import counted
+from hpcai.common import cells
+from hpcai.common.arena import ALIGN
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.text import counted
 
 PARTIAL = ("memory", "residual", "owed")
 """The arrays that may lack elements: compression residuals, which only some parameters have.

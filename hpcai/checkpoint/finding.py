@@ -21,7 +21,7 @@ from hpcai.checkpoint.retention import LOGGER
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
 from hpcai.comm import Communicator
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.errors import CheckpointError
 
 T = TypeVar("T")

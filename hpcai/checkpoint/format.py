@@ -31,9 +31,9 @@ from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import StoredRun, checksum, name_and_copy
 from hpcai.checkpoint.storage import Readable, Store
 from hpcai.checkpoint.streams import Destination, Destinations, blocks_of
-from hpcai.core import arena, cells, progress
-from hpcai.core.arena import merge_slices
-from hpcai.core.xp import Array
+from hpcai.common import arena, cells, progress
+from hpcai.common.arena import merge_slices
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
 
 if TYPE_CHECKING:  # it loads nn, which a Run does not need

@@ -12,8 +12,8 @@ from hpcai.checkpoint import local, naming, shards
 from hpcai.checkpoint.contents import Shard, spans_of
 from hpcai.checkpoint.shards import NO_CHECKSUM, ArrayRun, StoredRun, checksum, itemsize
 from hpcai.checkpoint.storage import Store
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
 
 RUN_BYTES = 1 << 20

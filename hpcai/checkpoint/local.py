@@ -19,8 +19,8 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array
 
 PAGE_BYTES = 4096
 """Direct writes (O_DIRECT) need lengths and addresses that are multiples of this."""

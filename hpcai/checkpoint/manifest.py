@@ -18,7 +18,7 @@ from hpcai.checkpoint.contents import ArraySpan, FlatLayout, Manifest, Shard
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import checksum
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.errors import CheckpointError
 
 FORMAT = 9

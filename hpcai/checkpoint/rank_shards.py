@@ -14,8 +14,8 @@ from hpcai.checkpoint import consistency, naming, shards
 from hpcai.checkpoint.contents import Kind, Shard, spans_of
 from hpcai.checkpoint.schema import SchemaError, describe_json
 from hpcai.checkpoint.shards import MAX_RUN_BYTES, StoredRun, itemsize
-from hpcai.core.arena import merge_slices
-from hpcai.core.text import counted
+from hpcai.common.arena import merge_slices
+from hpcai.common.text import counted
 
 MAX_PADDING_BYTES = 4096 + 64
 """The most bytes that a shard's header has besides its entries."""

@@ -19,8 +19,8 @@ from hpcai.checkpoint.boxes import Box
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.streams import Block, Destinations
 from hpcai.comm import Communicator, WorkGroup, votes
-from hpcai.core import progress
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.xp import Array
 
 
 class Owners:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
-from hpcai.core import progress
+from hpcai.common import progress
 from hpcai.errors import CheckpointError
 
 BUCKETS = frozenset(("s3", "gs", "gcs", "abfs", "az", "oci", "oss"))

@@ -16,8 +16,8 @@ from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.format import BrokenCheckpoint, UnreadableCheckpoint
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.storage import Store
-from hpcai.core import log
-from hpcai.core.text import counted, format_bytes
+from hpcai.common import log
+from hpcai.common.text import counted, format_bytes
 from hpcai.errors import CheckpointError
 
 T = TypeVar("T")

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 
 Check = Callable[[Any], None]
 """A function that raises SchemaError unless a value fits the schema."""

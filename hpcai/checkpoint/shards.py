@@ -20,8 +20,8 @@ import numpy as np
 import xxhash
 
 from hpcai.checkpoint.local import PAGE_BYTES
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 
 MAX_RUN_BYTES = 1 << 26
 """No run is longer, since a reader must read a whole run to check a part of it."""

@@ -16,7 +16,7 @@ import numpy as np
 from hpcai.checkpoint import boxes
 from hpcai.checkpoint.boxes import ArrayPart, Box
 from hpcai.checkpoint.contents import FlatLayout
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.common.xp import Array, namespace, to_host, to_library
 
 WINDOW_ELEMENTS = 1 << 19
 """A rank sends at least so many elements at a time, and producers cut their blocks to this size."""

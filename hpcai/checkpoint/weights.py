@@ -20,9 +20,9 @@ from hpcai.checkpoint.retention import Retention
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
-from hpcai.core import arena, cells
-from hpcai.core.lazy_array import converted, lazy_array
-from hpcai.core.xp import Array, int4
+from hpcai.common import arena, cells
+from hpcai.common.lazy_array import converted, lazy_array
+from hpcai.common.xp import Array, int4
 from hpcai.errors import CheckpointError
 
 
@@ -81,7 +81,7 @@ def read(
         path: as for `finding.newest`.
         completed: takes the manifest's `meta` and the path, and returns `meta` with the fields that
             old manifests lack (data.old_checkpoints.completed). By default these are rejected.
-        lazily: give stand-ins that read a parameter when it is used (see core/lazy_array.py).
+        lazily: give stand-ins that read a parameter when it is used (see common/lazy_array.py).
     Raises: CheckpointError.
     """
     reader = finding.newest(path).fetch()

@@ -25,10 +25,10 @@ from hpcai.checkpoint.retention import Retention, lacks_room, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import Communicator, votes
-from hpcai.core import log, memory
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted, format_bytes, one_line
-from hpcai.core.xp import Array, copy_into
+from hpcai.common import log, memory
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted, format_bytes, one_line
+from hpcai.common.xp import Array, copy_into
 from hpcai.errors import CheckpointError
 
 TRIAL = naming.name_of(10**15)

@@ -18,6 +18,6 @@ Other packages import what __init__.pyi lists, and from launch/ and threads.py. 
 doctor and bench look inside: reduce is part of the core, and the others examine it.
 """
 
-from hpcai.core import front
+from hpcai.common import front
 
 __getattr__, __dir__, __all__ = front.attach(__name__, __file__)

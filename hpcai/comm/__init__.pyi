@@ -1,4 +1,4 @@
-# The names of this package. core/front.py imports each at its first use.
+# The names of this package. common/front.py imports each at its first use.
 
 from hpcai.comm.algorithms import schedule as schedule
 from hpcai.comm.algorithms.table import ALGORITHM_NAMES as ALGORITHM_NAMES

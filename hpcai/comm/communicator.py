@@ -37,8 +37,8 @@ from hpcai.comm.transport.shared_memory.node import NOT_HERE, Node
 from hpcai.comm.watchdog import heartbeat, stacks, timeouts
 from hpcai.comm.watchdog.background import Background, Deferred, Request, of_this_thread
 from hpcai.comm.watchdog.guard import CallGuard, exclusive
-from hpcai.core import eager
-from hpcai.core.xp import Array, gpu_of, namespace
+from hpcai.common import eager
+from hpcai.common.xp import Array, gpu_of, namespace
 from hpcai.errors import LaunchError, UsageError
 from hpcai.ops import foreign
 

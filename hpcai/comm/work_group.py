@@ -21,10 +21,10 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.watchdog import heartbeat, timeouts
-from hpcai.core import log, memory
-from hpcai.core.integers import round_up
-from hpcai.core.text import counted, format_bytes
-from hpcai.core.xp import Array
+from hpcai.common import log, memory
+from hpcai.common.integers import round_up
+from hpcai.common.text import counted, format_bytes
+from hpcai.common.xp import Array
 from hpcai.errors import DataError
 
 T = TypeVar("T")

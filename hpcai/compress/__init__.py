@@ -7,6 +7,6 @@ package for an all-reduce, but wire formats (ops/wire.py), which run inside it. 
 A new codec is a file here, and a row in reduce/reducers/codec_table.py.
 """
 
-from hpcai.core import front
+from hpcai.common import front
 
 __getattr__, __dir__, __all__ = front.attach(__name__, __file__)

@@ -1,4 +1,4 @@
-# The names of this package. core/front.py imports each at its first use.
+# The names of this package. common/front.py imports each at its first use.
 
 from hpcai.compress.cast import bf16 as bf16
 from hpcai.compress.cast import fp16 as fp16

@@ -8,8 +8,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
+from hpcai.common.xp import Array, namespace, on_any_gpu
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
-from hpcai.core.xp import Array, namespace, on_any_gpu
 from hpcai.ops import random
 from hpcai.ops.signature import takes
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
+from hpcai.common.xp import DTYPES, Array, namespace, on_any_gpu
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
-from hpcai.core.xp import DTYPES, Array, namespace, on_any_gpu
 from hpcai.ops.signature import takes
 
 

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, gpu_of, namespace
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, gpu_of, namespace
 from hpcai.ops import signature
 from hpcai.ops.gpu import device
 from hpcai.ops.shapes import describe_argument

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.common.xp import Array, namespace, on_any_gpu
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
-from hpcai.core.xp import Array, namespace, on_any_gpu
 from hpcai.ops import groups
 from hpcai.ops.blocks import BLOCK, block_count
 from hpcai.ops.gpu import payload_launches

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace, on_any_gpu, to_library
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace, on_any_gpu, to_library
 from hpcai.ops import random, signature
 from hpcai.ops.signature import takes
 

@@ -11,8 +11,8 @@ import math
 import numpy as np
 
 from hpcai import ops
+from hpcai.common.xp import Array, on_any_gpu
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
-from hpcai.core.xp import Array, on_any_gpu
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
 

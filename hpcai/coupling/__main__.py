@@ -3,7 +3,7 @@
 import argparse
 from pathlib import Path
 
-from hpcai.core.commands import as_typed
+from hpcai.common.commands import as_typed
 
 if __name__ == "__main__":
     argparse.ArgumentParser(as_typed("hpcai.coupling"), description=__doc__).parse_args()

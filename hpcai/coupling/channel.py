@@ -15,11 +15,11 @@ import numpy as np
 
 from hpcai.comm import Communicator, deadlines, library, timeouts, ulfm, votes
 from hpcai.comm.launch import identity
-from hpcai.core import log
-from hpcai.core.arguments import integer, number, require
-from hpcai.core.output import flush, ignoring_write_errors
-from hpcai.core.text import counted, name_list, short_repr
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.arguments import integer, number, require
+from hpcai.common.output import flush, ignoring_write_errors
+from hpcai.common.text import counted, name_list, short_repr
+from hpcai.common.xp import Array
 from hpcai.coupling import layout, protocol
 from hpcai.coupling.link import GroupFailed, Link
 from hpcai.coupling.protocol import TAG, VERSION

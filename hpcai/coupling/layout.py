@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.text import counted, name_list
+from hpcai.common.integers import round_up
+from hpcai.common.text import counted, name_list
 from hpcai.coupling import protocol
 from hpcai.errors import UsageError
 

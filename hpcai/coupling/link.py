@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import library, ulfm
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.coupling import layout, protocol
 from hpcai.coupling.protocol import HEADER_BYTES, TAG
 

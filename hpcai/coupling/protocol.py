@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 VERSION = 1
 TAG = 32600

@@ -17,9 +17,9 @@ import numpy as np
 
 from hpcai.comm import deadlines, library, timeouts
 from hpcai.comm.launch import identity
-from hpcai.core import log
-from hpcai.core.text import short_repr
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.text import short_repr
+from hpcai.common.xp import Array
 from hpcai.coupling import protocol
 from hpcai.coupling.protocol import (
     ACTION,

@@ -15,6 +15,6 @@ The path of a sample:
    encoded as the spec says.
 """
 
-from hpcai.core import front
+from hpcai.common import front
 
 __getattr__, __dir__, __all__ = front.attach(__name__, __file__)

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcai.comm import Communicator, run_main
-from hpcai.core import log
-from hpcai.core.arguments import Parser, integer, local_path, number
-from hpcai.core.options import option, positional
-from hpcai.core.text import counted, format_bytes, name_list, printable
+from hpcai.common import log
+from hpcai.common.arguments import Parser, integer, local_path, number
+from hpcai.common.options import option, positional
+from hpcai.common.text import counted, format_bytes, name_list, printable
 from hpcai.data.language import text
 from hpcai.data.loading.columns import label_classes
 from hpcai.data.tokenizer import bpe

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.core.arguments import integer, number
-from hpcai.core.choices import Choice
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.common.arguments import integer, number
+from hpcai.common.choices import Choice
+from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.data import transforms
 from hpcai.data.dataset import Dataset
 from hpcai.data.transforms import MAX_SIDE, Transform

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.data.source import ObjectSource, RowSource, SampleSource, TextSource, WindowSource
 from hpcai.data.source import Samples as Samples
 from hpcai.data.source import batch_into as batch_into
@@ -29,7 +29,7 @@ class Dataset(NamedTuple):
         y_train, y_test, y_validation: (n,) i64 labels below `classes`; for regression (classes = 0)
             (n, outputs) f64 targets in units of `target_unit`, which is a tuple for several
             targets, and for a field an array of its shape. Empty for text. Packed text has tokens
-            and targets of (n, context) i32 (see core/packing.py). The training text of a private
+            and targets of (n, context) i32 (see common/packing.py). The training text of a private
             run may be separate windows, x_train (n, context + 1).
         context: for text, the number of tokens in a sample; else 0.
         warnings, notes: remarks on the data, which a run prints first.

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from hpcai.core import progress
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset, map_splits
 from hpcai.data.encoding.preprocessing import parse_integer
 from hpcai.ops import foreign

@@ -28,10 +28,10 @@ import numpy as np
 import xxhash
 
 from hpcai.comm import mapping
-from hpcai.core import linux, log
-from hpcai.core.text import format_bytes
-from hpcai.core.version import __version__
-from hpcai.core.xp import Array
+from hpcai.common import linux, log
+from hpcai.common.text import format_bytes
+from hpcai.common.version import __version__
+from hpcai.common.xp import Array
 
 MIN_BYTES = 1 << 20
 """Each process computes smaller arrays itself."""

@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
-from hpcai.core import progress
-from hpcai.core.memory import available
-from hpcai.core.text import printable
+from hpcai.common import progress
+from hpcai.common.memory import available
+from hpcai.common.text import printable
 from hpcai.errors import DataError
 
 MAX_EXPANSION = 200

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, to_library
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, to_library
 from hpcai.data.node_cache import once_per_node
 from hpcai.ops import random
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, namespace
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.errors import DataError
 from hpcai.ops import foreign, native

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import did_you_mean
+from hpcai.common.text import did_you_mean
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import Task
 from hpcai.data.in_memory import arrays, idx, npz, svmlight

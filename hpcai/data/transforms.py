@@ -18,9 +18,9 @@ from typing import Any, NamedTuple, ParamSpec
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from hpcai.core.arguments import integer, number, one_of, require
-from hpcai.core.text import counted, name_list, short_repr
-from hpcai.core.xp import Array
+from hpcai.common.arguments import integer, number, one_of, require
+from hpcai.common.text import counted, name_list, short_repr
+from hpcai.common.xp import Array
 from hpcai.data.media import spectra
 from hpcai.errors import DataError, UsageError
 from hpcai.ops.random import check_seed

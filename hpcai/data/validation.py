@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import DataError
 from hpcai.ops import random

@@ -33,10 +33,10 @@ from hpcai.comm.executors.links import CODED_BYTES
 from hpcai.comm.jobs import job
 from hpcai.comm.launch import host, mismatch, placement
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import Parser, integer
-from hpcai.core.options import option
-from hpcai.core.text import counted, format_size, one_line
-from hpcai.core.version import __version__
+from hpcai.common.arguments import Parser, integer
+from hpcai.common.options import option
+from hpcai.common.text import counted, format_size, one_line
+from hpcai.common.version import __version__
 from hpcai.doctor import cores, gpus, links, node_tuning, site, tuning
 from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 from hpcai.errors import HpcaiError, UsageError

@@ -16,8 +16,8 @@ from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import barriers, staging
 from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
-from hpcai.core.environment import BARRIERS
-from hpcai.core.text import counted, format_size
+from hpcai.common.environment import BARRIERS
+from hpcai.common.text import counted, format_size
 from hpcai.doctor import tuning
 from hpcai.doctor.verdicts import Finding
 

@@ -39,9 +39,9 @@ from hpcai.comm.launch import visible_gpus
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.launch.naming import host_list
 from hpcai.comm.transport.mpi import library
-from hpcai.core import commands
-from hpcai.core.text import counted, one_line
-from hpcai.core.xp import Array, to_host
+from hpcai.common import commands
+from hpcai.common.text import counted, one_line
+from hpcai.common.xp import Array, to_host
 from hpcai.doctor import trial_job
 from hpcai.doctor.verdicts import Finding, Verdict
 from hpcai.errors import HpcaiError, UsageError

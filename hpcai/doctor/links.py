@@ -13,7 +13,7 @@ from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.launch import host
-from hpcai.core.text import format_size
+from hpcai.common.text import format_size
 from hpcai.doctor.verdicts import Finding
 from hpcai.reduce import measure_seconds
 

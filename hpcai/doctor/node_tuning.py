@@ -14,7 +14,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.shared_memory import staging, ways
 from hpcai.comm.transport.shared_memory.node import Node
 from hpcai.comm.transport.shared_memory.ways import Ways
-from hpcai.core.text import format_size
+from hpcai.common.text import format_size
 from hpcai.doctor import tuning
 
 SIZES = tuple(1 << k for k in range(10, 26))

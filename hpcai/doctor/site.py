@@ -17,8 +17,8 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import job
 from hpcai.comm.launch import host, launcher, placement, topology
 from hpcai.comm.watchdog.watch import ASKERS
-from hpcai.core.node_disk import file_system
-from hpcai.core.text import counted, format_bytes
+from hpcai.common.node_disk import file_system
+from hpcai.common.text import counted, format_bytes
 from hpcai.doctor import fabric
 from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 

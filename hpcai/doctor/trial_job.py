@@ -13,7 +13,7 @@ from pathlib import Path
 
 from hpcai.comm.gpu.mpi_aware import SETTINGS
 from hpcai.comm.launch import launcher
-from hpcai.core.batch_job import batch_job
+from hpcai.common.batch_job import batch_job
 
 ALLOCATION_VARIABLES = (
     *("SLURM_CLUSTER_NAME", "SLURM_NETWORK"),

@@ -20,7 +20,7 @@ from hpcai.comm.gpu import winners
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.transport.shared_memory import staging
 from hpcai.comm.watchdog import streams
-from hpcai.core.text import format_size
+from hpcai.common.text import format_size
 from hpcai.errors import UsageError
 from hpcai.ops.gpu import collective_launches, device
 from hpcai.reduce import measure_seconds

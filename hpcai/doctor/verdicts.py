@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.naming import host_list
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 
 Verdict = tuple[str, bool]
 """A description, and whether all is well."""

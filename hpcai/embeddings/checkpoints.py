@@ -22,9 +22,9 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import Communicator
-from hpcai.core import arena, log
-from hpcai.core.text import one_line, short_repr
-from hpcai.core.xp import Array
+from hpcai.common import arena, log
+from hpcai.common.text import one_line, short_repr
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.state import Capture
 

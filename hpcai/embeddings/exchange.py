@@ -9,7 +9,7 @@ from math import prod
 import numpy as np
 
 from hpcai.comm import Communicator, message
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 
 def exchange_rows(

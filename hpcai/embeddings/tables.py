@@ -20,10 +20,10 @@ import numpy as np
 
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import job, votes
-from hpcai.core.arguments import integer, number, require
-from hpcai.core.memory import available
-from hpcai.core.text import did_you_mean, short_repr
-from hpcai.core.xp import Array
+from hpcai.common.arguments import integer, number, require
+from hpcai.common.memory import available
+from hpcai.common.text import did_you_mean, short_repr
+from hpcai.common.xp import Array
 from hpcai.embeddings.checkpoints import MAX_NAME_LENGTH, TableCheckpoints, TableShard
 from hpcai.embeddings.exchange import exchange_rows
 from hpcai.errors import CheckpointError, HpcaiError, NonFiniteError, UsageError

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcai.core.arguments import Parser, local_file
-from hpcai.core.options import positional
-from hpcai.core.text import one_line
+from hpcai.common.arguments import Parser, local_file
+from hpcai.common.options import positional
+from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError, UsageError
 
 OPS = Path(__file__).with_name("ops")

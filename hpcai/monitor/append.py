@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 from typing import BinaryIO
 
-from hpcai.core import log
+from hpcai.common import log
 
 MAX_BUFFERED_BYTES = 1 << 26
 """At most this many bytes are buffered for an unavailable disk; later lines are dropped."""

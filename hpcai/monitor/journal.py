@@ -11,7 +11,7 @@ from pathlib import Path
 from time import time
 from typing import Any
 
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.monitor import Event
 from hpcai.monitor.append import AppendFile
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.errors import UsageError
 from hpcai.monitor.event import Event, Wait, is_training
 from hpcai.monitor.exposition import Exposition

@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from hpcai.core import log, strict_json
+from hpcai.common import log, strict_json
 from hpcai.monitor.append import AppendFile
 
 FLUSH_S = 1.0

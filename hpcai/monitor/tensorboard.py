@@ -20,7 +20,7 @@ from tensorboardX.proto.event_pb2 import SessionLog
 from tensorboardX.proto.summary_pb2 import Summary
 from tensorboardX.record_writer import masked_crc32c
 
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.monitor.event import Event, is_training
 
 STEP_S = 0.1

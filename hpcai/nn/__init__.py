@@ -5,6 +5,6 @@ This package does not communicate.
 A new built-in model is a function in models.py, or a file of its own, and a row in table.py.
 """
 
-from hpcai.core import front
+from hpcai.common import front
 
 __getattr__, __dir__, __all__ = front.attach(__name__, __file__)

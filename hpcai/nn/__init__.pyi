@@ -1,4 +1,4 @@
-# The names of this package. core/front.py imports each at its first use.
+# The names of this package. common/front.py imports each at its first use.
 
 from hpcai.nn.external import external as external
 from hpcai.nn.gpt import Shape as Shape

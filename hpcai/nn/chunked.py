@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace
 from hpcai.nn import models
 from hpcai.nn.layers import Addends, Cache, Params, takes_16_bits, to_f32
 from hpcai.nn.models import GradientViews, Model

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.nn.layers import buffer
 
 BLOCK_ELEMENTS = 1 << 17

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import UsageError
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
 from hpcai.nn.losses import Loss, targets_in

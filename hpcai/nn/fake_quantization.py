@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import quantized
 from hpcai.nn.layers import Cache, Layer, Params, buffer

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import layers, models, sequence
 from hpcai.nn.external import is_external

@@ -13,7 +13,7 @@ from types import FunctionType
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.nn.layers import FUSABLE, Cache, Layer, Params, buffer, contiguous, dims
 from hpcai.ops import images
 from hpcai.ops.reference.layers import convolved_sides

@@ -7,7 +7,7 @@ import itertools
 from math import prod, sqrt
 from typing import NamedTuple
 
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.nn import layers, losses, sequence
 from hpcai.nn.layers import Layer, Parameter
 from hpcai.nn.losses import Loss

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype, constant, namespace
+from hpcai.common.xp import Array, accumulation_dtype, constant, namespace
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, supports_16_bits
 from hpcai.nn.rotary import Rotary
 from hpcai.nn.split import Split

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import DTYPES, Array
+from hpcai.common.xp import DTYPES, Array
 from hpcai.nn.layers import (
     Cache,
     Layer,

@@ -6,7 +6,7 @@ Convolutions are in layers.py.
 from __future__ import annotations
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.common.xp import Array, accumulation_dtype
 from hpcai.errors import UsageError
 from hpcai.nn.layers import (
     Cache,

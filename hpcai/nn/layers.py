@@ -17,7 +17,7 @@ from weakref import WeakSet
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype, namespace
+from hpcai.common.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import memory
 from hpcai.ops.reference.layers import convolved_sides

@@ -14,8 +14,8 @@ from math import prod, sqrt
 from typing import Any, NamedTuple
 
 from hpcai import ops
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import models, token_rows
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, apply_linear, buffer

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype, constant, namespace, to_host
+from hpcai.common.xp import Array, accumulation_dtype, constant, namespace, to_host
 from hpcai.errors import UsageError
 from hpcai.nn.layers import mark_16_bits
 from hpcai.nn.split import UNSPLIT, Split

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.text import format_size
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common.integers import round_up
+from hpcai.common.text import format_size
+from hpcai.common.xp import Array, bfloat16
 
 SMALL = 1 << 14
 """Bytes; numpy's own allocation is faster below this size."""

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, printable
-from hpcai.core.xp import Array, to_host
+from hpcai.common.text import counted, printable
+from hpcai.common.xp import Array, to_host
 from hpcai.nn.external import is_external
 from hpcai.nn.losses import weights_of
 from hpcai.nn.models import Model

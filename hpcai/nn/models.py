@@ -10,8 +10,8 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 
 from hpcai import ops
-from hpcai.core import arena, progress
-from hpcai.core.xp import Array, namespace
+from hpcai.common import arena, progress
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import fusion, layers, losses
 from hpcai.nn.layers import Cache, Layer, Parameter, Params
@@ -396,7 +396,7 @@ def forward(
 
 def _packing(target: Array, spans: Array | None) -> Cache:
     """Return the cache entries that describe packed windows to the layers; see packed.py."""
-    from hpcai.core.packing import packing_of
+    from hpcai.common.packing import packing_of
 
     if namespace(target) is np:
         return {"packing": packing_of(target)}

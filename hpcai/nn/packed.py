@@ -1,4 +1,4 @@
-"""A language model for packed windows (core/packing.py): each sequence is computed as if alone.
+"""A language model for packed windows (common/packing.py): each sequence is computed as if alone.
 
 Positions begin anew in each sequence, and attention stays within it. A forward pass without
 targets, as in generation, takes each window as one sequence.
@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.nn import grouped, sequence
 from hpcai.nn.layers import (
     Cache,

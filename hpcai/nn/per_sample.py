@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import grouped, losses, models
 from hpcai.nn.clipping import Convolved, OuterProducts, PerSample

@@ -14,8 +14,8 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array, namespace, to_host
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array, namespace, to_host
 from hpcai.errors import UsageError
 from hpcai.nn.models import Model
 

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, int4, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, int4, namespace
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import memory, models
 from hpcai.nn.layers import Layer, Multiply, Parameter, Params, buffer

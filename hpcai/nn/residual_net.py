@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal
 
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.errors import UsageError
 from hpcai.nn import images, layers, models, sequence
 from hpcai.nn.layers import Layer

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import DTYPES, Array
+from hpcai.common.xp import DTYPES, Array
 from hpcai.nn.layers import buffer
 from hpcai.nn.models import Model
 

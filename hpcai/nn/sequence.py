@@ -16,7 +16,7 @@ from typing import NamedTuple, cast
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype, namespace
+from hpcai.common.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
 from hpcai.nn.layers import (
     Addends,

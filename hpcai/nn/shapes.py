@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array, to_host
+from hpcai.common.xp import Array, to_host
 from hpcai.errors import UsageError
 from hpcai.nn.layers import Cache, Layer
 from hpcai.ops.shapes import describe_argument

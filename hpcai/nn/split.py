@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 
 class Split(NamedTuple):

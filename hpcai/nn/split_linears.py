@@ -7,7 +7,7 @@ column-parallel, and the ranks join its output. Source: Shoeybi et al., arXiv:19
 
 from __future__ import annotations
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import layers, models
 from hpcai.nn.layers import Cache, Layer, Parameter, Params

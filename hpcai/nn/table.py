@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from math import prod
 from typing import Any, NamedTuple, cast
 
-from hpcai.core.choices import Allowed, Choice, because
+from hpcai.common.choices import Allowed, Choice, because
 from hpcai.nn import models, residual_net
 from hpcai.nn.gpt import Shape, gpt
 from hpcai.nn.llama import LlamaShape, llama

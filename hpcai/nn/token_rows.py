@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, constant, namespace
+from hpcai.common.xp import Array, constant, namespace
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer
 from hpcai.nn.split import Split
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Literal, NamedTuple
 
-from hpcai.core.integers import round_up
+from hpcai.common.integers import round_up
 from hpcai.errors import UsageError
 from hpcai.nn.rotary import RopeSettings, rotary
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from math import sqrt
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.native import has_f32_kernel
 from hpcai.ops.reference import gated, rows
@@ -46,7 +46,7 @@ _GROUPS_FIT = {
 def spans_into(spans: Array, target: Array) -> Array:
     """spans = where each row's sequence starts and stops in its packed window. Returns spans.
 
-    See core/packing.py for packed windows.
+    See common/packing.py for packed windows.
     """
     return gated.spans_into(spans, target)
 

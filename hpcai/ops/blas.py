@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
 
-from hpcai.core import commands
+from hpcai.common import commands
 from hpcai.ops import threads as kernel_threads
 
 CORETYPE = "OPENBLAS_CORETYPE"

@@ -12,8 +12,8 @@ import threading
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div  # noqa: F401  declarations name it
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div  # noqa: F401  declarations name it
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import codecs

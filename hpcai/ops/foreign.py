@@ -19,8 +19,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array, bfloat16, gpu_of, namespace, to_host
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array, bfloat16, gpu_of, namespace, to_host
 from hpcai.errors import UsageError
 from hpcai.ops import native
 from hpcai.ops.gpu.device import import_cupy

@@ -13,7 +13,7 @@ import math
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import images, native
 from hpcai.ops.jit import compiled, native_or_compiled
 from hpcai.ops.reference import layers

@@ -8,7 +8,7 @@ queries, its key and its value.
 
 from __future__ import annotations
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.jit import native_or_compiled
 from hpcai.ops.reference import gated as reference
 from hpcai.ops.reference.gated import GELU, SILU

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeAlias
 
-from hpcai.core.integers import ceil_div, round_up  # noqa: F401  declarations name round_up
-from hpcai.core.xp import FOLD_CODES, Array
+from hpcai.common.integers import ceil_div, round_up  # noqa: F401  declarations name round_up
+from hpcai.common.xp import FOLD_CODES, Array
 from hpcai.ops import native
 from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import gated, layers, packed, rows

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.blocks import block_count  # noqa: F401  declarations name it
 from hpcai.ops.reference import codecs

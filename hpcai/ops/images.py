@@ -8,7 +8,7 @@ references copy the fields into a matrix (im2col), and so do GPUs (gpu/image_lau
 
 from __future__ import annotations
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import images

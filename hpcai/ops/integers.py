@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.blocks import block_count  # noqa: F401  declarations name it
 from hpcai.ops.native import address

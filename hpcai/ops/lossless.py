@@ -7,8 +7,8 @@ describes the payload.
 
 from __future__ import annotations
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import DTYPES, Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import DTYPES, Array
 from hpcai.ops import native
 from hpcai.ops.reference import lossless
 from hpcai.ops.signature import takes

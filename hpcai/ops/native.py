@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from hpcai.core.xp import CODES, FOLD_CODES, Array
+from hpcai.common.xp import CODES, FOLD_CODES, Array
 from hpcai.ops.reference import layers
 from hpcai.ops.signature import takes
 from hpcai.ops.threads import SHORTEST_SHARED

@@ -16,7 +16,7 @@ from numba.core.compiler_lock import global_compiler_lock
 from numba.core.registry import CPUDispatcher
 from numba.extending import overload
 
-from hpcai.core import node_disk
+from hpcai.common import node_disk
 
 
 class _InConfiguredFolder(caching.CompileResultCacheImpl):

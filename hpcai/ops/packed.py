@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from math import sqrt
 
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.native import address, address_or_null
 from hpcai.ops.reference import packed as reference

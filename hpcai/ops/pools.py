@@ -12,8 +12,8 @@ import sys
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
-from hpcai.core import importing
-from hpcai.core.text import counted
+from hpcai.common import importing
+from hpcai.common.text import counted
 from hpcai.ops import blas, threads
 
 BINDING_VARIABLES = ("OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY")

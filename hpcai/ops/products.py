@@ -13,7 +13,7 @@ from contextvars import ContextVar
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import blas, native, threads
 from hpcai.ops.reference import layers
 from hpcai.ops.signature import takes

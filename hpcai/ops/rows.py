@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import fused, images, native, products, sequence
 from hpcai.ops.native import address, has_f32_kernel
 from hpcai.ops.reference import rows

@@ -11,7 +11,7 @@ import math
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.jit import by_dtype, compiled, inlined, native_or_compiled
 from hpcai.ops.reference import rows as reference
 from hpcai.ops.signature import U64, takes

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 
 NAMES: dict[str, np.dtype] = DTYPES | {
     "i8": np.dtype(np.int8),

@@ -38,7 +38,7 @@ from typing import Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.ops import shapes
 from hpcai.ops.gpu import cached_checks, device, memory
 from hpcai.ops.shapes import Rule, describe_argument

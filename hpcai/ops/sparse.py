@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.reference import sparse
 from hpcai.ops.signature import takes

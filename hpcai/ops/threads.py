@@ -14,7 +14,7 @@ import sys
 import threading
 from typing import NamedTuple
 
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 
 OPENMP_FUNCTIONS = (
     "GOMP_parallel",

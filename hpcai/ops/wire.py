@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops import native
 from hpcai.ops.reference import wire as reference

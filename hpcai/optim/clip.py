@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import sqrt
 
 from hpcai import ops
-from hpcai.core.xp import Array, gpu_of
+from hpcai.common.xp import Array, gpu_of
 from hpcai.ops.signature import require_limit, require_not_negative
 
 

@@ -6,8 +6,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from itertools import pairwise
 
-from hpcai.core.arena import Slot
-from hpcai.core.xp import Array
+from hpcai.common.arena import Slot
+from hpcai.common.xp import Array
 from hpcai.optim.optimizers import Optimizer, State
 from hpcai.optim.scale import DeviceScale, Scale
 

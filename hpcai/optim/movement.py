@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace, on_any_gpu
+from hpcai.common.xp import Array, namespace, on_any_gpu
 from hpcai.optim.optimizers import Optimizer, State
 from hpcai.optim.scale import Scale, as_operand, unless_skipped
 

@@ -21,9 +21,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.arena import Layout, Slot
-from hpcai.core.choices import OFF, Choice, because, other_than
-from hpcai.core.xp import Array, namespace, on_any_gpu
+from hpcai.common.arena import Layout, Slot
+from hpcai.common.choices import OFF, Choice, because, other_than
+from hpcai.common.xp import Array, namespace, on_any_gpu
 from hpcai.ops.signature import (
     call_converting,
     require_below_one,

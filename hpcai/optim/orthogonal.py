@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from math import sqrt
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 
 ITERATIONS = 5
 """The number of Newton-Schulz iterations, which bring singular values near 1."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.ops.gpu.memory import DeviceScale, Scale
 
 __all__ = ["DeviceScale", "Scale", "as_operand", "unless_skipped"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 
 def allreduce(comm: Any, x: Array, algorithm: str) -> None:

@@ -11,7 +11,7 @@ from math import prod
 from typing import NamedTuple
 
 from hpcai.comm import Communicator
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 
 AXES = ("dp", "tp", "pp")

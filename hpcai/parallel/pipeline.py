@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from hpcai.comm import Communicator, message
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.nn import chunked, memory, models
 from hpcai.nn.layers import Cache, Params, buffer, gradients_need_params, to_f32
 from hpcai.nn.models import Model

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.nn import models
 from hpcai.nn.layers import Params
 from hpcai.nn.metrics import MetricAccumulator, RegressionMoments

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, namespace
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.nn.layers import Layer

@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.nn.layers import Cache, Layer, Params, buffer, supports_16_bits
 from hpcai.nn.split import UNSPLIT, Split
 from hpcai.parallel.waits import waiting

@@ -13,7 +13,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from hpcai.comm import Background
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.parallel.waits import waiting
 
 

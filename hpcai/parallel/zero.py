@@ -24,8 +24,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import Communicator
-from hpcai.core import arena
-from hpcai.core.xp import Array, namespace
+from hpcai.common import arena
+from hpcai.common.xp import Array, namespace
 from hpcai.nn.layers import Addends, Params
 from hpcai.nn.models import Model, per_layer
 from hpcai.optim.groups import located

@@ -11,6 +11,6 @@ verify.py     collectives that check for silent corruption
 Other packages import what __init__.pyi lists.
 """
 
-from hpcai.core import front
+from hpcai.common import front
 
 __getattr__, __dir__, __all__ = front.attach(__name__, __file__)

@@ -1,4 +1,4 @@
-# The names of this package. core/front.py imports each at its first use.
+# The names of this package. common/front.py imports each at its first use.
 
 from hpcai.reduce import advice as advice
 from hpcai.reduce import verify as verify

@@ -26,8 +26,8 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.cost_model import efficient_bytes
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.watchdog.background import Background
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace, to_library
 from hpcai.ops import native, wire
 from hpcai.ops.blocks import BLOCK
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer

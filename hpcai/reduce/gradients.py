@@ -12,10 +12,10 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import job
 from hpcai.comm.transport.mpi import handles
 from hpcai.comm.watchdog import background
+from hpcai.common import arena, eager
+from hpcai.common.text import counted, short_repr
+from hpcai.common.xp import Array, namespace
 from hpcai.compress.codec import Codec
-from hpcai.core import arena, eager
-from hpcai.core.text import counted, short_repr
-from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.reduce.buckets import residuals
 from hpcai.reduce.buckets.compression import BUCKET_BYTES, MIN_ELEMENTS

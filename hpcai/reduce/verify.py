@@ -34,8 +34,8 @@ from hpcai.comm.checking.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.python import PythonExecutor, Routine
 from hpcai.comm.launch import topology
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, accumulation_dtype, copy_into, namespace, on_host, to_host
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, accumulation_dtype, copy_into, namespace, on_host, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
 TIEBREAK_SHIFTS = (2, 0, 1)

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.forgotten import stored_members
 

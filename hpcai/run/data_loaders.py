@@ -23,10 +23,10 @@ import numpy as np
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.comm import Communicator, votes
-from hpcai.core.arguments import one_of, require
-from hpcai.core.integers import ceil_div
-from hpcai.core.log import advisory
-from hpcai.core.text import counted
+from hpcai.common.arguments import one_of, require
+from hpcai.common.integers import ceil_div
+from hpcai.common.log import advisory
+from hpcai.common.text import counted
 from hpcai.errors import DataError, UsageError
 from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
 from hpcai.run.job import Job

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.core.arguments import integer, require
-from hpcai.core.text import counted, short_repr
+from hpcai.common.arguments import integer, require
+from hpcai.common.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.loop_record import LoopRecord
 from hpcai.run.loops import misfit

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.core.log import advisory
-from hpcai.core.text import counted, short_repr
+from hpcai.common.log import advisory
+from hpcai.common.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.data_loaders import feed_of
 from hpcai.run.epoch_loop import EpochLoop, label

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.comm import Communicator
-from hpcai.core import log
-from hpcai.core.output import ignoring_write_errors
-from hpcai.core.text import one_line
+from hpcai.common import log
+from hpcai.common.output import ignoring_write_errors
+from hpcai.common.text import one_line
 from hpcai.errors import Preempted
 from hpcai.monitor import Event, Sink
 from hpcai.monitor.event import Kind

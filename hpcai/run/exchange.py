@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.text import short_repr
-from hpcai.core.xp import Array, to_host
+from hpcai.common.text import short_repr
+from hpcai.common.xp import Array, to_host
 from hpcai.errors import UsageError
 from hpcai.run import signals
 

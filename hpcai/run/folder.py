@@ -18,8 +18,8 @@ from hpcai.checkpoint.retention import LOGGER, lacks_room
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.writer import FULL_DISK_WARNING
 from hpcai.comm import Communicator
-from hpcai.core import log
-from hpcai.core.text import counted, name_list
+from hpcai.common import log
+from hpcai.common.text import counted, name_list
 from hpcai.errors import CheckpointError
 from hpcai.run import lock, step_log
 

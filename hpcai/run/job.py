@@ -18,8 +18,8 @@ from hpcai.checkpoint import naming
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.retention import SIGNALED, TIMED
 from hpcai.comm import Communicator, job, machine, name_ranks, timeouts
-from hpcai.core import torch_groups
-from hpcai.core.xp import Array
+from hpcai.common import torch_groups
+from hpcai.common.xp import Array
 from hpcai.errors import (
     CheckpointError,
     DataError,

@@ -26,9 +26,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcai.core import log, strict_json
-from hpcai.core.batch_job import batch_job
-from hpcai.core.text import one_line
+from hpcai.common import log, strict_json
+from hpcai.common.batch_job import batch_job
+from hpcai.common.text import one_line
 from hpcai.errors import FolderTaken, UsageError
 
 NAME = ".lock"

@@ -15,7 +15,7 @@ from pathlib import PurePath
 from typing import Any
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.core.text import common_prefix
+from hpcai.common.text import common_prefix
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.counted_loops import CountedLoops
 from hpcai.run.loop_record import LoopRecord

@@ -1,7 +1,7 @@
 """Whose a checkpoint of Lightning or Trainer is, and which one a start continues.
 
 These frameworks resume from whatever lies in a folder, or write over it, and jobs share folders. So
-each unfinished training has a record there (core/job_record.py), which its end deletes.
+each unfinished training has a record there (common/job_record.py), which its end deletes.
 
 A *command* is a working directory with a command line. It may run several *trainings*, such as the
 members of an ensemble. Everything here runs on one rank.
@@ -21,9 +21,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcai.core import environment, job_record, log
-from hpcai.core.batch_job import batch_job
-from hpcai.core.job_record import TrainingRecord
+from hpcai.common import environment, job_record, log
+from hpcai.common.batch_job import batch_job
+from hpcai.common.job_record import TrainingRecord
 from hpcai.run.lock import LOCK_HELD_ERRORS
 from hpcai.run.requeue import without_time
 

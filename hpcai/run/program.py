@@ -13,8 +13,8 @@ from types import FrameType
 from typing import Any
 
 from hpcai.checkpoint import naming
-from hpcai.core.log import advisory
-from hpcai.core.text import name_list
+from hpcai.common.log import advisory
+from hpcai.common.text import name_list
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.run import call_site, signals, step_log
 from hpcai.run.data_loaders import samples_of

@@ -10,10 +10,10 @@ from time import perf_counter
 
 from hpcai.comm.launch import processes
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.batch_job import batch_job
-from hpcai.core.integers import ceil_div
-from hpcai.core.output import ignoring_write_errors
-from hpcai.core.text import duration
+from hpcai.common.batch_job import batch_job
+from hpcai.common.integers import ceil_div
+from hpcai.common.output import ignoring_write_errors
+from hpcai.common.text import duration
 
 REDRAW_S = 0.1
 """The seconds between two updates of the line on a terminal."""

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from hpcai.comm import votes
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.errors import UsageError
 from hpcai.run import batch_contents
 from hpcai.run.feeds import BatchFeed

@@ -1,8 +1,8 @@
 """The contract between a training and its queue, for the trainer, Run, fit, Lightning and Trainer.
 
-A training that stops for a signal says so in the job's record (core/job_record.py), and its process
-exits with 85, whatever a framework makes of the exception. The record also says whether the job has
-got further in this allocation. It has, if it has saved or finished
+A training that stops for a signal says so in the job's record (common/job_record.py), and its
+process exits with 85, whatever a framework makes of the exception. The record also says whether the
+job has got further in this allocation. It has, if it has saved or finished
 
     a later training, by their number or by a directory in which none had finished,
     a later step of a training that it has resumed, or
@@ -28,10 +28,10 @@ from typing import Any
 
 from hpcai.comm import job
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import environment, job_record, log
-from hpcai.core.batch_job import batch_job
-from hpcai.core.job_record import JobRecord
-from hpcai.core.text import counted
+from hpcai.common import environment, job_record, log
+from hpcai.common.batch_job import batch_job
+from hpcai.common.job_record import JobRecord
+from hpcai.common.text import counted
 from hpcai.errors import Preempted, UsageError
 
 REQUEUE = 85

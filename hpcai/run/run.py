@@ -11,9 +11,9 @@ from types import FrameType
 from typing import Any
 
 from hpcai.comm import Communicator, job
-from hpcai.core import eager
-from hpcai.core.arguments import integer, require
-from hpcai.core.text import short_repr
+from hpcai.common import eager
+from hpcai.common.arguments import integer, require
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor import Sink
 from hpcai.run import call_site, epoch_loop, exchange

@@ -29,7 +29,7 @@ from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import Communicator, any_true, heartbeat
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.run import signals
 from hpcai.run.state import Capture, RunState

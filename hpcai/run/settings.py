@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint import naming
-from hpcai.core.arguments import integer, number, one_of, require
-from hpcai.core.text import short_repr
+from hpcai.common.arguments import integer, number, one_of, require
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor.event import require_sinks
 from hpcai.run.folder import RunFolder

@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import numpy as np
 
 from hpcai.comm import Communicator, heartbeat, signal_log
-from hpcai.core.handlers import Handler, dumps_stacks, handling, sparing_children
-from hpcai.core.output import write_stderr
-from hpcai.core.xp import Array
+from hpcai.common.handlers import Handler, dumps_stacks, handling, sparing_children
+from hpcai.common.output import write_stderr
+from hpcai.common.xp import Array
 from hpcai.errors import Preempted
 from hpcai.run import site_signals
 from hpcai.run.requeue import REQUEUE, RequeueGuard

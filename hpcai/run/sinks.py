@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.comm import Communicator
-from hpcai.core.arguments import require_file
-from hpcai.core.text import short_repr
+from hpcai.common.arguments import require_file
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor import Sink
 from hpcai.monitor.event import Wait

@@ -7,8 +7,8 @@ import signal
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.core import linux
-from hpcai.core.batch_job import batch_job
+from hpcai.common import linux
+from hpcai.common.batch_job import batch_job
 from hpcai.errors import UsageError
 
 SITE_SIGNALS = ("USR2", "XCPU")

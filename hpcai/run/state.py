@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 
 class Copier(Protocol):

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core import strict_json
-from hpcai.core.version import __version__
+from hpcai.common import strict_json
+from hpcai.common.version import __version__
 from hpcai.monitor import journal
 from hpcai.run.events import Events
 from hpcai.run.progress_line import REDRAW_S

@@ -12,7 +12,7 @@ from typing import Any
 from hpcai.checkpoint.retention import lacks_room
 from hpcai.comm import Communicator, stacks, stragglers, timeouts, votes
 from hpcai.comm import job as processes
-from hpcai.core import torch_groups
+from hpcai.common import torch_groups
 from hpcai.errors import UsageError
 from hpcai.run import recovery, signals, step_log
 from hpcai.run.exchange import CHECKPOINT, STOP, TIMED, StepExchange, StepOutcome

@@ -6,7 +6,7 @@ from collections.abc import Collection, Container, Iterable
 from types import FrameType
 from typing import Any
 
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.run.job import Job
 from hpcai.run.tracked.forgotten import CarriedNumbers, ForgottenObjects, ForgottenState
 

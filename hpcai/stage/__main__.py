@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcai.core.arguments import Parser, integer, split_at_dashes
-from hpcai.core.options import option, positional
-from hpcai.core.text import one_line
+from hpcai.common.arguments import Parser, integer, split_at_dashes
+from hpcai.common.options import option, positional
+from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.stage import job
 

@@ -11,7 +11,7 @@ import tarfile
 import time
 from pathlib import Path
 
-from hpcai.core import files, node_disk
+from hpcai.common import files, node_disk
 from hpcai.errors import DataError
 from hpcai.stage import contents
 from hpcai.stage.contents import Installation, StagedFile

@@ -16,8 +16,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core.importing import STAGED_MODULE
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common.importing import STAGED_MODULE
+from hpcai.common.version import PACKAGE_DIR
 from hpcai.errors import UsageError
 
 PYTHON = "env/bin/python"

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core import commands
-from hpcai.core.text import counted
+from hpcai.common import commands
+from hpcai.common.text import counted
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.stage import archive, contents, node
 from hpcai.stage.node import NodeAnswer, NodeRequest

@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core import node_disk
+from hpcai.common import node_disk
 from hpcai.stage.archive import SIZES
 
 MARK = "hpcai-stage-answer "

@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data import sharding
 from hpcai.data.in_memory.sparse import SparseRows
 from hpcai.errors import UsageError

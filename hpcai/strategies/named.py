@@ -13,8 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcai import reduce
-from hpcai.core.arena import Layout
-from hpcai.core.choices import (
+from hpcai.common.arena import Layout
+from hpcai.common.choices import (
     NO_MODEL_PARALLELISM,
     OFF,
     Allowed,
@@ -23,8 +23,8 @@ from hpcai.core.choices import (
     because,
     other_than,
 )
-from hpcai.core.text import counted, did_you_mean
-from hpcai.core.xp import DTYPES
+from hpcai.common.text import counted, did_you_mean
+from hpcai.common.xp import DTYPES
 from hpcai.errors import UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers

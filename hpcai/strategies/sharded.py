@@ -12,8 +12,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import Collectives, Communicator, votes
-from hpcai.core.arena import named_slot
-from hpcai.core.xp import Array, namespace
+from hpcai.common.arena import named_slot
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models
 from hpcai.nn.layers import Params

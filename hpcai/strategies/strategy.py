@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple, Protocol, TypeVar
 import numpy as np
 
 from hpcai.comm import Background, Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model

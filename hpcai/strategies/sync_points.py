@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import first
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError
 from hpcai.parallel.mesh import Mesh

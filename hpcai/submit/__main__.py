@@ -31,11 +31,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.comm import ALGORITHM_NAMES
-from hpcai.core import commands, environment, files, torch_options
-from hpcai.core.arguments import integer, local_file, local_path, split_at_dashes
-from hpcai.core.options import flag, option
-from hpcai.core.text import counted, one_line
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common import commands, environment, files, torch_options
+from hpcai.common.arguments import integer, local_file, local_path, split_at_dashes
+from hpcai.common.options import flag, option
+from hpcai.common.text import counted, one_line
+from hpcai.common.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import checks, gpus, pattern, schedulers, script, site_file, sweep
 from hpcai.submit.durations import seconds

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from hpcai.comm.launch import host, launcher, topology
-from hpcai.core.batch_job import batch_job
+from hpcai.common.batch_job import batch_job
 from hpcai.submit import gpus
 
 WHOLE_NODE = 0.75

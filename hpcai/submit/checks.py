@@ -14,10 +14,10 @@ from pathlib import Path
 
 from hpcai import released
 from hpcai.comm import asks_help, rank_failure
-from hpcai.core import program_files, torch_options
-from hpcai.core.commands import COMMANDS, module_of
-from hpcai.core.text import did_you_mean
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common import program_files, torch_options
+from hpcai.common.commands import COMMANDS, module_of
+from hpcai.common.text import did_you_mean
+from hpcai.common.version import PACKAGE_DIR
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError

@@ -43,7 +43,7 @@ class JobEnd(NamedTuple):
         is_ending: whether it is ending the job anyway. It then requeues it itself, if at all.
         restarts, max_restarts: how often the job was requeued, and may be.
 
-    From the record (core/job_record.py):
+    From the record (common/job_record.py):
         client: what the last training of hpcai, Lightning or Trainer did: "stopped" for a signal,
             "finished", "refused" a requeue, or just "began"; "" if there was none.
         can_resume: False if the stopped training was told never to resume.

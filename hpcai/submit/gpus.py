@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.commands import module_of
+from hpcai.common.commands import module_of
 
 MODULES = ("hpcai.train", "hpcai.bench")
 """The programs that take --device and use one GPU per rank. Of other programs nothing is known."""

@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from hpcai.core.torch_options import PLACEHOLDER
+from hpcai.common.torch_options import PLACEHOLDER
 from hpcai.errors import UsageError
 from hpcai.submit import globbing, search
 from hpcai.submit.request import BatchJob

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from shlex import quote
 
-from hpcai.core.text import short_repr
+from hpcai.common.text import short_repr
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import allocation, durations, gpus, launchers
 from hpcai.submit.logs import LogPrinter, status_of

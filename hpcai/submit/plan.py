@@ -11,9 +11,9 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from hpcai.core.arguments import Parser, split_at_dashes
-from hpcai.core.commands import module_of
-from hpcai.core.text import one_line
+from hpcai.common.arguments import Parser, split_at_dashes
+from hpcai.common.commands import module_of
+from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError
 from hpcai.submit import allocation, answer, gpus, launchers, library, schedulers, site_file
 from hpcai.submit.answer import AnswerLine

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from hpcai.core.options import option
+from hpcai.common.options import option
 
 
 class BatchJob(NamedTuple):

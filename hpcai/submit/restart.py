@@ -7,9 +7,9 @@ import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hpcai.core import files, job_record
-from hpcai.core.job_record import PatternRecord
-from hpcai.core.torch_options import PLACEHOLDER
+from hpcai.common import files, job_record
+from hpcai.common.job_record import PatternRecord
+from hpcai.common.torch_options import PLACEHOLDER
 from hpcai.errors import UsageError
 from hpcai.submit import answer, search
 from hpcai.submit.answer import AnswerLine, say

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core import environment
+from hpcai.common import environment
 from hpcai.errors import UsageError
 from hpcai.submit import gpus, pbs, slurm
 from hpcai.submit.allocation import Allocation, Processors, of_slurm

@@ -21,8 +21,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core import job_record
-from hpcai.core.job_record import PatternRecord
+from hpcai.common import job_record
+from hpcai.common.job_record import PatternRecord
 from hpcai.submit.globbing import expand, files_below, unless_absent
 
 KEPT_PREFIX = "hpcai-kept-"

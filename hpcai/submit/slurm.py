@@ -9,7 +9,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import allocation, bash, durations, gpus, launchers
 from hpcai.submit.logs import LogPrinter, status_of

@@ -14,9 +14,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from hpcai.core import job_record
-from hpcai.core.arguments import Parser, split_at_dashes
-from hpcai.core.job_record import JobRecord
+from hpcai.common import job_record
+from hpcai.common.arguments import Parser, split_at_dashes
+from hpcai.common.job_record import JobRecord
 from hpcai.errors import UsageError
 from hpcai.submit import allocation, answer, globbing
 from hpcai.submit.allocation import count

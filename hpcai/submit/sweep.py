@@ -8,8 +8,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcai.core.options import flag
-from hpcai.core.text import did_you_mean
+from hpcai.common.options import flag
+from hpcai.common.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.submit.checks import NAME_BYTES
 from hpcai.train.options.options import RENAMED, Options

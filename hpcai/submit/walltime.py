@@ -8,7 +8,7 @@ from math import ceil
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.submit.durations import LONGEST_S, seconds, slurm_time
 from hpcai.train.checkpoints.identity import IDENTITY, IDENTITY_OF

@@ -16,8 +16,8 @@ from typing import Any
 
 from hpcai.comm import Communicator, asks_help, computing, job, run_command
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import Parser, integer, number
-from hpcai.core.options import option, positional
+from hpcai.common.arguments import Parser, integer, number
+from hpcai.common.options import option, positional
 from hpcai.tools.inference import weights
 from hpcai.tools.inference.complete import TextGenerator
 from hpcai.tools.inference.scheduler import MAX_GUESSES, SPECULATE_HELP

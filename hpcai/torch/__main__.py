@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING
 from hpcai.comm import Communicator, ase_warning, job, run_command, votes
 from hpcai.comm.launch import without_mpi
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import commands, torch_options
-from hpcai.core.text import one_line
-from hpcai.core.torch_options import TorchOptions
+from hpcai.common import commands, torch_options
+from hpcai.common.text import one_line
+from hpcai.common.torch_options import TorchOptions
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.torch import frameworks, sharded
 from hpcai.torch.backend import backends, encryption, start, versions

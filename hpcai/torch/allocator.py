@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from hpcai.core import linux, log
+from hpcai.common import linux, log
 from hpcai.ops import native
 
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")

@@ -7,7 +7,7 @@ import sys
 import time
 
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import commands
+from hpcai.common import commands
 from hpcai.errors import LaunchError
 
 MISSING = (

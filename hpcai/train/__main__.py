@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 
 from hpcai.comm import Communicator, run_main
-from hpcai.core.commands import as_typed
+from hpcai.common.commands import as_typed
 from hpcai.data.options import ADVICE
 from hpcai.errors import DataError
 from hpcai.train.options import parser

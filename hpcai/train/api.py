@@ -18,9 +18,9 @@ import numpy as np
 from hpcai.checkpoint import bundle, finding, format, weights
 from hpcai.comm import Communicator, guest, handles, job
 from hpcai.comm.launch import identity
-from hpcai.core import arena, files
-from hpcai.core.options import flag
-from hpcai.core.xp import Array, to_library
+from hpcai.common import arena, files
+from hpcai.common.options import flag
+from hpcai.common.xp import Array, to_library
 from hpcai.data.dataset import Dataset, unseen_warnings
 from hpcai.data.encoding.array_scales import Scaler
 from hpcai.data.encoding.preprocessing import decode_labels

@@ -14,7 +14,7 @@ import numpy as np
 
 from hpcai.comm import Communicator, NodeLayout, votes
 from hpcai.comm.launch import placement
-from hpcai.core import arena
+from hpcai.common import arena
 
 if TYPE_CHECKING:
     from hpcai.comm import Constants

@@ -13,8 +13,8 @@ import numpy as np
 from hpcai.checkpoint import format, naming, shards
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import Communicator, votes
-from hpcai.core import memory
-from hpcai.core.xp import namespace, to_host
+from hpcai.common import memory
+from hpcai.common.xp import namespace, to_host
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import RankMismatch

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.common.xp import Array, namespace, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.spec import DataSpec

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 MAX_STORED_METRICS = 300_000
 """A checkpoint keeps the records of the newest epochs, up to this many numbers.

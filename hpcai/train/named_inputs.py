@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.core.log import advisory
-from hpcai.core.text import name_list
+from hpcai.common.log import advisory
+from hpcai.common.text import name_list
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.preprocessing import scale_of
 from hpcai.data.encoding.spec import DataSpec, column_positions, match_columns

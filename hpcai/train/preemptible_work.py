@@ -11,8 +11,8 @@ from time import perf_counter
 
 import numpy as np
 
-from hpcai.core.text import counted, duration
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, duration
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import Preempted
 from hpcai.run import signals

@@ -13,9 +13,9 @@ import numpy as np
 
 from hpcai import reduce
 from hpcai.comm import Background, Communicator, Deferred, votes
-from hpcai.core import arena
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models, untrained
 from hpcai.nn.external import is_external

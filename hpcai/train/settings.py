@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 
-from hpcai.core import choices
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import DTYPES
+from hpcai.common import choices
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import DTYPES
 from hpcai.data import sharding
 from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation

@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
 from hpcai.comm import Communicator, WorkGroup, computing, timeouts
-from hpcai.core.batch_job import batch_job
-from hpcai.core.output import ignoring_write_errors
+from hpcai.common.batch_job import batch_job
+from hpcai.common.output import ignoring_write_errors
 from hpcai.errors import (
     NonFiniteError,
     RankFailed,

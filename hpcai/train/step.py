@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError
 from hpcai.nn import losses, models

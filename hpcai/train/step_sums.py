@@ -13,7 +13,7 @@ import operator
 import struct
 from typing import NamedTuple
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.run import signals
 
 DIGITS = 16

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.data import augment, transforms
 from hpcai.data.dataset import Dataset
 from hpcai.data.source import BatchDivision

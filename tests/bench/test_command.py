@@ -185,7 +185,7 @@ def test_memory_is_divided_among_the_ranks_of_a_host(tmp_path):
     Simulated nodes share the host's memory.
     """
     code = (
-        "import hpcai.core.memory as m; m.available = lambda: 224 << 10; from hpcai.bench.__main__ "
+        "import hpcai.common.memory as m; m.available = lambda: 224 << 10; from hpcai.bench.__main__ "
         "import main; main()"
     )
     arguments = ("-b", "4K", "-f", "2", "--parts", "collectives,step", "--collectives", "broadcast")

@@ -19,7 +19,7 @@ from hpcai.comm.executors.cost_model import Constants
 from hpcai.comm.launch import placement
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog.background import Background
-from hpcai.core import memory
+from hpcai.common import memory
 from hpcai.data import sources
 from hpcai.ops import blas
 from hpcai.reduce.overlap import HANDOVER_S

@@ -6,7 +6,7 @@ import pytest
 from hpcai.bench import patterns
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.patterns import KnownValues
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 
 F32 = DTYPES["f32"]
 CHUNK = 256

@@ -5,7 +5,7 @@ import pytest
 from bench.core import rival_ranks, rivals
 from hpcai.bench import patterns
 from hpcai.comm import threads
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 
 
 @pytest.mark.parametrize("size", [2, 3])

@@ -9,7 +9,7 @@ import pytest
 from hpcai.checkpoint import format, shards, weights
 from hpcai.checkpoint.image import ShardImage
 from hpcai.checkpoint.shards import checksum
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import CheckpointError
 from hpcai.train.checkpoints import resume
 from tests.support.train.loop import final, options, train

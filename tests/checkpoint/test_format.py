@@ -29,8 +29,8 @@ from hpcai.checkpoint import (
 )
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
-from hpcai.core import arena
-from hpcai.core.arena import merge_slices
+from hpcai.common import arena
+from hpcai.common.arena import merge_slices
 from hpcai.errors import CheckpointError
 from hpcai.run import saving
 from hpcai.run.folder import RunFolder

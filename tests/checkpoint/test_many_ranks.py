@@ -16,7 +16,7 @@ from hpcai.checkpoint.image import Extent
 from hpcai.checkpoint.shards import NO_CHECKSUM, StoredRun
 from hpcai.comm import threads
 from hpcai.comm.algorithms import schedule
-from hpcai.core import arena
+from hpcai.common import arena
 
 MODELS = {"small": (12, 768, 124_439_808), "1.5B": (48, 1600, 1_557_611_200)}
 """Layers, width, and the published number of parameters."""

@@ -13,7 +13,7 @@ from hpcai.checkpoint.retention import Retention
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
-from hpcai.core import memory
+from hpcai.common import memory
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import reading
 from tests.support.checkpoint.writer import LAYOUT, META

@@ -26,7 +26,7 @@ from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.checkpoint.shards import checksum
 from hpcai.comm.base import votes
 from hpcai.comm.watchdog import heartbeat
-from hpcai.core import memory
+from hpcai.common import memory
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.tools.export import peft
 from hpcai.tools.inference.engine import Engine

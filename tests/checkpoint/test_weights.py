@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.checkpoint import adapters, boxes, finding, weights
 from hpcai.checkpoint.contents import FlatLayout
-from hpcai.core.xp import int4
+from hpcai.common.xp import int4
 from hpcai.errors import CheckpointError
 
 IDENTITY = {"model": "own", "dtype": "f32", "hidden": [], "channels": [], "activation": "relu"}

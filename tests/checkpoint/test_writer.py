@@ -313,7 +313,7 @@ def test_room_is_needed_for_the_checkpoints_that_exist_at_once(tmp_path, flags, 
 
 def test_room_for_only_some_checkpoints_gives_a_warning(tmp_path, monkeypatch):
     lines = []
-    monkeypatch.setattr("hpcai.core.log.warn", lambda line, *_: lines.append(line))
+    monkeypatch.setattr("hpcai.common.log.warn", lambda line, *_: lines.append(line))
     monkeypatch.setattr(LocalStore, "free_bytes", lambda store: 30_000)
     flags = "--hidden 16 --steps 8 --checkpoint-steps 1 --keep-checkpoints 8"
     train(1, options(tmp_path, *flags.split()))

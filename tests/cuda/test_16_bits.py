@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops.gpu import layer_launches
 from tests.support import device as devices
 from tests.support.kernels.launched import assert_same, needs_compiler

@@ -9,7 +9,7 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.core.xp import DTYPES, accumulation_dtype
+from hpcai.common.xp import DTYPES, accumulation_dtype
 from hpcai.ops.reference import layers
 from tests.cuda.emulator import CUDA, compiled
 from tests.support.kernels.launched import needs_compiler, placed, shapes

@@ -11,8 +11,8 @@ import pytest
 from bench.training import gpu_roofline
 from hpcai import ops
 from hpcai.comm import threads
-from hpcai.core import log
-from hpcai.core.xp import DTYPES
+from hpcai.common import log
+from hpcai.common.xp import DTYPES
 from hpcai.doctor.selfcheck import worker
 from hpcai.ops.gpu import cudnn, cudnn_trial
 from hpcai.ops.reference import gated, images, rows

@@ -9,7 +9,7 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.core.xp import DTYPES, accumulation_dtype
+from hpcai.common.xp import DTYPES, accumulation_dtype
 from hpcai.ops import native
 from hpcai.ops.reference import layers
 from tests.cuda.emulator import CUDA, compiled

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.core.packing import END, packing_of
-from hpcai.core.xp import DTYPES
+from hpcai.common.packing import END, packing_of
+from hpcai.common.xp import DTYPES
 from tests.support import device as devices
 from tests.support.kernels.launched import assert_same, needs_compiler, on_device
 

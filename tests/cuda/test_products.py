@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops.gpu import cublas
 from hpcai.ops.products import USE_TF32
 from tests.support import device as devices

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops.gpu import cudnn, cudnn_trial
 from tests.support import device
 from tests.support.described_gpus import GPUS, describe, write_driver

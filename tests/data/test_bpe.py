@@ -16,7 +16,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.core.arguments import Parser
+from hpcai.common.arguments import Parser
 from hpcai.data.tokenizer import bpe, words
 from hpcai.errors import DataError, UsageError
 

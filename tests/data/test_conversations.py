@@ -6,7 +6,7 @@ import json
 import numpy as np
 import pytest
 
-from hpcai.core.packing import END
+from hpcai.common.packing import END
 from hpcai.data import sources
 from hpcai.data.language import conversations
 from hpcai.data.language.chat import ChatTemplate

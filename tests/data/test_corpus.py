@@ -12,7 +12,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.work_group import WorkGroup
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.data.__main__ import main
 from hpcai.data.language import text
 from hpcai.data.tokenizer import bpe, corpus, words

@@ -13,7 +13,7 @@ from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import heartbeat, timeouts
 from hpcai.comm.work_group import WorkGroup
-from hpcai.core import log, progress
+from hpcai.common import log, progress
 from hpcai.data import safe_files, sources
 from hpcai.data.loading.storage import Storage
 from hpcai.data.loading.survey import find_broken

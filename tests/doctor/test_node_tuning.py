@@ -11,7 +11,7 @@ from hpcai.comm.base import domains, tuning_cache
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import ways
 from hpcai.comm.transport.shared_memory.ways import Ways
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.doctor import node_tuning
 from hpcai.errors import RankMismatch
 from hpcai.ops import native

@@ -8,7 +8,7 @@ import pytest
 
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.errors import CheckpointError
 from hpcai.monitor.steps import MetricsFile
 from hpcai.run import saving, signals

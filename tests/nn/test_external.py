@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai import nn
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import UsageError
 from hpcai.nn import models
 

@@ -5,8 +5,8 @@ model will compute.
 import numpy as np
 import pytest
 
-from hpcai.core import arena
-from hpcai.core.xp import int4
+from hpcai.common import arena
+from hpcai.common.xp import int4
 from hpcai.errors import UsageError
 from hpcai.nn import fake_quantization, models, quantized
 from hpcai.nn.gpt import Shape, gpt

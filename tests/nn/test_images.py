@@ -7,7 +7,7 @@ import pytest
 
 from hpcai import nn
 from hpcai.checkpoint import weights
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.data import from_arrays
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai import fit, ops, run_threads
 from hpcai.checkpoint import weights
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models
 from hpcai.nn.llama import LlamaShape, describe, llama

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from hpcai import nn
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.errors import UsageError
 from hpcai.nn import lora, losses, models, sparse, table
 

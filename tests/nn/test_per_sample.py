@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai import nn
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.errors import UsageError
 from hpcai.nn import clipping, models, per_sample, rounding, sparse
 from hpcai.nn.clipping import OuterProducts

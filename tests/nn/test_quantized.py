@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai import nn
-from hpcai.core.xp import int4
+from hpcai.common.xp import int4
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models, quantized
 

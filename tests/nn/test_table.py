@@ -7,7 +7,7 @@ import hpcai
 from hpcai import nn
 from hpcai.checkpoint import weights
 from hpcai.comm import threads
-from hpcai.core.choices import Choice
+from hpcai.common.choices import Choice
 from hpcai.nn import table
 from hpcai.tools.export.__main__ import main, state_dict
 from hpcai.tools.shrink.smaller import smaller

@@ -6,7 +6,7 @@ import sys
 import pytest
 import threadpoolctl
 
-from hpcai.core import importing
+from hpcai.common import importing
 from hpcai.ops import blas, pools, threads
 
 

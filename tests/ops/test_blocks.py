@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 import pytest
 
-from hpcai.core.xp import float8
+from hpcai.common.xp import float8
 from hpcai.ops import blocks, native
 from hpcai.ops.reference import codecs
 from tests.support.ops.blocks import KINDS, SIZES, values

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.core.xp import bfloat16, namespace, to_host
+from hpcai.common.xp import bfloat16, namespace, to_host
 from hpcai.errors import RankMismatch
 from hpcai.ops import foreign
 from hpcai.reduce.reducers.codec_table import by_name

@@ -5,7 +5,7 @@ references and plain formulas agree.
 import numpy as np
 import pytest
 
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.ops import generation, native
 from hpcai.ops.reference import gated
 from hpcai.ops.reference import generation as reference

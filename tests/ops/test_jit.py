@@ -13,7 +13,7 @@ pytest.importorskip("numba", exc_type=ImportError)
 
 from numba.core import caching
 
-from hpcai.core import node_disk
+from hpcai.common import node_disk
 from hpcai.ops import jit
 from tests.support.command import environment
 

@@ -5,7 +5,7 @@ payloads are refused.
 import numpy as np
 import pytest
 
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops.lossless import decode_lossless_into, encode_lossless_into, longest_payload
 from hpcai.ops.reference import lossless as reference
 from tests.support import device

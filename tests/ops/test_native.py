@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai.core.xp import DTYPES, accumulation_dtype
+from hpcai.common.xp import DTYPES, accumulation_dtype
 from hpcai.ops import native
 from hpcai.ops.reference import layers
 from tests.support.ops.native import assert_same, hard

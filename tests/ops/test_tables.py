@@ -15,8 +15,8 @@ from hpcai.comm.checking import checks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.transport.shared_memory import node
-from hpcai.core import environment
-from hpcai.core.xp import CODES, CPU_DTYPES, DTYPES, FOLD_CODES, bfloat16
+from hpcai.common import environment
+from hpcai.common.xp import CODES, CPU_DTYPES, DTYPES, FOLD_CODES, bfloat16
 from hpcai.ops import blocks, native, shapes, signature, wire
 from hpcai.ops.reference import codecs
 

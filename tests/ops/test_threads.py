@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops import native, wire
 from hpcai.reduce.reducers.reproducible import largest_magnitude
 from tests.support import command

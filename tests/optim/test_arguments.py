@@ -7,7 +7,7 @@ import inspect
 import numpy as np
 import pytest
 
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.optim import clip, optimizers, schedules
 from tests.support.guarded import FORMS, assert_checked
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.optim import optimizers
 from tests.support import device
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai import optim
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.optim import schedules
 
 LAYOUT = arena.layout({"first": (3, 5), "second": (4,)})

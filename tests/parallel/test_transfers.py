@@ -8,7 +8,7 @@ import pytest
 
 from hpcai.comm import Deferred, threads
 from hpcai.comm.watchdog import streams
-from hpcai.core.xp import namespace, to_host
+from hpcai.common.xp import namespace, to_host
 from hpcai.errors import NonFiniteError
 from hpcai.parallel import zero
 from hpcai.parallel.transfers import UnitTransfers

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.reduce.buckets.compression import BucketCompression, bucket_reducers
 
 

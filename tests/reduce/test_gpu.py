@@ -16,10 +16,10 @@ from hpcai.comm.algorithms.schedule import Code
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, has_two_levels
 from hpcai.comm.gpu import executor as gpu
+from hpcai.common.version import PACKAGE_DIR
+from hpcai.common.xp import namespace
 from hpcai.compress import cast, quantize
 from hpcai.compress.codec import Codec
-from hpcai.core.version import PACKAGE_DIR
-from hpcai.core.xp import namespace
 from hpcai.errors import RankMismatch
 from hpcai.ops import wire
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer

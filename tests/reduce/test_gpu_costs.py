@@ -12,7 +12,7 @@ from bench.training.gpu_nodes import meetings_of
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.gpu import executor
 from hpcai.comm.gpu.nccl import Nccl
-from hpcai.core.xp import to_host
+from hpcai.common.xp import to_host
 from hpcai.errors import RankMismatch
 from hpcai.reduce import BucketReducer, GradientArrays, GradientEngine, by_name
 from hpcai.reduce.buckets.bucket import BucketPart

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai import nn
-from hpcai.core.xp import to_host
+from hpcai.common.xp import to_host
 from hpcai.nn import grouped
 from hpcai.nn.rotary import Rotary
 from tests.support import device

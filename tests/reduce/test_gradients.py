@@ -10,10 +10,10 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.common import pytrees
+from hpcai.common.xp import bfloat16, to_host
 from hpcai.compress import cast
 from hpcai.compress.codec import Codec
-from hpcai.core import pytrees
-from hpcai.core.xp import bfloat16, to_host
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import native
 from hpcai.reduce.engine import gradient_means
@@ -425,7 +425,7 @@ def test_a_step_that_is_not_finite_shows_in_the_mean_and_leaves_the_state(compre
 @pytest.mark.parametrize("compress", [cast.fp16(), "powersgd:1"], ids=["fp16", "powersgd"])
 def test_a_codecs_own_overflow_does_not_last(compress, monkeypatch):
     warnings = []
-    monkeypatch.setattr("hpcai.core.log.warn", warnings.append)
+    monkeypatch.setattr("hpcai.common.log.warn", warnings.append)
 
     def program(comm):
         reducer = GradientReducer(comm, compress)

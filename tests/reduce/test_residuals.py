@@ -3,7 +3,7 @@
 import numpy as np
 
 from hpcai.comm import threads
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.reduce.buckets import residuals
 from tests.support.reduce.residuals import listed
 

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.common.xp import namespace
 from hpcai.compress.codec import Codec
-from hpcai.core.xp import namespace
 from hpcai.reduce.buckets.counting import Counting
 from hpcai.reduce.reducers.combine import by_sum, error_feedback
 from hpcai.reduce.verify import Verified

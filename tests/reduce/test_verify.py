@@ -12,7 +12,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import RankMismatch, SilentCorruption
 from hpcai.reduce import verify
 from hpcai.reduce.reducers.codec_table import by_name

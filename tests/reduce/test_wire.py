@@ -165,7 +165,7 @@ def test_a_programs_own_collectives_take_the_codec():
 @pytest.mark.parametrize("length, count", [(48, 1), (80, 0)])
 def test_padding_that_outweighs_the_saving_gets_one_warning(monkeypatch, length, count):
     warnings = []
-    monkeypatch.setattr("hpcai.core.log.warn", warnings.append)
+    monkeypatch.setattr("hpcai.common.log.warn", warnings.append)
 
     def program(comm):
         reducer = GradientReducer(comm, "int8")

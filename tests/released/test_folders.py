@@ -153,7 +153,7 @@ def test_an_absent_date_counts_as_the_mean(tmp_path):
 )
 def test_a_further_column_does_not_stop_training(tmp_path, monkeypatch, name, cells):
     lines = []
-    monkeypatch.setattr("hpcai.core.log.warn", lambda line, *_: lines.append(line))
+    monkeypatch.setattr("hpcai.common.log.warn", lambda line, *_: lines.append(line))
     encoding = fit_with(tmp_path, {name: cells}).data.encoding
     assert (encoding["input_columns"], encoding["label"]["name"]) == (["a", "b"], "target")
     assert repr(name) in lines[0]

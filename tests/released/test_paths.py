@@ -76,11 +76,11 @@ def test_the_table_has_only_released_names():
             "from hpcai.comm import job; job.part",
             "hpcai.comm.job.part is now hpcai.comm.jobs.job.release_newcomers",
         ),
-        ("import hpcai; hpcai.xp.namespace", "hpcai.xp is now hpcai.core.xp"),
-        ("from hpcai.xp import *; namespace", "hpcai.xp is now hpcai.core.xp"),
+        ("import hpcai; hpcai.xp.namespace", "hpcai.xp is now hpcai.common.xp"),
+        ("from hpcai.xp import *; namespace", "hpcai.xp is now hpcai.common.xp"),
         (
             "from hpcai.errors import one_line",
-            "hpcai.errors.one_line is now hpcai.core.text.one_line",
+            "hpcai.errors.one_line is now hpcai.common.text.one_line",
         ),
     ],
 )
@@ -92,7 +92,7 @@ def test_the_warning_names_the_new_path_and_the_programs_line(statement, warning
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_an_old_path_sets_attributes_and_unpickles(monkeypatch):
-    from hpcai.core import arena
+    from hpcai.common import arena
 
     assert pickle.loads(b"chpcai.arena\nlayout\n.") is arena.layout
     old = importlib.import_module("hpcai.arena")

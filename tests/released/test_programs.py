@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import hpcai
+from hpcai.common import arena
 from hpcai.compress import quantize
-from hpcai.core import arena
 from hpcai.data import dataset
 from hpcai.nn import layers, losses, models, sequence
 from hpcai.optim import optimizers, schedules

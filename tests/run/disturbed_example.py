@@ -15,7 +15,7 @@ import numpy as np
 import hpcai
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
-from hpcai.core import pytrees
+from hpcai.common import pytrees
 from hpcai.errors import Preempted
 
 example, compress, disturbance, at = sys.argv[1:]

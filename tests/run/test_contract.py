@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core import job_record
+from hpcai.common import job_record
 from tests.run import queue_client
 from tests.support import command
 from tests.support.submit.slurm_cluster import Cluster, refused

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from hpcai.core import pytrees
+from hpcai.common import pytrees
 from tests.support import command, pages
 from tests.support.command import needs_mpirun
 

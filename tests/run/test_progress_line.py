@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from hpcai.core import linux
+from hpcai.common import linux
 from hpcai.run import progress_line
 from hpcai.run.progress_line import ProgressLine, columns, fit_line, terminal
 

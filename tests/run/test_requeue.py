@@ -10,7 +10,7 @@ import pytest
 
 from hpcai import Run
 from hpcai.comm import alone
-from hpcai.core import job_record
+from hpcai.common import job_record
 from hpcai.errors import UsageError
 from hpcai.run import requeue, signals
 

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not ops.is_native(), reason="
 
 AFTER_A_RUN = """
 import multiprocessing, signal, subprocess
-from hpcai.core.handlers import handling, sparing_children
+from hpcai.common.handlers import handling, sparing_children
 
 with handling({signal.SIGTERM: print}), sparing_children():
     child = multiprocessing.get_context("fork").Process(target=signal.pause)

@@ -22,7 +22,7 @@ import numpy as np
 
 import hpcai
 from hpcai.checkpoint import format
-from hpcai.core import memory
+from hpcai.common import memory
 from hpcai.run.saving import Saver
 from hpcai.train import api, loop
 from hpcai.train.checkpoints import resume

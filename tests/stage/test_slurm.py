@@ -12,7 +12,7 @@ import sysconfig
 
 import pytest
 
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common.version import PACKAGE_DIR
 from tests.support.command import OPEN_MPI, environment, needs_mpirun, pretend
 from tests.support.file_calls import STRACE, calls_below, require_strace
 from tests.support.stage import small_environment

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core import node_disk
+from hpcai.common import node_disk
 from hpcai.errors import HpcaiError
 from hpcai.stage import archive, contents, job, node
 from hpcai.stage.__main__ import main

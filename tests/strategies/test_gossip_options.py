@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from hpcai.core import arena
+from hpcai.common import arena
 from tests.support.strategies.replicas import own
 from tests.support.train.known_gradient import BEGIN, SAMPLES, Nearest, X
 from tests.support.train.loop import final, options, train

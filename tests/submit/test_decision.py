@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core import job_record
-from hpcai.core.job_record import JobRecord
+from hpcai.common import job_record
+from hpcai.common.job_record import JobRecord
 from hpcai.submit import decision, logs, slurm, supervise
 from hpcai.submit.decision import JobEnd, decide
 from hpcai.submit.request import LaunchReport

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from hpcai.core import job_record
+from hpcai.common import job_record
 from hpcai.submit import script
 from hpcai.submit.job import functions as job_functions
 from tests.support.command import MPIRUN, needs_mpirun

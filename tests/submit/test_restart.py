@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from hpcai.core.job_record import PatternRecord
+from hpcai.common.job_record import PatternRecord
 from hpcai.submit import search, supervise
 from hpcai.submit.request import LaunchReport
 from hpcai.submit.writing import being_written

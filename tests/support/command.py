@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core import node_disk
+from hpcai.common import node_disk
 from tests.support import owned
 from tests.support.tied import tied
 

@@ -21,7 +21,7 @@ import numpy as np
 
 from hpcai.comm.gpu import nccl
 from hpcai.comm.launch.host import mapped_files
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops.gpu import compiled, cublas, cudnn, device
 from tests.support import described_gpus
 

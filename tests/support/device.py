@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from hpcai.core.xp import to_host as to_host
-from hpcai.core.xp import to_library
+from hpcai.common.xp import to_host as to_host
+from hpcai.common.xp import to_library
 from tests.standin.simulated import calls as simulated_calls
 from tests.standin.simulated import install, wheel
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 
 SIZES = (0, 1, 2, 3, 10, 101, 4099)
 RANKS = (1, 2, 3, 4, 5, 7)

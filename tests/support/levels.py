@@ -13,7 +13,7 @@ import pytest
 TESTS = Path(__file__).parents[1]
 
 IN_DEPTH = {
-    *("core", "ops", "comm", "compress", "reduce", "checkpoint", "run"),
+    *("common", "ops", "comm", "compress", "reduce", "checkpoint", "run"),
     *("nn", "optim", "parallel", "strategies", "train", "released"),
 }
 """The folders of the core and the main job. In the others all tests are slow but those marked

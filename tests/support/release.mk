@@ -121,7 +121,7 @@ oldest-python newest-python:
 	grep -v ^torch== tests/frameworks.txt \
 	    | $(FOLDER)/venv/bin/uv pip install -q -p $(FOLDER)/venv -c $(FOLDER)/lock.txt -r - torch==$(lastword $(VERSIONS))
 	PATH=$(FOLDER)/venv/bin:$$PATH $(PYTEST) --dist loadfile -m "slow and not open_mpi and not big" $(WITHOUT) \
-	    tests/run tests/comm/watchdog tests/core/test_patches.py $(patsubst %,tests/torch/test_%.py,patches hangs own_workers versions)
+	    tests/run tests/comm/watchdog tests/common/test_patches.py $(patsubst %,tests/torch/test_%.py,patches hangs own_workers versions)
 
 # Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
 compilers: $(VENV)/dev-$(MPI) $(filter $(GCC_9),$(COMPILERS))

@@ -15,7 +15,7 @@ Modules = dict[str, ast.Module]
 """Syntax trees by dotted module name; a package is named `package.__init__`."""
 
 TIERS = {
-    "core": ("errors released", "core", "ops monitor", "comm compress", "reduce"),
+    "core": ("errors released", "common", "ops monitor", "comm compress", "reduce"),
     "training": ("nn optim", "checkpoint", "run data parallel", "strategies embeddings", "train"),
     "bridges": ("torch coupling",),
     "tools for a cluster": ("stage", "submit doctor", "bench __main__"),

@@ -23,7 +23,7 @@ USERS_OF_KERNELS = {
     "layers": ("ops", "nn"),
     "inference": ("ops", "tools/inference"),
     "base": ("ops", "comm"),
-    "python": ("ops", "core"),
+    "python": ("ops", "common"),
 }
 """For each folder of kernels/cpu, the packages whose tests cover it."""
 

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 import hpcai.torch  # noqa: E402
 from hpcai.comm.transport.shared_memory import mapping  # noqa: E402
-from hpcai.core import patches  # noqa: E402
+from hpcai.common import patches  # noqa: E402
 from hpcai.torch.gradients import hooks, shared_buckets, symmetric  # noqa: E402
 
 pytestmark = [pytest.mark.promise, pytest.mark.mpi]

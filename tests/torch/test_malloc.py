@@ -12,7 +12,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import hpcai.torch  # noqa: E402, F401
-from hpcai.core import linux  # noqa: E402
+from hpcai.common import linux  # noqa: E402
 from hpcai.ops import native  # noqa: E402
 from hpcai.torch import allocator  # noqa: E402
 from hpcai.torch.allocator import MALLOC_VARIABLES  # noqa: E402

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from hpcai.core import patches
+from hpcai.common import patches
 from tests.support import command
 
 LIBRARIES = ("torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "ase")
@@ -76,7 +76,7 @@ torch.cuda.is_available.__code__ = (lambda: False).__code__
 for cell in torch.distributed.broadcast.__closure__:
     cell.cell_contents = print
 import colorsys
-colorsys.hsv_to_rgb = hpcai.core.log.warn
+colorsys.hsv_to_rgb = hpcai.common.log.warn
 audit.report()
 """
 

@@ -9,7 +9,7 @@ import zipapp
 
 import pytest
 
-from hpcai.core import torch_options
+from hpcai.common import torch_options
 from tests.support import command
 
 pytest.importorskip("torch")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core import torch_options
+from hpcai.common import torch_options
 from hpcai.errors import UsageError
 from tests.support import command
 from tests.support.pytorch import forked_ranks

@@ -110,7 +110,7 @@ def test_the_state_of_a_derived_sampler_resumes():
 
 def test_an_earlier_state_without_that_of_the_data_set_loads_with_a_warning(monkeypatch):
     lines = []
-    monkeypatch.setattr("hpcai.core.log.warn", lines.append)
+    monkeypatch.setattr("hpcai.common.log.warn", lines.append)
     loader = StatefulDataLoader(Visits(), 4)
     loader.load_state_dict(
         {"format": 1, "seed": 0, "epoch": 0, "position": 8, "window": 0, "samples": 10}

@@ -20,7 +20,7 @@ import numpy as np
 
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.shards import checksum
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.errors import CheckpointError
 from hpcai.parallel import stages
 from hpcai.train.loop import fit

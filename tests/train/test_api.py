@@ -857,7 +857,7 @@ def test_a_fixed_micro_batch_whose_gradient_is_not_finite_ends_the_run(tmp_path)
 
 
 def test_a_run_without_a_report_of_free_memory_still_trains(tmp_path, monkeypatch):
-    monkeypatch.setattr("hpcai.core.memory.machine", lambda: None)
+    monkeypatch.setattr("hpcai.common.memory.machine", lambda: None)
     assert (
         hpcai.load(hpcai.fit("softmax", "digits", steps=2, run_dir=tmp_path).checkpoint).step == 2
     )

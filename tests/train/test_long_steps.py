@@ -12,7 +12,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import format
-from hpcai.core import progress
+from hpcai.common import progress
 from hpcai.errors import Preempted, StallError
 from hpcai.nn import models
 from hpcai.parallel import pipeline, schedules

@@ -10,7 +10,7 @@ import pytest
 import hpcai
 from hpcai.checkpoint import format
 from hpcai.comm import threads
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import models
 from hpcai.parallel import stages, zero

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file, save_file
 import hpcai
 from hpcai.checkpoint import adapters, finding, weights
 from hpcai.checkpoint.pretrained import reader
-from hpcai.core.packing import END, IGNORED
+from hpcai.common.packing import END, IGNORED
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError
 from hpcai.parallel import mesh as meshes

@@ -9,7 +9,7 @@ import hpcai
 from hpcai import nn, ops
 from hpcai.comm import threads
 from hpcai.comm.jobs import job
-from hpcai.core.xp import namespace
+from hpcai.common.xp import namespace
 from hpcai.errors import DataError, UsageError
 from hpcai.optim import Optimizer
 from hpcai.train.options import compatibility, parser

@@ -15,7 +15,7 @@ from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.comm.watchdog import heartbeat
 from hpcai.comm.work_group import WorkGroup
-from hpcai.core import progress
+from hpcai.common import progress
 from hpcai.errors import Preempted
 from hpcai.parallel.pipeline import Pipeline
 from hpcai.run import signals

@@ -11,7 +11,7 @@ import pytest
 import hpcai
 from hpcai import nn, ops
 from hpcai.comm import threads
-from hpcai.core.xp import DTYPES, namespace
+from hpcai.common.xp import DTYPES, namespace
 from hpcai.train import loop
 from hpcai.train.planning import field_defaults
 from tests.support import device

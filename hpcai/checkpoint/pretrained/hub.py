@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 
 from hpcai.checkpoint import naming, storage
-from hpcai.core.text import one_line
+from hpcai.common.text import one_line
 from hpcai.errors import CheckpointError
 
 CONFIG = "config.json"

@@ -21,8 +21,8 @@ from hpcai.checkpoint.boxes import ArrayPart, Box
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.pretrained.config import TensorRows
 from hpcai.checkpoint.streams import Block
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array
 
 REQUEST_WINDOWS = 8
 """A request reads up to so many windows: 8 MiB of bf16."""

@@ -31,9 +31,9 @@ from hpcai.checkpoint.pretrained.safetensors import StoredTensor
 from hpcai.checkpoint.shards import checksum
 from hpcai.checkpoint.streams import Block
 from hpcai.comm import WorkGroup
-from hpcai.core import arena, progress
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common import arena, progress
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
 
 HEAD = "lm_head.weight"

@@ -22,8 +22,8 @@ from hpcai.checkpoint import shards
 from hpcai.checkpoint.format import REQUEST_BYTES
 from hpcai.checkpoint.pretrained.config import MAX_JSON_BYTES, read_object
 from hpcai.checkpoint.pretrained.hub import INDEX, WEIGHTS
-from hpcai.core import progress
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common import progress
+from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import CheckpointError
 
 FLOATS = {

@@ -19,7 +19,7 @@ import numpy as np
 from hpcai.comm.algorithms.schedule import Builder, OnNode, Pack, Span, Windows
 from hpcai.comm.base import rank_lists
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 
 class ChunkGrid(NamedTuple):

@@ -37,9 +37,9 @@ from hpcai.comm.algorithms.schedule import (
     split,
 )
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.ops import wire
 from hpcai.ops.blocks import BLOCK
 

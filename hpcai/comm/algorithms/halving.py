@@ -22,7 +22,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms.columns import ChunkGrid, Column, NodeSide
 from hpcai.comm.algorithms.ring import Arrival, stream
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, split
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 SHORTEST_PART = 1 / 2
 """The parts in which a node sums beside the halving have at least this share of a segment.

@@ -37,8 +37,8 @@ from hpcai.comm.algorithms.schedule import (
     split,
 )
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 
 BYTES_PER_PEER = 1 << 20
 """The largest chunk in a block of an all-reduce, so that it is still cached for the second lap."""

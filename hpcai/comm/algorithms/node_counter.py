@@ -14,7 +14,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms.schedule import OnNode
 from hpcai.comm.base import domains as node_domains
 from hpcai.comm.base.domains import Domains
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 SYSTEM_CALL_BYTES = 16 << 10
 """A copy by cross-memory attach must move this many bytes to be worth its system call."""

@@ -15,7 +15,7 @@ from hpcai.comm.algorithms.schedule import (
     Span,
     Step,
 )
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 
 def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:

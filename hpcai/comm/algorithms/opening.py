@@ -24,7 +24,7 @@ from hpcai.comm.algorithms.schedule import (
     Span,
     split,
 )
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 SHORT_BYTES = 256 << 10
 """The maximum payload of a message of the opening, besides the digest."""

@@ -27,7 +27,7 @@ from hpcai.comm.algorithms.schedule import (
     Step,
     split,
 )
-from hpcai.core.integers import round_up
+from hpcai.common.integers import round_up
 
 TEMPORARY = SOURCE + 1
 """The buffer for partial sums that are too long for the scratch memory, which is never freed."""

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from hpcai.comm.algorithms.columns import Column, NodeSide
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 
 class Arrival(NamedTuple):

@@ -29,7 +29,7 @@ from hpcai.comm.algorithms.schedule import (
 )
 from hpcai.comm.base import rank_lists, tree
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 GROUP_BYTES = 256 << 10
 """Nodes form groups of at most this many bytes.

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.base import rank_lists
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.xp import Array
 from hpcai.ops import wire
 
 # The buffers.

@@ -10,7 +10,7 @@ from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
 from hpcai.comm.algorithms.schedule import FABRIC, FIRST_RUN, Builder, Call, Pacing, Schedule
 from hpcai.comm.base import domains
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 SHORT = "short"
 """The algorithm that sends the whole array in the opening. Only the cost model chooses it."""

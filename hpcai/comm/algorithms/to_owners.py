@@ -16,7 +16,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms import halving
 from hpcai.comm.algorithms.schedule import MAX_IN_FLIGHT, Builder, Call, Rail, Span
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 
 RADIX = 32
 """The most nodes whose values meet in one round. Their messages must fit into MAX_IN_FLIGHT."""

@@ -36,8 +36,8 @@ from hpcai.comm.algorithms.schedule import (
 )
 from hpcai.comm.base import rank_lists
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array
 
 RING_NODE_BYTES = 160 << 10
 """From this many bytes per node, an all-gather uses the ring: each step outlasts its latency."""

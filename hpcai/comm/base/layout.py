@@ -10,8 +10,8 @@ from functools import cached_property
 import numpy as np
 
 from hpcai.comm.base import domains, rank_lists
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 
 
 class NodeLayout:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 
 def allgather_in_turn(comm: Collectives, arrays: Iterable[Array]) -> Iterator[Array]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 ALIGNMENT = 4096
 """Shared memory begins at a multiple of this many bytes: a page."""

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 Key = TypeVar("Key", bound=Hashable)
 

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpcai.comm.base.protocols import Pending
-from hpcai.core.xp import Array, copy_into, namespace, to_host, to_library
+from hpcai.common.xp import Array, copy_into, namespace, to_host, to_library
 
 MAX_PAUSE_S = 0.01
 """The longest time that a wait on hpcai's own connections goes without MPI progress."""

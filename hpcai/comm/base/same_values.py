@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from hpcai.comm.base import pickles, votes
-from hpcai.core.text import short_repr
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.ops import foreign
 

@@ -8,7 +8,7 @@ from typing import Protocol
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 Work = Callable[[], object]
 Clock = Callable[[], float]

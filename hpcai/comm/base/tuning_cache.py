@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from hpcai.core import files, linux
-from hpcai.core.files import cache_folder
+from hpcai.common import files, linux
+from hpcai.common.files import cache_folder
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from hpcai.comm.calls import operands, scalars
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.transport.mpi import handles
-from hpcai.core.xp import Array, gpu_of, namespace
+from hpcai.common.xp import Array, gpu_of, namespace
 from hpcai.ops import foreign, native
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.core import eager
+from hpcai.common import eager
 from hpcai.ops.foreign import Borrowed
 
 

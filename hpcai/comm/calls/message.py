@@ -33,9 +33,9 @@ from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.comm.watchdog.guard import CallGuard
-from hpcai.core import eager
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, copy_into, gpu_of, namespace
+from hpcai.common import eager
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, copy_into, gpu_of, namespace
 from hpcai.errors import RankMismatch
 from hpcai.ops import foreign, native
 

@@ -19,8 +19,8 @@ from hpcai.comm.base.tree import LENGTH_BYTES
 from hpcai.comm.checking import checks
 from hpcai.comm.checking.checks import CallRecord
 from hpcai.comm.executors.dispatch import Dispatch
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 
 ROOT_INLINE_BYTES = 248

@@ -13,8 +13,8 @@ import numpy as np
 
 from hpcai.comm.calls import scalars
 from hpcai.comm.checking import checks
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array, copy_into, gpu_of, namespace, to_host
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array, copy_into, gpu_of, namespace, to_host
 from hpcai.ops import foreign
 
 PROBLEMS = (TypeError, ValueError, UserWarning)

@@ -13,7 +13,7 @@ import numpy as np
 from hpcai.comm.calls import operands
 from hpcai.comm.checking import checks
 from hpcai.comm.executors.dispatch import Dispatch
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import foreign
 
 

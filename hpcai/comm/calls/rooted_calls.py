@@ -19,7 +19,7 @@ from hpcai.comm.executors.dispatch import DATA, HEADER, Dispatch
 from hpcai.comm.executors.plan_cache import Plan
 from hpcai.comm.executors.runner import NOTHING, built_by, call_of, ordinary
 from hpcai.comm.transport.mpi import handles
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import foreign
 
 if TYPE_CHECKING:

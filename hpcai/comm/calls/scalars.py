@@ -19,7 +19,7 @@ from hpcai.comm.checking import checks
 from hpcai.comm.executors.dispatch import HEADER, Dispatch
 from hpcai.comm.executors.runner import NOTHING, ordinary
 from hpcai.comm.transport.mpi import handles
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common.xp import Array, bfloat16
 
 EXACT_LIMIT = 1 << 53
 """f64 holds all integers up to this magnitude."""

@@ -24,8 +24,8 @@ from hpcai.comm.executors.dispatch import DATA, HEADER, Dispatch
 from hpcai.comm.executors.plan_cache import Plan
 from hpcai.comm.executors.runner import NOTHING, Runner, built_by, ordinary
 from hpcai.comm.transport.shared_memory.node import COUNTED, NOT_HERE
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 
 COUNT_BYTES = 8
 

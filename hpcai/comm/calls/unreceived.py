@@ -11,8 +11,8 @@ from hpcai.comm.base.protocols import start_expected
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.transport.mpi.requests import NAP_S
 from hpcai.comm.watchdog import timeouts
-from hpcai.core import log
-from hpcai.core.text import counted, format_size
+from hpcai.common import log
+from hpcai.common.text import counted, format_size
 
 BUDGET_BYTES = 128 << 20
 """A rank warns if a communicator keeps more than this when the next message starts."""

@@ -15,8 +15,8 @@ from hpcai.comm.algorithms.table import ALGORITHM_NAMES
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.checking import hints
 from hpcai.comm.launch import identity
-from hpcai.core.text import counted
-from hpcai.core.xp import FOLD_CODES, Array, bfloat16, namespace
+from hpcai.common.text import counted
+from hpcai.common.xp import FOLD_CODES, Array, bfloat16, namespace
 from hpcai.ops import foreign, native
 
 if TYPE_CHECKING:

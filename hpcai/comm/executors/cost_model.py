@@ -26,8 +26,8 @@ from hpcai.comm.base import tuning_cache
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 
 FILE = "collectives"
 """The name of the constants' file in the tuning cache."""

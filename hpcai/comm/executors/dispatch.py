@@ -29,8 +29,8 @@ from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import ended_peers
 from hpcai.comm.watchdog.guard import CallGuard, nested_error
-from hpcai.core.environment import host_algorithm
-from hpcai.core.xp import FOLD_CODES, Array, namespace
+from hpcai.common.environment import host_algorithm
+from hpcai.common.xp import FOLD_CODES, Array, namespace
 from hpcai.errors import RankFailed, RankMismatch
 from hpcai.ops import foreign
 

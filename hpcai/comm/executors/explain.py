@@ -15,10 +15,10 @@ from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch import naming, placement, topology
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.shared_memory import node
-from hpcai.core import log
-from hpcai.core.log import advisory
-from hpcai.core.text import counted, format_size
-from hpcai.core.version import __version__
+from hpcai.common import log
+from hpcai.common.log import advisory
+from hpcai.common.text import counted, format_size
+from hpcai.common.version import __version__
 from hpcai.ops import native, threads
 
 LOGGER = "hpcai.comm"

@@ -36,8 +36,8 @@ from hpcai.comm.executors.python import LinkKind, PythonExecutor, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import DONE
-from hpcai.core import environment, log
-from hpcai.core.integers import ceil_div
+from hpcai.common import environment, log
+from hpcai.common.integers import ceil_div
 from hpcai.errors import RankFailed
 from hpcai.ops import native
 from hpcai.ops.lossless import CODED_DTYPES

@@ -15,7 +15,7 @@ import numpy as np
 from hpcai.comm.base.protocols import Pending, Transport
 from hpcai.comm.launch import placement
 from hpcai.comm.watchdog import background
-from hpcai.core.xp import DTYPES, Array
+from hpcai.common.xp import DTYPES, Array
 from hpcai.ops.lossless import decode_lossless_into, encode_lossless_into, longest_payload
 
 HEADER_BYTES = 16

@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.executors.lossless import LinkCoder
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 TRIAL_EVERY = 8192
 """The number of calls between trials, which are repeated since the load of links changes."""

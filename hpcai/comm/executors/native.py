@@ -47,8 +47,8 @@ from hpcai.comm.transport.shared_memory.node import (
     Node,
 )
 from hpcai.comm.watchdog import timeouts
-from hpcai.core import log
-from hpcai.core.xp import FOLD_CODES
+from hpcai.common import log
+from hpcai.common.xp import FOLD_CODES
 from hpcai.errors import RankFailed
 from hpcai.ops import native, wire
 

@@ -13,7 +13,7 @@ from hpcai.comm.base.protocols import Pending, Transport
 from hpcai.comm.checking import checks
 from hpcai.comm.executors.python import LANE, fold
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, Node
-from hpcai.core.xp import FOLD_CODES, Array
+from hpcai.common.xp import FOLD_CODES, Array
 from hpcai.ops import native
 
 MESSAGE_BYTES = 1 << 30

@@ -35,7 +35,7 @@ from hpcai.comm.base.protocols import Pending, Transport
 from hpcai.comm.checking.checks import FOLD_NUMBERS
 from hpcai.comm.executors.lossless import LinkCoder
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH
-from hpcai.core.xp import DTYPES, FOLD_CODES, Array, accumulation_dtype
+from hpcai.common.xp import DTYPES, FOLD_CODES, Array, accumulation_dtype
 from hpcai.ops import native, wire
 from hpcai.ops.reference import layers
 

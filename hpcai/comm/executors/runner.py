@@ -27,7 +27,7 @@ from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node as shared_memory
 from hpcai.comm.transport.shared_memory.node import DONE, Node
-from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.common.xp import Array, accumulation_dtype
 from hpcai.ops import native
 
 NOTHING = np.empty(0, np.uint8)

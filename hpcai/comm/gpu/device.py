@@ -38,9 +38,9 @@ from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import streams
 from hpcai.comm.watchdog.guard import CallGuard
-from hpcai.core import log
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, copy_into, namespace, on_host, to_host
+from hpcai.common import log
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, copy_into, namespace, on_host, to_host
 from hpcai.errors import UsageError
 from hpcai.ops import wire
 from hpcai.ops.gpu.device import address

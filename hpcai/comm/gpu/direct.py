@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms import schedule
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.gpu import collective_launches as kernels
 
 

@@ -45,7 +45,7 @@ from hpcai.comm.gpu.plan import (
     Upload,
 )
 from hpcai.comm.watchdog import streams
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import wire
 from hpcai.ops.gpu import collective_launches as kernels
 from hpcai.ops.gpu.device import address

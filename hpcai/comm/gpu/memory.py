@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.gpu import device
 
 

@@ -36,9 +36,9 @@ from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import progress_in_background
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import streams
-from hpcai.core import log
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array, namespace
+from hpcai.common import log
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array, namespace
 
 PIECE_BYTES = 4 << 20
 """The bytes of a piece in pinned memory. While one piece is in flight, the next is copied."""

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from hpcai.comm.base import tuning_cache, votes
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.launch import host
-from hpcai.core import log
-from hpcai.core.version import __version__
+from hpcai.common import log
+from hpcai.common.version import __version__
 
 FILE = "gpu_mpi"
 """The name of the cache file with the results."""

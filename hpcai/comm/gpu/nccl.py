@@ -27,8 +27,8 @@ from hpcai.comm.gpu.peers import GpuSetupError, run_on_all
 from hpcai.comm.launch import host, visible_gpus
 from hpcai.comm.transport.mpi import deadlines, reductions
 from hpcai.comm.watchdog import background, streams
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import HpcaiError, StallError
 from hpcai.ops.gpu import collective_launches
 

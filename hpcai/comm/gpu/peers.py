@@ -23,7 +23,7 @@ from hpcai.comm.checking import checks
 from hpcai.comm.gpu import memory
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.comm.watchdog import streams
-from hpcai.core.xp import Array, constant
+from hpcai.common.xp import Array, constant
 from hpcai.errors import IntegrityError, RankFailed, RankMismatch
 from hpcai.ops.gpu.device import enable_peer_access
 

@@ -14,7 +14,7 @@ import numpy as np
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.gpu import memory as gpu_memory
 from hpcai.comm.watchdog import streams
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.gpu.memory import address
 
 HALF_BYTES = 8 << 20

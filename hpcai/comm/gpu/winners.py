@@ -10,7 +10,7 @@ from hpcai.comm.base import tuning_cache
 from hpcai.comm.base.protocols import Transport, is_encrypted
 from hpcai.comm.checking import checks
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.core import log
+from hpcai.common import log
 
 FILE = "gpu_allreduce"
 ALL_NCCL = {1: "nccl"}

@@ -12,8 +12,8 @@ from itertools import accumulate
 
 from hpcai.comm.gpu import memory
 from hpcai.comm.gpu.peers import Peers
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array
 from hpcai.ops.gpu.device import address
 
 MIN_EXACT_BYTES = 16 << 20

@@ -16,8 +16,8 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.transport.mpi import deadlines, ulfm
 from hpcai.comm.watchdog import timeouts
-from hpcai.core import log
-from hpcai.core.text import counted
+from hpcai.common import log
+from hpcai.common.text import counted
 from hpcai.errors import RankFailed, RanksLost, UsageError
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-from hpcai.core import importing, log
+from hpcai.common import importing, log
 
 WARNING = (
     "ASE sees that MPI runs, so only rank 0 reads and writes in ase.io and ase.db. Every rank gets "

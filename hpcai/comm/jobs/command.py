@@ -14,10 +14,10 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.jobs import guest, job
 from hpcai.comm.launch import identity, mismatch
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import commands, importing
-from hpcai.core.arguments import ENCRYPT
-from hpcai.core.output import ignoring_write_errors
-from hpcai.core.text import one_line
+from hpcai.common import commands, importing
+from hpcai.common.arguments import ENCRYPT
+from hpcai.common.output import ignoring_write_errors
+from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError, Preempted, RankFailed, RankMismatch, StallError
 
 Arguments = Sequence[str]

@@ -37,9 +37,9 @@ from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.transport.mpi import deadlines, handles, library, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
 from hpcai.comm.watchdog import ended_peers, foreign_waits, guard, signal_log, timeouts
-from hpcai.core import at_end, environment, log
-from hpcai.core.output import flush, ignoring_write_errors
-from hpcai.core.text import one_line
+from hpcai.common import at_end, environment, log
+from hpcai.common.output import flush, ignoring_write_errors
+from hpcai.common.text import one_line
 from hpcai.errors import (
     HpcaiError,
     LaunchError,

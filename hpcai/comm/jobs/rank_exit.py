@@ -32,8 +32,8 @@ from hpcai.comm.watchdog import election, findings, signal_log, stacks, timeouts
 from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
 from hpcai.comm.watchdog.ended_peers import is_reported, state
 from hpcai.comm.watchdog.stragglers import ExitComparison
-from hpcai.core import handlers, log
-from hpcai.core.output import flush
+from hpcai.common import handlers, log
+from hpcai.common.output import flush
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError
 
 INTERRUPTED = 130

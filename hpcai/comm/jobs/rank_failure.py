@@ -27,7 +27,7 @@ from hpcai.comm.base.protocols import Pending, Transport
 from hpcai.comm.launch import host
 from hpcai.comm.transport.mpi import deadlines, survivors
 from hpcai.comm.watchdog import watch
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.errors import RankFailed, RanksLost, UsageError
 
 T = TypeVar("T")

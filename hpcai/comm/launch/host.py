@@ -15,7 +15,7 @@ from typing import NamedTuple
 from hpcai.comm.launch.processes import ancestors as ancestors
 from hpcai.comm.launch.processes import name as name
 from hpcai.comm.launch.processes import status
-from hpcai.core import linux
+from hpcai.common import linux
 
 SIOCGIFADDR = 0x8915
 """The ioctl request for the IPv4 address of a network interface (Linux)."""

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcai.comm.launch import keyed
-from hpcai.core import environment, linux
+from hpcai.common import environment, linux
 from hpcai.errors import UsageError
 
 if TYPE_CHECKING:

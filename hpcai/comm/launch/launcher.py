@@ -21,8 +21,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from hpcai.comm.launch import processes
-from hpcai.core import log
-from hpcai.core.batch_job import batch_job
+from hpcai.common import log
+from hpcai.common.batch_job import batch_job
 
 Variables = Mapping[str, str]
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hpcai.comm.launch import host, launcher
 from hpcai.comm.launch.launcher import Launch
-from hpcai.core.text import counted, format_size
+from hpcai.common.text import counted, format_size
 
 GPU_SUPPORT = "MPICH_GPU_SUPPORT_ENABLED"
 
@@ -128,7 +128,7 @@ def takes_turn(launched: Launch, everywhere: bool = False) -> bool:
 
 def _printed_mark() -> Path | None:
     """Return the file with the parent pid of the last process here that printed a start error."""
-    from hpcai.core import node_disk
+    from hpcai.common import node_disk
 
     folder = node_disk.scratch_folder()
     return None if folder is None else folder / "start-error"

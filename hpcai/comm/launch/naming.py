@@ -6,7 +6,7 @@ import itertools
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from hpcai.core.text import printable
+from hpcai.common.text import printable
 
 MAX_ENTRIES = 8
 """The number of ranges, or of different host names, after which the rest is only counted."""

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from hpcai.comm.launch import host, launcher, processes, topology
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted
 from hpcai.ops import pools
 
 GPU_DRIVER = "/dev/nvidiactl"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core import linux
+from hpcai.common import linux
 
 
 class ProcessStatus(NamedTuple):

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from hpcai.comm.launch import host, processes
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import environment
-from hpcai.core.batch_job import batch_job
-from hpcai.core.commands import module_of
+from hpcai.common import environment
+from hpcai.common.batch_job import batch_job
+from hpcai.common.commands import module_of
 from hpcai.errors import UsageError
 
 LAUNCHERS = ("mpirun", "mpiexec", "prterun", "orterun")

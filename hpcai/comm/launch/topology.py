@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core import linux
+from hpcai.common import linux
 from hpcai.ops import pools
 
 _SYSTEM = Path("/sys/devices/system")

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from hpcai.core import log, patches
+from hpcai.common import log, patches
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 

@@ -7,8 +7,8 @@ import os
 import sys
 
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import log
-from hpcai.core.text import counted
+from hpcai.common import log
+from hpcai.common.text import counted
 
 VARIABLES = (
     ("RANK", "WORLD_SIZE"),  # torchrun, accelerate, DeepSpeed

@@ -28,7 +28,7 @@ from hpcai.comm.base import descriptors, tree, votes
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch import host, interfaces, keyed
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.ops import native
 
 CONNECT_S = 1.5

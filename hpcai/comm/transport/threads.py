@@ -16,7 +16,7 @@ from hpcai.comm.base.protocols import ALIGNMENT
 from hpcai.comm.launch.launcher import pretended_node
 from hpcai.comm.transport import splitting
 from hpcai.comm.watchdog import timeouts
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import RankFailed, UsageError
 
 LANES = 7

@@ -18,7 +18,7 @@ from typing import Any
 
 from hpcai.comm.watchdog import stacks, watch
 from hpcai.comm.watchdog.answers import RankAnswer, detail
-from hpcai.core import log, progress
+from hpcai.common import log, progress
 
 DETAIL = "computed_s_ago"
 

@@ -16,7 +16,7 @@ from typing import Any
 from hpcai.comm.watchdog import foreign_waits
 from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
 from hpcai.comm.watchdog.stacks import GROUP_MAKERS
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 
 SHOWN_RANKS = 6
 """How many ranks of a cycle are named."""

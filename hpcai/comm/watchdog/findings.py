@@ -19,7 +19,7 @@ from hpcai.comm.watchdog.answers import (
     waits,
 )
 from hpcai.comm.watchdog.stacks import GROUP_MAKERS
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 
 SILENT_HOSTS = 256
 """How many names, or ranges of names, are shown of the hosts that give no answer.

@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 from hpcai.comm.watchdog import stacks
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 
 MPI4PY = "mpi4py's "
 """How the description of one of mpi4py's calls begins."""

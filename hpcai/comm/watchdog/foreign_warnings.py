@@ -6,7 +6,7 @@ from hpcai.comm.watchdog import askers, deadlock, election, findings, foreign_wa
 from hpcai.comm.watchdog.answers import detail, is_at_work, waits
 from hpcai.comm.watchdog.ended_peers import is_reported
 from hpcai.comm.watchdog.watch import Watch
-from hpcai.core import log
+from hpcai.common import log
 
 MAX_PAUSE_S = 300.0
 """The pause between two surveys doubles up to this."""

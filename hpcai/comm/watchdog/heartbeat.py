@@ -5,7 +5,7 @@ frozen rank misses a meeting, which times out as any call does. At a meeting the
 progress, and learn of errors and of stalled work.
 
 Work makes progress while its thread uses any CPU time, or any thread reports bytes to
-core/progress.py.
+common/progress.py.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from hpcai.comm.base import pickles, votes
 from hpcai.comm.watchdog import background, stacks, streams, timeouts
-from hpcai.core import log, progress
-from hpcai.core.text import counted, duration, format_bytes
+from hpcai.common import log, progress
+from hpcai.common.text import counted, duration, format_bytes
 from hpcai.errors import StallError
 from hpcai.ops.gpu.device import current_gpu
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from hpcai.comm.watchdog import findings, timeouts, watch
-from hpcai.core import progress
+from hpcai.common import progress
 from hpcai.errors import StallError
 
 ALIVE = ("R", "S", "D")

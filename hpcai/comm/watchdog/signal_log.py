@@ -14,8 +14,8 @@ import time
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import election, stacks, watch
 from hpcai.comm.watchdog.answers import detail
-from hpcai.core import log, output
-from hpcai.core.log import advisory
+from hpcai.common import log, output
+from hpcai.common.log import advisory
 
 PREEMPTING = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM)
 """The signals by which schedulers announce a job's end."""

@@ -26,9 +26,9 @@ from typing import Any, NamedTuple, TypeVar
 from hpcai.comm.base.levels import is_level
 from hpcai.comm.checking import checks
 from hpcai.comm.launch.naming import rank_ranges
-from hpcai.core import environment
-from hpcai.core.version import PACKAGE_DIR
-from hpcai.core.xp import namespace
+from hpcai.common import environment
+from hpcai.common.version import PACKAGE_DIR
+from hpcai.common.xp import namespace
 
 T = TypeVar("T")
 

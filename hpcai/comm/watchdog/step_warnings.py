@@ -14,7 +14,7 @@ from typing import Any
 from hpcai.comm.watchdog import askers, election, findings, stacks
 from hpcai.comm.watchdog.answers import RankAnswer, detail, waits
 from hpcai.comm.watchdog.watch import Watch
-from hpcai.core import log
+from hpcai.common import log
 
 POSITION = ("step", "collectives")
 

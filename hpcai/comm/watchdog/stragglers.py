@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.base.levels import is_level
-from hpcai.core import log
-from hpcai.core.log import advisory
+from hpcai.common import log
+from hpcai.common.log import advisory
 
 MIN_SHOWN_FRACTION = 0.05
 """A rank that costs less than this fraction of the steps' time is not named."""

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.watchdog import findings, stacks, timeouts
-from hpcai.core.xp import namespace
+from hpcai.common.xp import namespace
 from hpcai.errors import StallError
 from hpcai.ops.gpu.device import chosen_streams
 

@@ -33,7 +33,7 @@ from hpcai.comm.watchdog.answers import detail, listens
 from hpcai.comm.watchdog.election import LOWER as LOWER  # released under this module
 from hpcai.comm.watchdog.foreign_warnings import ForeignWarnings
 from hpcai.comm.watchdog.step_warnings import StepWarnings
-from hpcai.core import environment, log
+from hpcai.common import environment, log
 from hpcai.errors import RankFailed, StallError, UsageError
 
 TIMEOUT_S = 300.0

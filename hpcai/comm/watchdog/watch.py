@@ -49,8 +49,8 @@ from hpcai.comm.watchdog.answers import (
     packed,
     unpacked,
 )
-from hpcai.core import log
-from hpcai.core.integers import ceil_div
+from hpcai.common import log
+from hpcai.common.integers import ceil_div
 
 CONNECT_S = 0.5
 """The timeout of connecting to an address."""

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset, map_splits, split_arrays
 from hpcai.data.encoding.array_scales import INSPECTED_ROWS, far_target_warning
 from hpcai.data.encoding.preprocessing import (

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.cell_sums import CellSums
 from hpcai.data.encoding.preprocessing import (
     MAX_ENCODED_COLUMNS,

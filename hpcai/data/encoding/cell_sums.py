@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.cells import CellArray
-from hpcai.core.xp import Array
+from hpcai.common.cells import CellArray
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import Scale, column_groups
 
 CHANCE_FACTOR = 4

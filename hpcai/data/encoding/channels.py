@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import DataError, UsageError
 
 _LATITUDE = r"[nr]?lat(itude)?s?|south_north(_stag)?|eta_(rho|psi|u|v)"

@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset, empty_dataset
 from hpcai.data.in_memory import idx

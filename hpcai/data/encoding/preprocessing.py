@@ -10,8 +10,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, name_list, printable
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, name_list, printable
+from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import rearranged
 from hpcai.errors import DataError
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.preprocessing import UNSCALED, encoded, label_unit

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import did_you_mean, name_list, printable
+from hpcai.common.text import did_you_mean, name_list, printable
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.array_scales import unscaled_label
 from hpcai.data.encoding.preprocessing import (

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.data.dataset import (
     Dataset,
     Samples,

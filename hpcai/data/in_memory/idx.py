@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.safe_files import first_existing, read_bytes
 from hpcai.errors import DataError

@@ -11,9 +11,9 @@ from typing import IO
 
 import numpy as np
 
-from hpcai.core.memory import available
-from hpcai.core.text import counted, name_list
-from hpcai.core.xp import Array
+from hpcai.common.memory import available
+from hpcai.common.text import counted, name_list
+from hpcai.common.xp import Array
 from hpcai.data import safe_files
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import Task

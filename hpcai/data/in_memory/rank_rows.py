@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import row_hashes
 from hpcai.data.in_memory.arrays import as_frame, is_frame, is_label_name

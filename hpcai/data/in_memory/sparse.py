@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset, empty_dataset
 from hpcai.data.encoding.preprocessing import Targets
 from hpcai.errors import DataError

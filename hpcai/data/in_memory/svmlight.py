@@ -14,8 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
-from hpcai.core.text import counted, printable
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, printable
+from hpcai.common.xp import Array
 from hpcai.data import safe_files
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.data.encoding.preprocessing import Task, make_targets

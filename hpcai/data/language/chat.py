@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import finding
-from hpcai.core.text import common_prefix
-from hpcai.core.xp import Array
+from hpcai.common.text import common_prefix
+from hpcai.common.xp import Array
 from hpcai.data.language.text import Tokens
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError, UsageError

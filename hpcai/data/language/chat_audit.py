@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from hpcai.core.text import counted, short_repr
+from hpcai.common.text import counted, short_repr
 from hpcai.data.language import chat
 from hpcai.data.language.chat import ChatTemplate
 from hpcai.data.language.chat_lines import Fields, Line

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core import progress
-from hpcai.core.text import name_list, short_repr
+from hpcai.common import progress
+from hpcai.common.text import name_list, short_repr
 from hpcai.data.language import chat, text
 from hpcai.errors import DataError
 

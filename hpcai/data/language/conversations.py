@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core import progress
-from hpcai.core.packing import END, IGNORED
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.packing import END, IGNORED
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset, hold_out
 from hpcai.data.language import chat_lines
 from hpcai.data.language.chat import ChatTemplate

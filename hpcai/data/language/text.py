@@ -18,9 +18,9 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.core import progress
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.data import safe_files
 from hpcai.data.dataset import Dataset
 from hpcai.data.language.detokenizer import IncrementalDetokenizer, Utf8Detokenizer

@@ -14,8 +14,8 @@ import struct
 import sys
 from pathlib import Path
 
-from hpcai.core import log, progress
-from hpcai.core.version import __version__
+from hpcai.common import log, progress
+from hpcai.common.version import __version__
 from hpcai.data import safe_files
 from hpcai.data.fingerprint import digest_of
 from hpcai.data.language.text import TokenizingPlan

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hpcai.comm import WorkGroup
-from hpcai.core import log, progress
+from hpcai.common import log, progress
 from hpcai.data.dataset import Dataset
 from hpcai.data.language import chat
 from hpcai.data.language.text import BYTES, TextChunk, TokenizingPlan, Tokens

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data import transforms
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import media

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import xxhash
 
-from hpcai.core.text import printable
+from hpcai.common.text import printable
 from hpcai.data.loading.formats.format import FileShard
 from hpcai.data.loading.storage import ZARR, DataFile, Storage, StorageError
 

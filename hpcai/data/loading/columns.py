@@ -16,9 +16,9 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.text import name_list, one_line
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.text import name_list, one_line
+from hpcai.common.xp import Array
 from hpcai.data.encoding.spec import LABELS
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.transforms import as_column as as_column

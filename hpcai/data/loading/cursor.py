@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.index import SourceIndex

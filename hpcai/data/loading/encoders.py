@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core import log
-from hpcai.core.text import name_list, short_repr
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.text import name_list, short_repr
+from hpcai.common.xp import Array
 from hpcai.data.dataset import unseen_warnings
 from hpcai.data.encoding.array_scales import Scaler
 from hpcai.data.encoding.channels import Channels, channels_in

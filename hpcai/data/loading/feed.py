@@ -16,10 +16,10 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.core import log
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted, format_bytes
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted, format_bytes
+from hpcai.common.xp import Array
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import order, reading
 from hpcai.data.loading.columns import Rows

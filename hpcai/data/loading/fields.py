@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.cell_sums import CellSums
 from hpcai.data.encoding.channels import Channels, kinds_of

@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpcai.comm import Communicator, WorkGroup, votes
-from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.xp import Array
 from hpcai.data import sharding
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import order

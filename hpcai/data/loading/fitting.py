@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core import log
-from hpcai.core.text import counted, name_list, short_repr
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.text import counted, name_list, short_repr
+from hpcai.common.xp import Array
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.channels import Channels, channels_in, outputs_in, rearranged
 from hpcai.data.encoding.preprocessing import (

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from hpcai.core.text import counted, name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, name_list
+from hpcai.common.xp import Array
 from hpcai.data.dataset import hold_out
 from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.listing import Listing, each_split

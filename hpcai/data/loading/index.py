@@ -19,9 +19,9 @@ import numpy as np
 import xxhash
 
 from hpcai.comm import WorkGroup
-from hpcai.core import progress
-from hpcai.core.text import counted, did_you_mean, name_list, one_line, printable
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.text import counted, did_you_mean, name_list, one_line, printable
+from hpcai.common.xp import Array
 from hpcai.data.loading import changes, media, partitions, records
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, MissingValues, Rows

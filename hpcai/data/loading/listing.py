@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from hpcai.core.text import common_prefix, counted, name_list, printable, short_repr
+from hpcai.common.text import common_prefix, counted, name_list, printable, short_repr
 from hpcai.data.loading import partitions, records
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats import folders, table

@@ -14,9 +14,9 @@ from typing import Any, TypedDict
 
 from hpcai.comm import Communicator, WorkGroup, job, same_values
 from hpcai.comm.launch import without_mpi
-from hpcai.core.arguments import integer, number, one_of, require
-from hpcai.core.text import counted, format_bytes, parse_bytes, short_repr
-from hpcai.core.xp import Array
+from hpcai.common.arguments import integer, number, one_of, require
+from hpcai.common.text import counted, format_bytes, parse_bytes, short_repr
+from hpcai.common.xp import Array
 from hpcai.data import sharding, transforms
 from hpcai.data.loading import index as indexing
 from hpcai.data.loading import listing, splits

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 
 IMAGE_SUFFIXES = (

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.data.node_cache import once_per_node
 from hpcai.data.sharding import shuffled
 from hpcai.ops import random

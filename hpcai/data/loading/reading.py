@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core import progress
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.xp import Array
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.formats.format import even_blocks

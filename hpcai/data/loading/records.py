@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from hpcai.core.text import one_line
+from hpcai.common.text import one_line
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.formats import mds
 from hpcai.data.loading.formats.arrow import ArrowFiles, Parquet

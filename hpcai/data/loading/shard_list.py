@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats.format import FileShard
 

@@ -6,7 +6,7 @@ import collections
 import re
 from collections.abc import Iterable, Iterator
 
-from hpcai.core.text import common_prefix
+from hpcai.common.text import common_prefix
 from hpcai.data.loading.partitions import PARTITION
 from hpcai.data.loading.storage import DataFile
 

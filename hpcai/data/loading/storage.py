@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterator
 from concurrent import futures
 from typing import Any, NamedTuple, TypeVar
 
-from hpcai.core import progress
-from hpcai.core.text import counted, one_line
+from hpcai.common import progress
+from hpcai.common.text import counted, one_line
 from hpcai.errors import DataError, UsageError
 
 T = TypeVar("T")

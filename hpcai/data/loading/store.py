@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import ALIGNMENT, NodeBuffer, WorkGroup
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import lazy_arrow
 from hpcai.data.loading.columns import FileColumn, Rows

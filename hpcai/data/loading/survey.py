@@ -11,7 +11,7 @@ from typing import TypeVar
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.loading.batches import Decoder
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.feed import Feed

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from hpcai.core.text import counted, name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, name_list
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset, empty_dataset
 from hpcai.data.encoding import array_scales
 from hpcai.data.encoding.channels import channels_in, outputs_in

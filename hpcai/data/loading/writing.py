@@ -18,10 +18,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from hpcai.core import progress
-from hpcai.core.files import publish
-from hpcai.core.text import counted, name_list, one_line
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.files import publish
+from hpcai.common.text import counted, name_list, one_line
+from hpcai.common.xp import Array
 from hpcai.data import transforms
 from hpcai.data.language import text
 from hpcai.data.loading import columns as columnar

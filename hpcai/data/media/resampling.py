@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops.jit import compiled
 

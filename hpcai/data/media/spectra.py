@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 
 MAX_CHANNELS = 8

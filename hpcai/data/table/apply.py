@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import counted, printable
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, printable
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
 from hpcai.data.encoding.preprocessing import (
     MAX_DEVIATIONS,

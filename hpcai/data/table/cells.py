@@ -19,7 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import is_number, parse_integer
 from hpcai.data.table.indices import MIN_FILL_VALUE
 

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from hpcai.comm.launch import topology
-from hpcai.core.memory import available
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.memory import available
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.data.table import cells
 from hpcai.data.table.cells import Cells, ParsedCells
 from hpcai.data.table.formats import OpenTable

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, name_list
+from hpcai.common.xp import Array
 from hpcai.data.options import DataOptions
 from hpcai.data.table import cells, columns, featurize, guess, indices, labels, splits
 from hpcai.data.table.cells import Cells, CodedTexts, Notation

@@ -23,7 +23,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.csv
 
-from hpcai.core.text import counted, printable
+from hpcai.common.text import counted, printable
 from hpcai.data.encoding.spec import LABELS
 from hpcai.data.safe_files import kind_of, opened
 from hpcai.data.table import layout

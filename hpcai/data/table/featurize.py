@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.memory import available
-from hpcai.core.text import counted, name_list, quoted
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.memory import available
+from hpcai.common.text import counted, name_list, quoted
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import (
     MAX_DEVIATIONS,
     Scale,

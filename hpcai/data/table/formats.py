@@ -19,9 +19,9 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from hpcai.core.memory import available
-from hpcai.core.text import counted, name_list, printable
-from hpcai.core.xp import Array
+from hpcai.common.memory import available
+from hpcai.common.text import counted, name_list, printable
+from hpcai.common.xp import Array
 from hpcai.data import safe_files
 from hpcai.data.table import cells, csv_text, layout
 from hpcai.data.table.cells import Cells

@@ -11,8 +11,8 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, name_list, printable, quoted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, name_list, printable, quoted
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import FEW_CLASSES, MAX_EXACT
 from hpcai.data.options import ADVICE, DataOptions
 from hpcai.data.table import cells

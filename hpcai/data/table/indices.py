@@ -6,8 +6,8 @@ import re
 
 import numpy as np
 
-from hpcai.core.text import quoted
-from hpcai.core.xp import Array
+from hpcai.common.text import quoted
+from hpcai.common.xp import Array
 
 MIN_INDEX_ROWS = 12
 """Fewer numbers may count the rows by chance."""

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import (
     FEW_CLASSES,
     MAX_CLASSES,

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import is_number
 from hpcai.data.table import cells
 from hpcai.data.table.cells import Cells, quote_cell

@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from hpcai.core.text import printable
+from hpcai.common.text import printable
 
 _SHOWN = 30
 _SHOWN_OF_NAME = 60

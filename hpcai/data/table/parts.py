@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core.text import printable
+from hpcai.common.text import printable
 from hpcai.data.table import cells
 from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.layout import PendingBlock, RowBlock

@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, name_list, printable, quoted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, name_list, printable, quoted
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.preprocessing import (
     MAX_ENCODED_COLUMNS,

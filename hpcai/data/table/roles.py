@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from hpcai.core.text import did_you_mean, printable
+from hpcai.common.text import did_you_mean, printable
 from hpcai.data.encoding.preprocessing import label_columns
 from hpcai.data.encoding.spec import DataSpec, choose_label
 from hpcai.data.options import DataOptions

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.table.splits import SplitKeys, split_rows
 from hpcai.data.validation import Validation
 from hpcai.ops.reference.sparse import unpacked

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.dataset import hold_out
 from hpcai.data.in_memory.sparse import RowSplit
 from hpcai.data.table.cells import CodedTexts, canonical_form

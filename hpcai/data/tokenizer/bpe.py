@@ -21,12 +21,12 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core.arguments import integer, local_path, require_file
-from hpcai.core.files import atomic_write
-from hpcai.core.memory import available
-from hpcai.core.options import option, positional
-from hpcai.core.text import counted, short_repr
-from hpcai.core.xp import Array
+from hpcai.common.arguments import integer, local_path, require_file
+from hpcai.common.files import atomic_write
+from hpcai.common.memory import available
+from hpcai.common.options import option, positional
+from hpcai.common.text import counted, short_repr
+from hpcai.common.xp import Array
 from hpcai.data.language.text import FILE
 from hpcai.data.tokenizer import corpus, words
 from hpcai.errors import DataError, UsageError

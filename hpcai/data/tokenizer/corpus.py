@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.comm import WorkGroup
-from hpcai.core import log
-from hpcai.core.text import name_list
+from hpcai.common import log
+from hpcai.common.text import name_list
 from hpcai.data import safe_files
 from hpcai.data.language import text
 from hpcai.data.tokenizer import words

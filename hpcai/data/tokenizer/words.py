@@ -14,7 +14,7 @@ from typing import BinaryIO
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data import safe_files
 from hpcai.errors import DataError
 

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops, reduce
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array, namespace
 from hpcai.ops import generation, lossless
 from hpcai.ops.gpu import collective_launches, copy_launches, update_launches
 from hpcai.ops.gpu.memory import address

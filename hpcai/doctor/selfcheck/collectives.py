@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.doctor.selfcheck.comparison import ROUNDING, Case, differences
 from hpcai.reduce import CODECS, ErrorFeedbackState, by_name, reduce_with_residual, total_residual
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import counted
-from hpcai.core.xp import to_host
+from hpcai.common.text import counted
+from hpcai.common.xp import to_host
 
 Case = tuple[str, Callable[[], Iterator[str]]]
 """A name, and a function that runs the case and yields what is wrong."""

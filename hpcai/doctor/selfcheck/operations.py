@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
+from hpcai.common.packing import END
+from hpcai.common.xp import Array, accumulation_dtype, to_host
 from hpcai.compress.top_k import largest
-from hpcai.core.packing import END
-from hpcai.core.xp import Array, accumulation_dtype, to_host
 from hpcai.data import source
 from hpcai.doctor.selfcheck import adapters, table
 from hpcai.doctor.selfcheck.comparison import ROUNDING, Case, differences

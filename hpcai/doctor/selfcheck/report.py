@@ -15,7 +15,7 @@ from hpcai import ops
 from hpcai.comm.base import tuning_cache
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.mpi_aware import DRIVER
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.doctor import gpus
 from hpcai.doctor.selfcheck import worker
 

@@ -27,8 +27,8 @@ from hpcai.comm.gpu import winners
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.jobs import job
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.text import one_line
-from hpcai.core.xp import DTYPES
+from hpcai.common.text import one_line
+from hpcai.common.xp import DTYPES
 from hpcai.doctor import gpus
 from hpcai.doctor.selfcheck import collectives, operations
 from hpcai.doctor.selfcheck.comparison import Case

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.gpu.launches import SHORT_NAMES, THREADS, WARP, launch
 from hpcai.ops.gpu.memory import address
 from hpcai.ops.reference.layers import FOLD_OPERATIONS

@@ -15,8 +15,8 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from hpcai.core import files, node_disk
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common import files, node_disk
+from hpcai.common.version import PACKAGE_DIR
 
 FUSED = {"attention.cu"}
 """Files compiled with fused multiply-add: they are compute-bound, and need not match the CPU."""

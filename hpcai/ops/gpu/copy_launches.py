@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import DTYPES, Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import DTYPES, Array, namespace
 from hpcai.ops.gpu.launches import THREADS, launch
 
 # As in copy.cu.

@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.xp import DTYPES, Array, bfloat16, namespace
+from hpcai.common.integers import round_up
+from hpcai.common.xp import DTYPES, Array, bfloat16, namespace
 from hpcai.ops.blas import USE_TF32
 from hpcai.ops.gpu.launches import cast_into, require_reachable
 

@@ -16,9 +16,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core import log
-from hpcai.core.text import one_line
-from hpcai.core.xp import DTYPES, Array, namespace
+from hpcai.common import log
+from hpcai.common.text import one_line
+from hpcai.common.xp import DTYPES, Array, namespace
 from hpcai.ops.gpu.cublas import ALIGNMENT
 
 ATTENTION = "attention"

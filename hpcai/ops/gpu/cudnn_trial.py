@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array, to_host
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array, to_host
 from hpcai.ops.gpu import cudnn
 
 TOLERANCE = 1 / 32

@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import counted, one_line
-from hpcai.core.xp import Array, namespace
+from hpcai.common.text import counted, one_line
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.memory import address as address
 from hpcai.ops.gpu.memory import enable_peer_access as enable_peer_access

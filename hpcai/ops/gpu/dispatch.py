@@ -12,7 +12,7 @@ import cupy
 import numpy as np
 from cupyx.scipy import special
 
-from hpcai.core.xp import on_its_gpu
+from hpcai.common.xp import on_its_gpu
 from hpcai.ops.gpu import (  # noqa: F401  (they register their kernels)
     image_launches,
     language_launches,

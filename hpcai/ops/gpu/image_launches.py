@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace
 from hpcai.ops.gpu import cublas, cudnn
 from hpcai.ops.gpu.launches import NULL, THREADS, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import f32_kernel, relu_backward_into, relu_into

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.packing import END
-from hpcai.core.xp import DTYPES, Array, namespace
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.packing import END
+from hpcai.common.xp import DTYPES, Array, namespace
 from hpcai.ops.gpu import cudnn
 from hpcai.ops.gpu.launches import THREADS, WARP, _pieces, kernel, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import _floats, column_sums_into, f32_kernel, or_null

@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import DTYPES, Array, constant, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import DTYPES, Array, constant, namespace
 from hpcai.ops.gpu import compiled
 from hpcai.ops.gpu.memory import enable_peer_access
 from hpcai.ops.reference import layers

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace
 from hpcai.ops.gpu import cublas
 from hpcai.ops.gpu.launches import NULL, THREADS, _pieces, kernel, launch, launch_rows, typed
 from hpcai.ops.reference import rows

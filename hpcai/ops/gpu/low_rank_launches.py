@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace
 from hpcai.ops.gpu.launches import WARP, _table, launch
 
 ROWS_OF_WARP = 4

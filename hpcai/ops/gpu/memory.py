@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 
 PEER_ACCESS_ALREADY_ENABLED = 704
 """cudaErrorPeerAccessAlreadyEnabled."""

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace
 from hpcai.ops.blocks import block_count
 from hpcai.ops.gpu.launches import THREADS, WARP, launch
 

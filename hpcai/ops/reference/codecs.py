@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.xp import namespace
+from hpcai.common.integers import round_up
+from hpcai.common.xp import namespace
 
 BLOCK = 256
 GROUPS = 16

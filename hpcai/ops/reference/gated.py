@@ -6,8 +6,8 @@ from math import pi, sqrt
 
 import numpy as np
 
-from hpcai.core.packing import END
-from hpcai.core.xp import namespace
+from hpcai.common.packing import END
+from hpcai.common.xp import namespace
 from hpcai.ops.reference.rows import masked, positions_of
 
 GELU = 2 * sqrt(2 / pi), 2 * sqrt(2 / pi) * 0.044715

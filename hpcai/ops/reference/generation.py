@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.ops.reference.packed import PAGE, SMALLEST
 
 COLUMNS = 32

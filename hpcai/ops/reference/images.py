@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import namespace
+from hpcai.common.xp import namespace
 from hpcai.ops.reference import layers
 from hpcai.ops.reference.rows import EPSILON
 

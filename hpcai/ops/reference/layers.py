@@ -13,7 +13,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 
 FOLD_OPERATIONS = {"sum": 0, "max": 1, "min": 2, "prod": 3}
 """The operations of `fold_into`, with their codes in the C++ and CUDA kernels."""

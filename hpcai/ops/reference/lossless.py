@@ -23,8 +23,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 
 BLOCK = 256
 GROUP = 64

@@ -11,7 +11,7 @@ from math import sqrt
 
 import numpy as np
 
-from hpcai.core.integers import round_up
+from hpcai.common.integers import round_up
 
 PAGE = 16
 """Positions in a page of the key-value cache: as many as a vector in the kernels has floats."""

@@ -6,7 +6,7 @@ from math import pi, sqrt
 
 import numpy as np
 
-from hpcai.core.xp import namespace
+from hpcai.common.xp import namespace
 from hpcai.ops.reference import layers
 
 EPSILON = 1e-5

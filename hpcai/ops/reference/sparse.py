@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 MAX_FEATURES = 1 << 31
 

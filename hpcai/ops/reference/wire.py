@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, bfloat16, float8
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, bfloat16, float8
 from hpcai.ops.reference.codecs import BLOCK, SMALLEST_SCALE, in_blocks, random_bits
 
 

@@ -20,9 +20,9 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import has_two_levels, layout_of
 from hpcai.comm.base.protocols import Collectives
 from hpcai.comm.communicator import Communicator
-from hpcai.core import log
-from hpcai.core.log import advisory
-from hpcai.core.xp import Array, namespace
+from hpcai.common import log
+from hpcai.common.log import advisory
+from hpcai.common.xp import Array, namespace
 from hpcai.ops import native
 from hpcai.ops.signature import is_array
 from hpcai.reduce.buckets.counting import CostRecord, bytes_between_nodes

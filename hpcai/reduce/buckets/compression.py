@@ -7,9 +7,9 @@ from itertools import groupby
 from math import prod
 from typing import NamedTuple
 
+from hpcai.common.arena import BUCKET_BYTES as BUCKET_BYTES
+from hpcai.common.arena import Layout, Slot
 from hpcai.compress.codec import Codec
-from hpcai.core.arena import BUCKET_BYTES as BUCKET_BYTES
-from hpcai.core.arena import Layout, Slot
 from hpcai.ops.wire import BITS
 from hpcai.reduce.buckets.bucket import BucketPart, BucketReducer
 from hpcai.reduce.reducers.codec_table import WITHOUT_RESIDUAL, by_name, reducer_of

@@ -22,7 +22,7 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels, has_two_levels, layout_of, levels_of
 from hpcai.comm.base.protocols import Collectives
 from hpcai.comm.executors.python import PythonExecutor, Routine
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.ops import wire
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.reduce.reducers.reducer import Reducer, chunks_of

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.arena import Layout
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.common.arena import Layout
+from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.reduce.buckets.counting import SilentRank
 
 WINDOW = 1 << 20

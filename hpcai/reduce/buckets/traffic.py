@@ -17,7 +17,7 @@ from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors import cost_model
 from hpcai.comm.executors.runner import call_of
-from hpcai.core.xp import accumulation_dtype, bfloat16
+from hpcai.common.xp import accumulation_dtype, bfloat16
 from hpcai.reduce.buckets.counting import ExactCall
 
 

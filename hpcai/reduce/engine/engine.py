@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
+from hpcai.common import arena
+from hpcai.common.text import short_repr
+from hpcai.common.xp import Array, to_host
 from hpcai.compress.codec import Codec
-from hpcai.core import arena
-from hpcai.core.text import short_repr
-from hpcai.core.xp import Array, to_host
 from hpcai.errors import UsageError
 from hpcai.reduce import advice
 from hpcai.reduce.buckets import residuals

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.text import one_line
-from hpcai.core.xp import DTYPES, Array, namespace, to_library
+from hpcai.common.text import one_line
+from hpcai.common.xp import DTYPES, Array, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
 from hpcai.ops.gpu import copy_launches

@@ -18,9 +18,9 @@ from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
 from hpcai.comm.base import votes
 from hpcai.comm.base.levels import has_two_levels
 from hpcai.comm.communicator import Communicator
-from hpcai.core import arena, log
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library
+from hpcai.common import arena, log
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array, accumulation_dtype, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
 from hpcai.ops.gpu.memory import address

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.core import pytrees
+from hpcai.common import pytrees
 from hpcai.errors import UsageError
 from hpcai.ops import native
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import native
 from hpcai.ops.gpu.memory import address, extent
 

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
-from hpcai.core import arena
-from hpcai.core.text import counted, one_line
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.text import counted, one_line
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.reduce.advice import SAFE_CODECS
 from hpcai.reduce.buckets import residuals

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from hpcai.comm.base import votes
 from hpcai.comm.communicator import Communicator
-from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.reduce.engine.overlaps import byte_range, shares_memory
 

@@ -17,7 +17,7 @@ import numpy as np
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import Levels
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.ops.blocks import BLOCK
 from hpcai.ops.gpu import payload_launches
 from hpcai.reduce.reducers.lengths import bucket_repeats, require_equal_length

@@ -14,10 +14,10 @@ from hpcai.comm.algorithms import schedule
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.levels import has_two_levels, layout_of, levels_of
 from hpcai.comm.base.protocols import Collectives
+from hpcai.common import log
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array, namespace
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_with_feedback, payload_bytes
-from hpcai.core import log
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
 from hpcai.reduce.reducers import by_node

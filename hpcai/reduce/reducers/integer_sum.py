@@ -13,8 +13,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace
 from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
 from hpcai.ops.gpu import payload_launches

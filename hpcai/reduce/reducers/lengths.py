@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import RankMismatch
 from hpcai.ops.signature import is_array
 from hpcai.reduce.reducers.reducer import Reduced, Reducer, State, in_default_float_mode

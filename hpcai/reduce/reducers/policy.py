@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.text import counted
-from hpcai.core.xp import Array, namespace
+from hpcai.common.text import counted
+from hpcai.common.xp import Array, namespace
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
 from hpcai.reduce.reducers.combine import exact

@@ -22,7 +22,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.xp import Array, copy_into, namespace
+from hpcai.common.xp import Array, copy_into, namespace
 from hpcai.ops import random, signature
 from hpcai.ops.gpu.device import address
 from hpcai.ops.gpu.low_rank_launches import LowRank

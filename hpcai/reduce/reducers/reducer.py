@@ -10,8 +10,8 @@ import numpy as np
 
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core import eager
-from hpcai.core.xp import Array, on_its_gpu
+from hpcai.common import eager
+from hpcai.common.xp import Array, on_its_gpu
 from hpcai.ops import foreign, native
 
 State = Any

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.ops import integers, native
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes

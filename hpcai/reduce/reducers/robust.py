@@ -14,9 +14,9 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.base.protocols import Collectives
-from hpcai.core.choices import Choice
-from hpcai.core.text import did_you_mean
-from hpcai.core.xp import Array, namespace
+from hpcai.common.choices import Choice
+from hpcai.common.text import did_you_mean
+from hpcai.common.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.ops import signature
 from hpcai.ops.signature import takes

@@ -13,10 +13,10 @@ import numpy as np
 from hpcai.comm.algorithms import compressed
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.base.layout import NodeLayout
+from hpcai.common import log
+from hpcai.common.arena import merge_slices
+from hpcai.common.xp import Array
 from hpcai.compress.codec import Codec
-from hpcai.core import log
-from hpcai.core.arena import merge_slices
-from hpcai.core.xp import Array
 from hpcai.ops.blocks import BLOCK, block_count
 from hpcai.ops.signature import takes
 from hpcai.ops.wire import STOCHASTIC, record_bytes

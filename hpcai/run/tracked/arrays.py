@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array, constant, copy_into, to_host
+from hpcai.common.xp import Array, constant, copy_into, to_host
 from hpcai.errors import CheckpointError
 
 DTENSOR = "dtensor"

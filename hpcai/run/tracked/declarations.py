@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, NamedTuple
 
-from hpcai.core.arguments import integer, one_of, require
+from hpcai.common.arguments import integer, one_of, require
 
 MergeRule = Literal["sum", "mean", "max", "min", "first", "reset"]
 

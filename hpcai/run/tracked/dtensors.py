@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.comm import schedule
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.encoding import ArrayAddress

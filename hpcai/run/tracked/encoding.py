@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.kinds import KINDS
 from hpcai.run.tracked.tree import ARRAY, PLAIN, StateNode, path_of

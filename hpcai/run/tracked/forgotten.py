@@ -17,7 +17,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from types import FrameType, GeneratorType
 from typing import Any
 
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.run.call_site import variables_of
 from hpcai.run.tracked import arrays, generators, kinds, unsaved
 from hpcai.run.tracked.implicit import digest_of

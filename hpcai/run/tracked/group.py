@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpcai.comm import Communicator, votes
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.run.tracked.tree import digest_of_all
 
 T = TypeVar("T")

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from hpcai.comm import votes
-from hpcai.core import log
-from hpcai.core.log import advisory
+from hpcai.common import log
+from hpcai.common.log import advisory
 from hpcai.run.tracked import arrays, dtensors, generators, gpus, kinds, merging
 from hpcai.run.tracked.generators import CUDA, name_of_gpu
 from hpcai.run.tracked.group import StateRanks

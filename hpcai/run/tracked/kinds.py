@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.core.pytrees import MAX_DEPTH, KeyPath, format_path
-from hpcai.core.text import one_line
+from hpcai.common.pytrees import MAX_DEPTH, KeyPath, format_path
+from hpcai.common.text import one_line
 from hpcai.errors import UsageError
 from hpcai.reduce import GradientReducer
 from hpcai.run.tracked import arrays

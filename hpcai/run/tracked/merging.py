@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import short_repr
+from hpcai.common.text import short_repr
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.generators import NewSeed

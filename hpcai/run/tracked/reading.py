@@ -20,10 +20,10 @@ from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
 from hpcai.checkpoint.pieces import image_fits
 from hpcai.comm import WorkGroup
-from hpcai.core import memory
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array
+from hpcai.common import memory
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array
 from hpcai.run.tracked import encoding
 from hpcai.run.tracked.encoding import (
     PARTS,

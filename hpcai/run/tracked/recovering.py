@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpcai.comm import votes
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.errors import CheckpointError, DataError, RanksLost
 from hpcai.run.tracked import arrays, dtensors, generators, kinds, merging
 from hpcai.run.tracked.declarations import Declaration

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.core import log
-from hpcai.core.log import advisory
-from hpcai.core.text import counted, name_list
+from hpcai.common import log
+from hpcai.common.log import advisory
+from hpcai.common.text import counted, name_list
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import dtensors, implicit, kinds, merging, reducers, structure
 from hpcai.run.tracked.declarations import Declaration

@@ -11,10 +11,10 @@ import numpy as np
 
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator, votes
-from hpcai.core import log
-from hpcai.core.log import advisory
-from hpcai.core.text import counted, name_list, one_line
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common import log
+from hpcai.common.log import advisory
+from hpcai.common.text import counted, name_list, one_line
+from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce import GradientReducer
 from hpcai.run.state import Capture

@@ -12,8 +12,8 @@ import copy
 import itertools
 from collections.abc import Iterator, Sequence
 
-from hpcai.core.log import advisory
-from hpcai.core.text import counted, short_repr
+from hpcai.common.log import advisory
+from hpcai.common.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.tracked import arrays, kinds, merging
 from hpcai.run.tracked.declarations import is_sharded_object

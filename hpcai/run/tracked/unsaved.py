@@ -13,9 +13,9 @@ from itertools import islice
 from typing import Any
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.core import log
-from hpcai.core.log import advisory
-from hpcai.core.text import name_list
+from hpcai.common import log
+from hpcai.common.log import advisory
+from hpcai.common.text import name_list
 from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.tree import ARRAY, StateNode, digest_of_text, nodes
 

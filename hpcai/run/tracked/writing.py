@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.run.state import Capture
 from hpcai.run.tracked import arrays, dtensors, encoding
 from hpcai.run.tracked.declarations import Declaration

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from hpcai.comm import Communicator
+from hpcai.common.xp import Array, namespace
 from hpcai.compress.codec import Codec, add_decoded
-from hpcai.core.xp import Array, namespace
 from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.decentralized.topology import TOPOLOGIES, Round, Topology
 from hpcai.strategies.strategy import (

@@ -20,9 +20,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from hpcai.core import arena
-from hpcai.core.arena import Layout, Slot
-from hpcai.core.xp import Array, namespace
+from hpcai.common import arena
+from hpcai.common.arena import Layout, Slot
+from hpcai.common.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.reduce import BucketReducer

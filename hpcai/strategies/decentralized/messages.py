@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator, Inbox, Pending, send_bare
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.strategies.parameter_server.pushes import HEADERS, start_receive, start_send, wait_all
 
 ACK = 0.0

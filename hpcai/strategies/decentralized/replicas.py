@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 
 from hpcai.comm import Background, Communicator, Deferred, all_or_none, votes
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.parallel import gradient_sums
 from hpcai.parallel.mesh import replica_mesh

@@ -33,7 +33,7 @@ from time import perf_counter
 import numpy as np
 
 from hpcai.comm import Communicator, all_or_none
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.nn.table import SPARSE
 from hpcai.ops.reference.sparse import features_of

@@ -14,10 +14,10 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import MESSAGE_BYTES, Communicator, Pending, message, schedule
+from hpcai.common.arena import ALIGN
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.compress.codec import Codec, Payload, encode_with_feedback
-from hpcai.core.arena import ALIGN
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
 from hpcai.parallel.zero import Piece, back_to_back, shard_size
 from hpcai.reduce import decode_into
 from hpcai.strategies.strategy import PersistentArray

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from hpcai.comm import Inbox, Pending, message
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.optim.groups import located
 from hpcai.strategies.parameter_server.ledger import (
     NO_PART,

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from hpcai.core.arena import Layout
-from hpcai.core.xp import Array
+from hpcai.common.arena import Layout
+from hpcai.common.xp import Array
 from hpcai.nn.sparse import TABLES
 from hpcai.optim.optimizers import Optimizer
 from hpcai.strategies.parameter_server.ledger import NO_PART, Ledger
@@ -39,7 +39,7 @@ FEATURE_DTYPE = np.int32
 class RowIndex:
     """Maps features to the positions of their parameters in the flat layout, and to servers.
 
-    >>> from hpcai.core.arena import layout
+    >>> from hpcai.common.arena import layout
     >>> shapes = {"a.weight": (99,), "a.bias": (1,)}
     >>> index = RowIndex(layout(shapes), [[slice(0, 50)], [slice(50, 128)]])
     >>> features = np.array([3, 70])

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.parallel.zero import Piece, back_to_back
 from hpcai.strategies.parameter_server.pushes import (
     PushCompression,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator, Pending, message
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.strategies.parameter_server.ledger import NO_PART, BatchPart, PartMetrics
 from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_receive, wait_all
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState

@@ -15,8 +15,8 @@ from typing import Any
 
 from hpcai import ops
 from hpcai.comm import Collectives, Communicator, NodeLayout, votes
-from hpcai.core import arena
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.xp import Array
 from hpcai.parallel.zero import GatheredParameters, ShardedGradients
 from hpcai.reduce import BucketReducer, ResidualSpan, largest_magnitude
 from hpcai.strategies.sharded import Sharded

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from math import prod
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.optim import orthogonal
 from hpcai.optim.scale import as_operand, unless_skipped
 from hpcai.parallel.matrices import (

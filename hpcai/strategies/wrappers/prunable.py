@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.nn import models, pruning
 from hpcai.nn.models import Model
 from hpcai.optim.movement import MOVEMENT

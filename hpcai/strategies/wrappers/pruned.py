@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.nn.models import Model
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import (

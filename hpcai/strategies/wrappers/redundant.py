@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.sharded import Sharded, named_arrays, update_scale
 from hpcai.strategies.strategy import (

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.reduce import Counting, Reducer
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, Setup, Strategy, Wrapped, wrap_strategy

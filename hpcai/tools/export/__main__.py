@@ -24,11 +24,11 @@ from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.pretrained import config, hub
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import log
-from hpcai.core.arguments import Parser, local_path
-from hpcai.core.options import REQUIRED, flag, option, positional
-from hpcai.core.text import counted, one_line, parse_bytes
-from hpcai.core.xp import DTYPES, Array
+from hpcai.common import log
+from hpcai.common.arguments import Parser, local_path
+from hpcai.common.options import REQUIRED, flag, option, positional
+from hpcai.common.text import counted, one_line, parse_bytes
+from hpcai.common.xp import DTYPES, Array
 from hpcai.data.encoding import old_checkpoints
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.language import text

@@ -22,8 +22,8 @@ from hpcai.checkpoint.pretrained.gpt2 import (
 )
 from hpcai.checkpoint.weights import Weights
 from hpcai.checkpoint.weights import read as read_weights
-from hpcai.core.lazy_array import lazy_array
-from hpcai.core.xp import Array
+from hpcai.common.lazy_array import lazy_array
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.tools.export import model_files
 

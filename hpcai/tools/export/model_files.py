@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core.lazy_array import lazy_array
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common.lazy_array import lazy_array
+from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import UsageError
 from hpcai.tools.export.tensors import write_tensors
 

@@ -21,7 +21,7 @@ from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import lora
 from hpcai.nn.transformer import Transformer

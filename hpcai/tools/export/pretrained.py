@@ -18,8 +18,8 @@ import numpy as np
 from hpcai.checkpoint.pretrained import hub, llama, reader
 from hpcai.checkpoint.pretrained.config import ModelConfig, TensorRows, Translation
 from hpcai.checkpoint.weights import Weights
-from hpcai.core.lazy_array import lazy_array
-from hpcai.core.xp import Array
+from hpcai.common.lazy_array import lazy_array
+from hpcai.common.xp import Array
 from hpcai.data.language import text
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError

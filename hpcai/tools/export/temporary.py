@@ -9,7 +9,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-from hpcai.core.handlers import handling
+from hpcai.common.handlers import handling
 
 
 def temporary_path_for(output: Path) -> Path:

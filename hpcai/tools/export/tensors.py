@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import HpcaiError, UsageError
 
 DTYPE_NAMES = {

@@ -1,4 +1,4 @@
-# The names of this package. core/front.py imports each at its first use.
+# The names of this package. common/front.py imports each at its first use.
 
 from hpcai.tools.inference.engine import Engine as Engine
 from hpcai.tools.inference.engine import GenerationRequest as GenerationRequest

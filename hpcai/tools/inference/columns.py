@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import array_scale
 from hpcai.data.encoding.spec import DataSpec, match_columns
 from hpcai.data.in_memory.arrays import require_scale

@@ -20,8 +20,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import READING, WorkGroup
-from hpcai.core import progress
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common import progress
+from hpcai.common.xp import Array, bfloat16
 from hpcai.errors import UsageError
 from hpcai.nn import memory
 from hpcai.nn.grouped import Heads

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import memory
 from hpcai.ops import random

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.core import log
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.spec import LABELS, DataSpec, choose_label, column_positions

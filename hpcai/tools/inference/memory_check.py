@@ -8,9 +8,9 @@ from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import memory
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted
+from hpcai.common import memory
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.ops.packed import PAGE, padded
 from hpcai.parallel.mesh import Mesh

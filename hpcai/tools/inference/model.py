@@ -21,8 +21,8 @@ from hpcai.checkpoint.pretrained import config
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm import READING, WorkGroup, threads
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import cells, log
-from hpcai.core.xp import DTYPES, Array
+from hpcai.common import cells, log
+from hpcai.common.xp import DTYPES, Array
 from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import losses, models, quantized, rounding

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 MAX_BATCH_ROWS = 1024
 """The maximum number of rows in a batch. A longer request takes several steps."""

@@ -13,8 +13,8 @@ import numpy as np
 
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.xp import Array
 from hpcai.data import sources
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, map_splits, windows
 from hpcai.data.encoding.array_scales import Scaler

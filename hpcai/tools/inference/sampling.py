@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import random
 
 MAX_TOP_LOGPROBS = 20

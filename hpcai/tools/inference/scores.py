@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.array_scales import Scaler
 from hpcai.data.encoding.preprocessing import decode_labels, num_outputs, scale_of
 from hpcai.errors import UsageError

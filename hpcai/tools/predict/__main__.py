@@ -17,9 +17,9 @@ from time import perf_counter
 from typing import Any, Literal
 
 from hpcai.comm import Communicator, run_main
-from hpcai.core import log
-from hpcai.core.arguments import Parser, integer, local_path, require_file
-from hpcai.core.options import REQUIRED, option, positional
+from hpcai.common import log
+from hpcai.common.arguments import Parser, integer, local_path, require_file
+from hpcai.common.options import REQUIRED, option, positional
 from hpcai.data.dataset import unseen_warnings
 from hpcai.errors import UsageError
 from hpcai.tools.inference.rows import data_files

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.parallel.predictor import Tally
 from hpcai.tools.inference.rows import CsvStyle

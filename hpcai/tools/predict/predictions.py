@@ -12,8 +12,8 @@ import numpy as np
 
 from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import WorkGroup, job
-from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.xp import Array
 from hpcai.data.dataset import empty_dataset, merged_unseen
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.in_memory.rank_rows import require_same

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import label_unit
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.nn.metrics import MAX_LISTED, RegressionMoments, class_metrics, regression_metrics

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import computing
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Chunk
 from hpcai.data.encoding.preprocessing import class_values, decode_labels, num_outputs, shaped_scale
 from hpcai.data.encoding.spec import DataSpec

@@ -11,10 +11,10 @@ from time import monotonic
 import numpy as np
 
 from hpcai.comm import Communicator, WorkGroup, run_main
-from hpcai.core.arguments import Parser, integer, local_path, number, with_description
-from hpcai.core.integers import ceil_div
-from hpcai.core.options import option
-from hpcai.core.text import counted, duration
+from hpcai.common.arguments import Parser, integer, local_path, number, with_description
+from hpcai.common.integers import ceil_div
+from hpcai.common.options import option
+from hpcai.common.text import counted, duration
 from hpcai.embeddings.tables import Embeddings, TablesState
 from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.optim.optimizers import adam

@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.memory import available
-from hpcai.core.text import counted, one_line
-from hpcai.core.xp import Array
+from hpcai.common.memory import available
+from hpcai.common.text import counted, one_line
+from hpcai.common.xp import Array
 from hpcai.data import safe_files, sharding
 from hpcai.errors import DataError
 from hpcai.ops.random import generator

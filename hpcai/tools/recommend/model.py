@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.embeddings.tables import Embeddings
 from hpcai.tools.recommend.clicks import Clicks, ClickSource
 

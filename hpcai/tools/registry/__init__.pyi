@@ -1,4 +1,4 @@
-# The names of this package. core/front.py imports each at its first use.
+# The names of this package. common/front.py imports each at its first use.
 
 from hpcai.tools.registry.changes import attest as attest
 from hpcai.tools.registry.changes import collect as collect

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 from hpcai.comm import Communicator, job, run_command
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import nonempty
-from hpcai.core.options import option, positional
-from hpcai.core.text import one_line
+from hpcai.common.arguments import nonempty
+from hpcai.common.options import option, positional
+from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError
 from hpcai.tools.registry.commands import ROOT_COMMANDS, Command, VersionOptions, parser
 from hpcai.tools.registry.folder import Registry

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.checkpoint.described import RunMetadata
-from hpcai.core.text import printable
+from hpcai.common.text import printable
 from hpcai.tools.registry import history
 from hpcai.tools.registry.state import Version
 

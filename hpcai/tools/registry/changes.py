@@ -24,7 +24,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from hpcai.core.text import did_you_mean
+from hpcai.common.text import did_you_mean
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.tools.registry import copying, history, pieces, policy
 from hpcai.tools.registry.folder import PENDING, VERSIONS, Registry

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Parser, integer, nonempty
-from hpcai.core.options import option, positional
-from hpcai.core.text import counted, printable
+from hpcai.common.arguments import Parser, integer, nonempty
+from hpcai.common.options import option, positional
+from hpcai.common.text import counted, printable
 from hpcai.errors import UsageError
 from hpcai.tools.registry import cards, changes, verifying
 from hpcai.tools.registry.folder import Registry

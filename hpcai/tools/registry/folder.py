@@ -22,7 +22,7 @@ from typing import Any
 
 from hpcai.checkpoint import storage
 from hpcai.checkpoint.storage import Readable
-from hpcai.core import environment
+from hpcai.common import environment
 from hpcai.errors import AccessDenied, CheckpointError, UsageError
 from hpcai.tools.registry import cards, history, pieces, policy, state
 from hpcai.tools.registry.copying import MODEL, SIGNATURE

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Readable
 from hpcai.comm import READING, Communicator, WorkGroup
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.errors import CheckpointError
 
 FILE = "pieces.json"

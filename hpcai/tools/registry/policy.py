@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from hpcai.core.text import did_you_mean, one_line, short_repr
+from hpcai.common.text import did_you_mean, one_line, short_repr
 from hpcai.errors import UsageError
 from hpcai.tools.registry.signing import keys
 

@@ -14,9 +14,9 @@ from hpcai.checkpoint import finding, naming, weights
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import READING, Communicator, WorkGroup
-from hpcai.core.options import flag
-from hpcai.core.text import counted
-from hpcai.core.version import __version__
+from hpcai.common.options import flag
+from hpcai.common.text import counted
+from hpcai.common.version import __version__
 from hpcai.data.fingerprint import describe_change
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.tools.registry.folder import Registry

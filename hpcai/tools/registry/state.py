@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from hpcai.core.text import counted, did_you_mean
+from hpcai.common.text import counted, did_you_mean
 from hpcai.errors import UsageError
 from hpcai.tools.registry.policy import Policy
 

@@ -12,7 +12,7 @@ from typing import ParamSpec, TypeVar
 from hpcai.checkpoint import format
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator, threads
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.tools.registry import history, pieces
 from hpcai.tools.registry.folder import Registry

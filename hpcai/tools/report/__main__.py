@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcai.core import files
-from hpcai.core.arguments import Parser, local_file
-from hpcai.core.options import option, positional
-from hpcai.core.text import one_line
+from hpcai.common import files
+from hpcai.common.arguments import Parser, local_file
+from hpcai.common.options import option, positional
+from hpcai.common.text import one_line
 from hpcai.errors import DataError, HpcaiError, UsageError
 from hpcai.tools.report import reading
 from hpcai.tools.report.page import PAGE_START, page

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.core.text import counted, printable
+from hpcai.common.text import counted, printable
 from hpcai.tools.report import figures, formatting
 from hpcai.tools.report.chart import downsample
 from hpcai.tools.report.curve import Curve

@@ -5,7 +5,7 @@ from __future__ import annotations
 from html import escape
 from typing import Any
 
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.tools.report import formatting
 from hpcai.tools.report.reading import RunRecord
 

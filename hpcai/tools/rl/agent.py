@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core import arena
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.nn.external import is_module
 from hpcai.tools.rl import spaces, stored_spaces
 from hpcai.tools.rl.fixed import FixedArrays

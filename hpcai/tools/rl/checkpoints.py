@@ -16,9 +16,9 @@ from hpcai.checkpoint import finding, format
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint, CheckpointReader
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.core import arena, log
-from hpcai.core.text import short_repr
-from hpcai.core.xp import Array
+from hpcai.common import arena, log
+from hpcai.common.text import short_repr
+from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.state import Capture
 from hpcai.tools.rl.agent import Agent

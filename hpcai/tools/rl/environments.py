@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, job, votes
-from hpcai.core import log
-from hpcai.core.arguments import integer, require
-from hpcai.core.text import counted, one_line, short_repr
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.arguments import integer, require
+from hpcai.common.text import counted, one_line, short_repr
+from hpcai.common.xp import Array
 from hpcai.coupling.channel import Channel
 from hpcai.errors import UsageError
 from hpcai.tools.rl.library import gymnasium

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.arguments import integer, number, with_description
-from hpcai.core.xp import Array
+from hpcai.common.arguments import integer, number, with_description
+from hpcai.common.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.ops import random
 from hpcai.optim.optimizers import adamw

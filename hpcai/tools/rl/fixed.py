@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.nn.untrained import SERIALIZED
 
 

@@ -14,10 +14,10 @@ from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint
 from hpcai.comm import Communicator
 from hpcai.comm import job as processes
-from hpcai.core import log
-from hpcai.core.arguments import Reader, integer, one_of, require
-from hpcai.core.output import ignoring_write_errors
-from hpcai.core.text import counted, did_you_mean, name_list, short_repr
+from hpcai.common import log
+from hpcai.common.arguments import Reader, integer, one_of, require
+from hpcai.common.output import ignoring_write_errors
+from hpcai.common.text import counted, did_you_mean, name_list, short_repr
 from hpcai.errors import HpcaiError, Preempted, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
 from hpcai.run import exchange

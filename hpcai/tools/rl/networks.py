@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core import arena
-from hpcai.core.text import one_line, short_repr
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.text import one_line, short_repr
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import layers, losses, models
 from hpcai.nn.external import is_external, is_module

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.arguments import integer, number, one_of
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.arguments import integer, number, one_of
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.ops import integers, random
 from hpcai.optim import clip as clipping

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.tools.rl import spaces
 from hpcai.tools.rl.agent import Agent, BoundPolicy

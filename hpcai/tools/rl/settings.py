@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from hpcai.core import memory
-from hpcai.core.arguments import number, require, with_description
+from hpcai.common import memory
+from hpcai.common.arguments import number, require, with_description
 from hpcai.errors import UsageError
 
 Rate = float | Callable[[int], float]

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import short_repr
+from hpcai.common.text import short_repr
 from hpcai.coupling.channel import Channel
 from hpcai.coupling.layout import SolverArray
 from hpcai.errors import NonFiniteError, UsageError

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import short_repr
-from hpcai.core.xp import Array
+from hpcai.common.text import short_repr
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.tools.rl.library import gymnasium
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import short_repr
-from hpcai.core.xp import Array
+from hpcai.common.text import short_repr
+from hpcai.common.xp import Array
 from hpcai.tools.rl.spaces import Box, Dict, Discrete, Tuple
 
 Description = dict[str, Any]

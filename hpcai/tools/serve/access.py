@@ -13,7 +13,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 
-from hpcai.core.text import one_line
+from hpcai.common.text import one_line
 from hpcai.errors import AccessDenied, UsageError
 from hpcai.tools.registry import policy
 from hpcai.tools.registry.folder import Registry

@@ -11,7 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator
 
-from hpcai.core.text import one_line
+from hpcai.common.text import one_line
 from hpcai.data.language.chat import MAX_CHARACTERS
 from hpcai.errors import UsageError
 from hpcai.tools.inference.sampling import MAX_TOP_LOGPROBS

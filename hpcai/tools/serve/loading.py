@@ -13,8 +13,8 @@ import numpy as np
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import channels_in
 from hpcai.data.encoding.preprocessing import label_shape
 from hpcai.data.encoding.spec import DataSpec

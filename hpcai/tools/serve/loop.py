@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm import Communicator, votes
-from hpcai.core import log
-from hpcai.core.text import one_line
+from hpcai.common import log
+from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.parallel.mesh import Mesh
 from hpcai.tools.serve import broadcast

@@ -12,9 +12,9 @@ from typing import Any
 
 from hpcai.comm import READING, Communicator, WorkGroup
 from hpcai.comm.launch import identity
-from hpcai.core import log
-from hpcai.core.handlers import handling
-from hpcai.core.text import counted, one_line
+from hpcai.common import log
+from hpcai.common.handlers import handling
+from hpcai.common.text import counted, one_line
 from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel.mesh import Mesh

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from hpcai.core.arguments import Parser, integer, nonempty, number, with_description
-from hpcai.core.options import option, positional
+from hpcai.common.arguments import Parser, integer, nonempty, number, with_description
+from hpcai.common.options import option, positional
 from hpcai.errors import UsageError
 from hpcai.tools.inference import weights
 from hpcai.tools.inference.scheduler import MAX_GUESSES, SPECULATE_HELP

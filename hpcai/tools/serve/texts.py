@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.text import one_line
+from hpcai.common.text import one_line
 from hpcai.data.language.chat import ChatTemplate
 from hpcai.data.language.detokenizer import BYTE_TOKEN, PROMPT_TAIL, REPLACEMENT
 from hpcai.data.language.text import Tokens

@@ -16,9 +16,9 @@ from fastapi import FastAPI, Request, Response
 from fastapi.responses import HTMLResponse, JSONResponse, StreamingResponse
 from starlette.convertors import StringConvertor, register_url_convertor
 
-from hpcai.core.text import one_line
-from hpcai.core.version import __version__
-from hpcai.core.xp import Array
+from hpcai.common.text import one_line
+from hpcai.common.version import __version__
+from hpcai.common.xp import Array
 from hpcai.data.dataset import unseen_warnings
 from hpcai.errors import DataError
 from hpcai.monitor.exposition import CONTENT_TYPE, Exposition

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from hpcai.comm import Communicator, run_main
-from hpcai.core.arguments import Parser, local_path
-from hpcai.core.options import REQUIRED, option, positional
+from hpcai.common.arguments import Parser, local_path
+from hpcai.common.options import REQUIRED, option, positional
 from hpcai.nn.metrics import format_regression
 from hpcai.tools.shrink.methods import METHODS, OPTIONS
 from hpcai.tools.shrink.smaller import Stage, smaller

@@ -12,7 +12,7 @@ from typing import Any
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import READING, WorkGroup
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.data.encoding import old_checkpoints
 from hpcai.data.language import text
 from hpcai.data.sources import TABLE_OPTIONS

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
-from hpcai.core import arena
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.xp import Array
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.nn import models
 from hpcai.nn.layers import Layer, Multiply, apply_linear

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Reader, integer, number
-from hpcai.core.options import flag
-from hpcai.core.text import short_repr
+from hpcai.common.arguments import Reader, integer, number
+from hpcai.common.options import flag
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.tools.shrink.distil import distill
 from hpcai.tools.shrink.prune import prune

@@ -9,8 +9,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.checkpoint.weights import Weights
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.nn import pruning
 from hpcai.ops import blas
 from hpcai.tools.inference.model import MAX_DENSITY, sparse_multiply, uses_sparse_kernel

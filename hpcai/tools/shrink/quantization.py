@@ -9,8 +9,8 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models, quantized
 from hpcai.nn.layers import Layer

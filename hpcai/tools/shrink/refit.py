@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import WorkGroup, threads
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.ops import blas
 from hpcai.tools.inference.model import Restored

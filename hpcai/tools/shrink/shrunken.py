@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
 from hpcai.parallel import mesh as meshes
 from hpcai.tools.inference.model import Restored, restore

@@ -14,9 +14,9 @@ import numpy as np
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import READING, Communicator, WorkGroup, job
-from hpcai.core import files
-from hpcai.core.options import flag
-from hpcai.core.text import did_you_mean
+from hpcai.common import files
+from hpcai.common.options import flag
+from hpcai.common.text import did_you_mean
 from hpcai.data.encoding import old_checkpoints
 from hpcai.errors import UsageError
 from hpcai.tools.export import pretrained

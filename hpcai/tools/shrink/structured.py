@@ -8,10 +8,10 @@ import numpy as np
 
 from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.weights import Weights
-from hpcai.core.integers import ceil_div
-from hpcai.core.options import flag
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.options import flag
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import models, table
 from hpcai.tools.shrink.importance import importance

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from hpcai.checkpoint.weights import Weights
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn.table import MODELS, ModelSpec
 

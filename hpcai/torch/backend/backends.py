@@ -33,10 +33,10 @@ from torch.distributed import distributed_c10d
 from hpcai.comm import stacks, timeouts
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import log, patches, torch_groups
-from hpcai.core.commands import as_typed
-from hpcai.core.log import advisory
-from hpcai.core.text import counted
+from hpcai.common import log, patches, torch_groups
+from hpcai.common.commands import as_typed
+from hpcai.common.log import advisory
+from hpcai.common.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch.backend import start
 from hpcai.torch.backend.group import ProcessGroupHpcai, waits_limited

@@ -36,7 +36,7 @@ from hpcai.comm import (
     signal_log,
     timeouts,
 )
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.ops import threads
 from hpcai.torch.backend import signal_handlers
 from hpcai.torch.backend.callbacks import completions

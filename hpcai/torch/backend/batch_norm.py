@@ -12,7 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from hpcai.core import patches
+from hpcai.common import patches
 
 Sum = Callable[[torch.Tensor], torch.Tensor]
 """Returns a tensor's sum over the ranks, and is differentiable."""

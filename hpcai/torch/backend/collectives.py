@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import RankMismatch
 from hpcai.torch.backend.calls import InvalidCall
 from hpcai.torch.backend.reductions import Operation

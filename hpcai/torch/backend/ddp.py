@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.torch.backend import queued_calls
 
 

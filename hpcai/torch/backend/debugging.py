@@ -7,8 +7,8 @@ import os
 
 import torch.distributed as dist
 
-from hpcai.core import log
-from hpcai.core.log import advisory
+from hpcai.common import log
+from hpcai.common.log import advisory
 
 HANG_ADVICE = (
     "to find a hang, set HPCAI_TIMEOUT_S=60: hpcai then names the late rank and the line that it "

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d, rpc
 
 from hpcai.comm.launch import identity
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.errors import LaunchError
 from hpcai.torch.backend.group import ProcessGroupIdentity
 

@@ -26,7 +26,7 @@ from torch._C._dynamo import eval_frame
 from torch.distributed import ReduceOp, Work
 
 from hpcai.comm import ENDLESS_S, Communicator, outstanding, queued
-from hpcai.core.text import counted, short_repr
+from hpcai.common.text import counted, short_repr
 from hpcai.ops import native
 from hpcai.torch.backend import (
     background,

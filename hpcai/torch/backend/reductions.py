@@ -9,7 +9,7 @@ import torch
 from torch.distributed import ReduceOp
 
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.common.xp import Array, accumulation_dtype
 from hpcai.errors import UsageError
 from hpcai.torch.backend.tensors import DTYPES, array, contiguous, overwrite
 

@@ -17,7 +17,7 @@ from torch.autograd import profiler
 from torch.distributed import distributed_c10d
 from torch.overrides import has_torch_function_unary
 
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.torch.backend.calls import CompletedWork
 from hpcai.torch.backend.group import ProcessGroupHpcai, exclude_from_tracing
 from hpcai.torch.backend.reductions import NAMES

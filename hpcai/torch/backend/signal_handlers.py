@@ -26,8 +26,8 @@ from types import FrameType
 from typing import Any
 
 from hpcai.comm import signal_log, stacks
-from hpcai.core import environment, patches
-from hpcai.core.handlers import Handler
+from hpcai.common import environment, patches
+from hpcai.common.handlers import Handler
 
 UNINTERRUPTED = (
     "torch.autograd.graph",

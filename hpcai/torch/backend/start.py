@@ -22,8 +22,8 @@ import torch.distributed as dist
 from hpcai.comm import Communicator, descriptors, ended_peers, job, queued, tagged, timeouts, votes
 from hpcai.comm.launch import host, without_mpi
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import environment, patches
-from hpcai.core.text import counted
+from hpcai.common import environment, patches
+from hpcai.common.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch.backend import (
     background,

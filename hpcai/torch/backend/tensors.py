@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import torch
 
-from hpcai.core.xp import Array, bfloat16
+from hpcai.common.xp import Array, bfloat16
 from hpcai.ops import native
 from hpcai.torch.backend.calls import InvalidCall
 

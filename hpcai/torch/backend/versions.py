@@ -16,8 +16,8 @@ from torch._C._dynamo import eval_frame
 from torch.distributed import Work, distributed_c10d
 
 from hpcai.comm import Communicator, same_values
-from hpcai.core import log, patches
-from hpcai.core.log import advisory
+from hpcai.common import log, patches
+from hpcai.common.log import advisory
 from hpcai.errors import LaunchError
 
 OLDEST = (2, 6)

@@ -14,7 +14,7 @@ import torch
 from torch.distributed import Work
 
 from hpcai.comm import NAP_S, background, outstanding, queued, tagged
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import HpcaiError, RankMismatch, StallError
 from hpcai.ops import native
 from hpcai.torch.backend import progress

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.arguments import integer, require
-from hpcai.core.text import counted, short_repr
-from hpcai.core.xp import Array
+from hpcai.common.arguments import integer, require
+from hpcai.common.text import counted, short_repr
+from hpcai.common.xp import Array
 from hpcai.data.loading import order
 from hpcai.data.loading.loader import MAX_SEED, STATE_FORMAT, OrderState
 from hpcai.errors import DataError, UsageError

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from hpcai.comm import NodeLayout, WorkGroup, votes
 from hpcai.comm.launch.host import boot_id
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils import data as torch_data
 
-from hpcai.core.arguments import integer, require
+from hpcai.common.arguments import integer, require
 from hpcai.data.loading.loader import MAX_SEED
 from hpcai.errors import UsageError
 

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 import torch
 from torch.utils import data as torch_data
 
-from hpcai.core import log
-from hpcai.core.arguments import integer, require
+from hpcai.common import log
+from hpcai.common.arguments import integer, require
 from hpcai.data.loading.loader import MAX_BATCH, Loader
 from hpcai.errors import UsageError
 from hpcai.run.data_loaders import empty_batch

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.nn.untrained import SERIALIZED, StateAccess
 
 EXTRA_STATE = "_extra_state"

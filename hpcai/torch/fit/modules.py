@@ -16,9 +16,9 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from hpcai.core import arena
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common import arena
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import untrained
 from hpcai.nn.external import Functions, external, require_sum

@@ -19,8 +19,8 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import clipping
 from hpcai.nn.clipping import OuterProducts, PerSample

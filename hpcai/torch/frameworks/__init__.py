@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import sys
 
-from hpcai.core.importing import after_import
+from hpcai.common.importing import after_import
 
 TRAINER_MODULES = (
     "transformers.trainer",

@@ -17,9 +17,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.core import environment, patches
-from hpcai.core.batch_job import batch_job
-from hpcai.core.importing import after_import
+from hpcai.common import environment, patches
+from hpcai.common.batch_job import batch_job
+from hpcai.common.importing import after_import
 from hpcai.run import ownership, signals, site_signals
 from hpcai.torch.backend import backends
 from hpcai.torch.data import StatefulDataLoader

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.run import ownership
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import trainer_generator, trainer_warnings

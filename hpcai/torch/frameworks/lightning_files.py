@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from hpcai.core import files
+from hpcai.common import files
 
 finished_folders: set[str] = set()
 """The `default_root_dir` of each `fit` that this process has finished."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.torch.backend import backends
 
 _earlier: dict[str, int] = {}

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from hpcai.core import files, log
+from hpcai.common import files, log
 from hpcai.errors import UsageError
 from hpcai.run import ownership
 from hpcai.run.ownership import Ownership

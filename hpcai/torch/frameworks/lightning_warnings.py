@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.run.tracked import generators
 from hpcai.torch.data import StatefulDataLoader, samplers
 from hpcai.torch.frameworks.lightning_loaders import (

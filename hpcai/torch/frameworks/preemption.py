@@ -23,10 +23,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import environment, handlers
-from hpcai.core.job_record import TrainingRecord
-from hpcai.core.log import advisory
-from hpcai.core.text import name_list
+from hpcai.common import environment, handlers
+from hpcai.common.job_record import TrainingRecord
+from hpcai.common.log import advisory
+from hpcai.common.text import name_list
 from hpcai.errors import UsageError
 from hpcai.run import ownership, signals, site_signals
 from hpcai.run.requeue import RequeueGuard

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import safetensors
 
-from hpcai.core.text import name_list
+from hpcai.common.text import name_list
 from hpcai.torch.backend import backends
 
 MARKER = "_writing-{checkpoint}.{rank}"

@@ -20,8 +20,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from hpcai.core import environment, files, job_record
-from hpcai.core.text import counted
+from hpcai.common import environment, files, job_record
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.run import ownership
 from hpcai.run.ownership import ASIDE_PREFIX, Ownership

@@ -16,8 +16,8 @@ import torch
 import transformers
 from torch.utils.data import Subset, TensorDataset
 
-from hpcai.core import patches
-from hpcai.core.log import advisory
+from hpcai.common import patches
+from hpcai.common.log import advisory
 from hpcai.torch.frameworks.trainer_checkpoints import checkpoints_in
 
 SEED_EACH_SAMPLE_ADVICE = (

@@ -18,10 +18,10 @@ import numpy as np
 import torch
 
 from hpcai.comm import Communicator, WorkGroup, has_two_levels
+from hpcai.common import arena, log
+from hpcai.common.integers import round_up
+from hpcai.common.xp import Array, namespace
 from hpcai.compress.codec import Codec
-from hpcai.core import arena, log
-from hpcai.core.integers import round_up
-from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError
 from hpcai.reduce import (
     BUCKET_BYTES,

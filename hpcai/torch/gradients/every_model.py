@@ -14,7 +14,7 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.errors import UsageError
 from hpcai.torch.backend.group import ProcessGroupHpcai
 from hpcai.torch.gradients.hooks import CODED_DTYPES, hook

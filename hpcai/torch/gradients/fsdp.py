@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 
 from hpcai.comm import Communicator
-from hpcai.core import arena
-from hpcai.core.text import short_repr
+from hpcai.common import arena
+from hpcai.common.text import short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.reduce import FOR_SHARDS, BucketCompression, BucketReducer, advice, bucket_reducers
 from hpcai.torch.backend.calls import has_no_values

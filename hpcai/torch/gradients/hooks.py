@@ -22,8 +22,8 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcai.common.xp import Array
 from hpcai.compress.codec import Codec
-from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, wire
 from hpcai.reduce import Caller

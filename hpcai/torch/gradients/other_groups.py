@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from hpcai.comm import Communicator, device_of, timeouts
-from hpcai.core import torch_groups
+from hpcai.common import torch_groups
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import import_cupy
 from hpcai.torch.backend import backends, start

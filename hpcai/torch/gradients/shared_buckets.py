@@ -15,7 +15,7 @@ from typing import Any
 
 from torch.futures import Future
 
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.torch.backend import ddp
 from hpcai.torch.backend.group import ProcessGroupHpcai, exclude_from_tracing
 from hpcai.torch.gradients import symmetric

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from hpcai.comm import Communicator
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.errors import UsageError
 from hpcai.torch import allocator
 from hpcai.torch.backend import backends, ddp

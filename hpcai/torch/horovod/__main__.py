@@ -13,9 +13,9 @@ from typing import Any
 
 from hpcai.comm import ENDLESS_S, job
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import patches, program_files
-from hpcai.core.commands import as_typed
-from hpcai.core.text import counted
+from hpcai.common import patches, program_files
+from hpcai.common.commands import as_typed
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.torch import horovod
 from hpcai.torch.backend.group import waits_limited

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.torch.backend.tensors import require_cpu
 from hpcai.torch.horovod.collectives import COLLECTIVES, REDUCE_OPS, Reduction
 from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation, PendingCall

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.torch.gradients.compressed import ParameterReducers, by_name
 from hpcai.torch.horovod.calls import Adasum, Average, grouped_allreduce_, reduction
 from hpcai.torch.horovod.collectives import COLLECTIVES, Reduction

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from hpcai.comm import Communicator, job, same_values, votes
-from hpcai.core.text import short_repr
+from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.torch.backend import signal_handlers
 from hpcai.torch.horovod import stalls, timeline

@@ -12,8 +12,8 @@ import time
 import weakref
 
 from hpcai.comm import checks
-from hpcai.core import log
-from hpcai.core.log import advisory
+from hpcai.common import log
+from hpcai.common.log import advisory
 from hpcai.errors import UsageError
 from hpcai.torch.horovod.negotiation import Negotiation
 

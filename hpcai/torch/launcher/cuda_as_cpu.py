@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from hpcai.core import patches
+from hpcai.common import patches
 
 CPU = torch.device("cpu")
 BEFORE_CUDA_LOADER = 19

@@ -21,8 +21,8 @@ from typing import Any, NoReturn
 from torch.multiprocessing.spawn import ProcessExitedException
 
 from hpcai.comm import ended_peers, job, library, rank_exit, signal_log, stacks
-from hpcai.core import log, patches, program_files
-from hpcai.core.output import flush
+from hpcai.common import log, patches, program_files
+from hpcai.common.output import flush
 from hpcai.errors import HpcaiError
 from hpcai.run.signals import REQUEUE
 

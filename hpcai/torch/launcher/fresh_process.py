@@ -33,9 +33,9 @@ import numpy as np
 import torch
 
 from hpcai.comm import stacks
-from hpcai.core import patches
-from hpcai.core.output import flush
-from hpcai.core.text import one_line
+from hpcai.common import patches
+from hpcai.common.output import flush
+from hpcai.common.text import one_line
 from hpcai.torch.backend import backends
 from hpcai.torch.launcher import ending
 

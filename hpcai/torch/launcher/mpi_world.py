@@ -17,7 +17,7 @@ from typing import Any
 
 from hpcai.comm import foreign_waits, job
 from hpcai.comm.launch import launcher
-from hpcai.core import importing, log, patches
+from hpcai.common import importing, log, patches
 
 MPI4PY_ADVICE = (
     ". If the program works under torchrun, where mpi4py has a world of one, put --mpi-world self "

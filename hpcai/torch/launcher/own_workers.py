@@ -31,8 +31,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hpcai.comm import Communicator, stacks, watch
 from hpcai.comm.launch import processes
-from hpcai.core import linux, log
-from hpcai.core.log import advisory
+from hpcai.common import linux, log
+from hpcai.common.log import advisory
 from hpcai.errors import UsageError
 from hpcai.reduce import has_made_reducer
 from hpcai.torch.backend import backends

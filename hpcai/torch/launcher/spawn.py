@@ -29,8 +29,8 @@ from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedExc
 
 from hpcai.comm import ENDLESS_S, Communicator, ended_peers, timeouts
 from hpcai.comm.launch import identity
-from hpcai.core import patches
-from hpcai.core.text import counted
+from hpcai.common import patches
+from hpcai.common.text import counted
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
 from hpcai.torch.backend import backends, start
 from hpcai.torch.backend.group import ready_for_call, waits_limited

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.errors import UsageError
 
 

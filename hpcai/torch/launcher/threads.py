@@ -8,7 +8,7 @@ import torch
 
 from hpcai.comm import Communicator, votes
 from hpcai.comm.launch import placement
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.ops import blas
 
 

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.errors import UsageError
 from hpcai.run.requeue import TRAINING_EVENT
 

@@ -13,7 +13,7 @@ import torch
 
 from hpcai.checkpoint.shards import running_checksum
 from hpcai.comm import Communicator
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.run.tracked import arrays
 
 BUCKETS = 61

@@ -34,11 +34,11 @@ from torch.optim.optimizer import (
 
 from hpcai.checkpoint.shards import checksum
 from hpcai.comm import Communicator, rank_exit
-from hpcai.core import at_end, files
-from hpcai.core.output import flush
-from hpcai.core.text import counted, one_line
-from hpcai.core.torch_options import PLACEHOLDER, TorchOptions
-from hpcai.core.xp import Array
+from hpcai.common import at_end, files
+from hpcai.common.output import flush
+from hpcai.common.text import counted, one_line
+from hpcai.common.torch_options import PLACEHOLDER, TorchOptions
+from hpcai.common.xp import Array
 from hpcai.errors import Preempted, UsageError
 from hpcai.run import signals
 from hpcai.torch.backend import backends

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 from hpcai.run.signals import REQUEUE
 from hpcai.torch.resume_check import sketches

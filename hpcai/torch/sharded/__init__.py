@@ -16,8 +16,8 @@ import os
 import sys
 from collections.abc import Callable
 
-from hpcai.core import patches
-from hpcai.core.importing import after_import
+from hpcai.common import patches
+from hpcai.common.importing import after_import
 from hpcai.torch.sharded import gathers, reductions
 
 FSDP = "torch.distributed.fsdp"

@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 from torch.utils._python_dispatch import _disable_current_modes
 
-from hpcai.core import log, patches
+from hpcai.common import log, patches
 from hpcai.torch.backend import versions
 from hpcai.torch.backend.group import exclude_from_tracing
 from hpcai.torch.gradients.fsdp import ShardedHook

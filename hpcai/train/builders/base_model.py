@@ -15,9 +15,9 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.streams import Destinations
 from hpcai.comm import READING, NodeBuffer, WorkGroup, broadcast_to_nodes, votes
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import log
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array, to_library
+from hpcai.common import log
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import lora, models

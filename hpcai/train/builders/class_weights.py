@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, WorkGroup, votes
-from hpcai.core.text import counted, did_you_mean, name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, did_you_mean, name_list
+from hpcai.common.xp import Array
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.data.safe_files import printable

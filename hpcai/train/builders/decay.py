@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 
-from hpcai.core import choices
-from hpcai.core.arena import Slot
-from hpcai.core.text import counted, name_list
+from hpcai.common import choices
+from hpcai.common.arena import Slot
+from hpcai.common.text import counted, name_list
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.nn.models import Model

@@ -9,8 +9,8 @@ import numpy as np
 
 from hpcai.comm import Communicator, votes
 from hpcai.comm.launch import visible_gpus
-from hpcai.core import environment, log
-from hpcai.core.xp import to_library
+from hpcai.common import environment, log
+from hpcai.common.xp import to_library
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn.models import Model

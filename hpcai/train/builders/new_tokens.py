@@ -17,8 +17,8 @@ import numpy as np
 
 from hpcai.checkpoint import adapters, finding
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.core.packing import END
-from hpcai.core.xp import Array
+from hpcai.common.packing import END
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.language import text
 

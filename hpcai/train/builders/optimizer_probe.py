@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator, votes
-from hpcai.core import log
-from hpcai.core.xp import Array, to_host, to_library
+from hpcai.common import log
+from hpcai.common.xp import Array, to_host, to_library
 from hpcai.errors import UsageError
 from hpcai.nn import models
 from hpcai.nn.models import Model

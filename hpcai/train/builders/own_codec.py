@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.common.text import one_line
+from hpcai.common.xp import namespace, to_library
 from hpcai.compress.codec import Codec
-from hpcai.core.text import one_line
-from hpcai.core.xp import namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops.shapes import describe_argument
 from hpcai.ops.signature import is_array

@@ -12,9 +12,9 @@ import numpy as np
 
 from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import votes
+from hpcai.common import choices
+from hpcai.common.arena import Layout, Slot
 from hpcai.compress.codec import Codec
-from hpcai.core import choices
-from hpcai.core.arena import Layout, Slot
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn import models

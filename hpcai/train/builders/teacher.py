@@ -14,8 +14,8 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.config import full_box
 from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core import arena, log
-from hpcai.core.xp import Array, to_library
+from hpcai.common import arena, log
+from hpcai.common.xp import Array, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import old_checkpoints
 from hpcai.data.encoding.spec import DataSpec

@@ -24,8 +24,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, votes
-from hpcai.core.text import counted, did_you_mean
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.common.text import counted, did_you_mean
+from hpcai.common.xp import Array, namespace, to_host, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.in_memory.arrays import from_samples, is_table, user_dataset
 from hpcai.data.options import DataOptions

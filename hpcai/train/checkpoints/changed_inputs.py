@@ -13,8 +13,8 @@ from typing import Any
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core import log
-from hpcai.core.text import name_list
+from hpcai.common import log
+from hpcai.common.text import name_list
 from hpcai.data import sources
 from hpcai.data.language.text import FILE
 from hpcai.errors import CheckpointError

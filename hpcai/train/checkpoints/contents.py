@@ -9,8 +9,8 @@ import numpy as np
 
 from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.core import cells
-from hpcai.core.xp import namespace
+from hpcai.common import cells
+from hpcai.common.xp import namespace
 from hpcai.run.state import Capture
 from hpcai.train.checkpoints import identity
 from hpcai.train.history import Progress

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from hpcai.checkpoint.format import CheckpointReader
-from hpcai.core import log
-from hpcai.core.text import short_repr
+from hpcai.common import log
+from hpcai.common.text import short_repr
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.data.fingerprint import Contents
 from hpcai.data.fingerprint import describe_change as changed_data

@@ -9,7 +9,7 @@ from typing import Any
 
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.format import CheckpointReader, UnreadableCheckpoint
-from hpcai.core import cells
+from hpcai.common import cells
 from hpcai.errors import CheckpointError
 from hpcai.run.folder import RunFolder
 

@@ -11,7 +11,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.hub import COMPANION_FILES
 from hpcai.checkpoint.storage import Store
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.data.dataset import Dataset
 from hpcai.parallel.stages import Cut
 from hpcai.run.folder import RUN_FILES

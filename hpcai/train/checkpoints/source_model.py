@@ -10,7 +10,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm import READING, Communicator, WorkGroup
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.data.encoding.spec import DataSpec, require_match
 from hpcai.errors import CheckpointError, DataError
 from hpcai.nn.models import Model

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from hpcai.checkpoint import naming
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.errors import CheckpointError, DataError, RankFailed, UsageError
 from hpcai.run.folder import LATER_METRICS
 from hpcai.train.checkpoints import resume

@@ -12,8 +12,8 @@ from typing import Any
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.retention import Retention
 from hpcai.comm import Communicator
-from hpcai.core import log
-from hpcai.core.text import counted
+from hpcai.common import log
+from hpcai.common.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn.models import Model

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, namespace
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.nn import models
 from hpcai.nn.losses import weights_of

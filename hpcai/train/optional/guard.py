@@ -20,8 +20,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, deadlines, votes
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import NonFiniteError, RankFailed, SilentCorruption, UsageError

@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import gpu_memory as memory
-from hpcai.core.xp import Array, namespace
+from hpcai.common.xp import Array, namespace
 from hpcai.strategies.strategy import Batch
 
 Take = Callable[[int, Array], tuple[Array, Array, int]]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.nn.pruning import fraction_and_group
 from hpcai.strategies.wrappers.pruned import PruningPlan

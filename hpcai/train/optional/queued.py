@@ -24,7 +24,7 @@ import numpy as np
 from hpcai.comm import Deferred
 from hpcai.comm import gpu_memory as memory
 from hpcai.comm import gpu_streams as streams
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.common.xp import Array, namespace, to_library
 from hpcai.errors import DataError, NonFiniteError
 from hpcai.ops.gpu import cached_checks, update_launches
 from hpcai.optim.optimizers import ELEMENTWISE

@@ -19,7 +19,7 @@ from typing import Any
 
 from hpcai import reduce
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core.choices import (
+from hpcai.common.choices import (
     NO_MODEL_PARALLELISM,
     OFF,
     Allowed,
@@ -30,9 +30,9 @@ from hpcai.core.choices import (
     other_than,
     unmet_requirements,
 )
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.options import flag
-from hpcai.core.text import counted
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.options import flag
+from hpcai.common.text import counted
 from hpcai.data.sources import (
     TABLE_OPTIONS,
     form_of,

@@ -14,7 +14,7 @@ from typing import Any
 
 import yaml
 
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.errors import CheckpointError, UsageError
 
 MAX_BYTES = 1 << 16

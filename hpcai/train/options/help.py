@@ -8,8 +8,8 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any, NoReturn, TypeVar
 
-from hpcai.core.arguments import Parser, Reader, usage_error
-from hpcai.core.options import declaration_of, flag
+from hpcai.common.arguments import Parser, Reader, usage_error
+from hpcai.common.options import declaration_of, flag
 from hpcai.nn.table import MODELS
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.train.options import readers

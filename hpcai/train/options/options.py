@@ -1,6 +1,6 @@
 """The options of training: one frozen dataclass.
 
-Each field declares its default, its help text and its reader, as core/options.py shows. A field
+Each field declares its default, its help text and its reader, as common/options.py shows. A field
 without a reader gets one for its type.
 """
 
@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from hpcai import reduce
 from hpcai.comm import ALGORITHM_NAMES
-from hpcai.core import environment
-from hpcai.core.choices import choices_with_option, defaults
-from hpcai.core.options import option
+from hpcai.common import environment
+from hpcai.common.choices import choices_with_option, defaults
+from hpcai.common.options import option
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.data.sources import SOURCES, kinds, names_with_form, names_with_option

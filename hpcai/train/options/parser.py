@@ -18,10 +18,10 @@ from typing import Any, Literal
 
 import numpy as np
 
-from hpcai.core import environment, log
-from hpcai.core.arguments import usage_error
-from hpcai.core.options import declaration_of, flag
-from hpcai.core.text import did_you_mean, short_repr
+from hpcai.common import environment, log
+from hpcai.common.arguments import usage_error
+from hpcai.common.options import declaration_of, flag
+from hpcai.common.text import did_you_mean, short_repr
 from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.train.options import defaults, readers

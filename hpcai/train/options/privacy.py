@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from hpcai.core.choices import Allowed, Requirements, because
+from hpcai.common.choices import Allowed, Requirements, because
 from hpcai.train.options.options import Options
 from hpcai.train.options.own_name import is_own
 

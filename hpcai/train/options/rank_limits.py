@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from hpcai.core import log
-from hpcai.core.log import advisory
+from hpcai.common import log
+from hpcai.common.log import advisory
 from hpcai.errors import UsageError
 from hpcai.strategies import named as strategies
 from hpcai.train.options.options import Options

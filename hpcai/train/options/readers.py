@@ -15,9 +15,9 @@ import unicodedata
 from typing import Any
 
 from hpcai.checkpoint.privacy import MAX_NOISE_MULTIPLIER, MIN_NOISE_MULTIPLIER
-from hpcai.core import arguments
-from hpcai.core.arguments import Reader, integer, number, with_description
-from hpcai.core.text import did_you_mean
+from hpcai.common import arguments
+from hpcai.common.arguments import Reader, integer, number, with_description
+from hpcai.common.text import did_you_mean
 from hpcai.data import augment
 from hpcai.data.options import KINDS
 from hpcai.train.options import own_name

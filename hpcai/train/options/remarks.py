@@ -11,16 +11,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatch
 from typing import Any
 
-from hpcai.core import strict_json
-from hpcai.core.choices import (
+from hpcai.common import strict_json
+from hpcai.common.choices import (
     Allowed,
     Requirements,
     allowed,
     choices_with_option,
     unmet_requirements,
 )
-from hpcai.core.options import flag
-from hpcai.core.text import counted
+from hpcai.common.options import flag
+from hpcai.common.text import counted
 from hpcai.data.sources import form_of, names_with_option
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.parallel.mesh import Sizes

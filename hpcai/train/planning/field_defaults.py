@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcai.core.integers import round_up
-from hpcai.core.log import advisory
-from hpcai.core.text import counted
+from hpcai.common.integers import round_up
+from hpcai.common.log import advisory
+from hpcai.common.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.channels import GRID_KINDS, Channels, channels_in, kinds_of, outputs_in
 from hpcai.data.encoding.spec import NEXT, DataSpec

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.core.integers import round_up
+from hpcai.common.integers import round_up
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.language import conversations

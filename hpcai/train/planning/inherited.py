@@ -11,8 +11,8 @@ from typing import Any
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core import log
-from hpcai.core.options import flag
+from hpcai.common import log
+from hpcai.common.options import flag
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import table

@@ -6,8 +6,8 @@ from typing import Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator
-from hpcai.core import log
-from hpcai.core.log import advisory
+from hpcai.common import log
+from hpcai.common.log import advisory
 from hpcai.train.settings import TrainingSettings
 
 

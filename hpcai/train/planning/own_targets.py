@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core import log
-from hpcai.core.log import advisory
-from hpcai.core.xp import Array, to_library
+from hpcai.common import log
+from hpcai.common.log import advisory
+from hpcai.common.xp import Array, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.channels import channels_in, outputs_in
 from hpcai.data.encoding.preprocessing import UNSCALED, array_scale, label_columns

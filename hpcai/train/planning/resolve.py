@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core import log
+from hpcai.common import log
 from hpcai.data.dataset import Dataset
 from hpcai.data.language.token_store import TokenStore
 from hpcai.errors import UsageError

@@ -10,8 +10,8 @@ import contextlib
 from typing import Any
 
 from hpcai.checkpoint import finding
-from hpcai.core.log import advisory
-from hpcai.core.text import counted
+from hpcai.common.log import advisory
+from hpcai.common.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.errors import CheckpointError

@@ -13,9 +13,9 @@ from time import perf_counter
 import numpy as np
 
 from hpcai.comm import Background, Communicator
-from hpcai.core import log, memory
-from hpcai.core.text import counted, duration
-from hpcai.core.xp import Array, namespace
+from hpcai.common import log, memory
+from hpcai.common.text import counted, duration
+from hpcai.common.xp import Array, namespace
 from hpcai.data.dataset import Dataset
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.nn.gpt import gpt

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.errors import UsageError
 from hpcai.train.reporting import curve
 from hpcai.train.settings import TrainingSettings

@@ -11,9 +11,9 @@ import sys
 from typing import NamedTuple
 
 from hpcai.comm import Communicator
-from hpcai.core import memory
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted, format_bytes
+from hpcai.common import memory
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted, format_bytes
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError

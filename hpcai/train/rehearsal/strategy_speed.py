@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm import Communicator
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.reduce import Prediction, best, measure_seconds
 from hpcai.run import signals

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core import files
-from hpcai.core.xp import Array
+from hpcai.common import files
+from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import GRID_KINDS, is_northward, kind_of
 from hpcai.data.encoding.preprocessing import decode_labels
 from hpcai.data.encoding.spec import DataSpec

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import channels_in, outputs_in
 from hpcai.data.encoding.preprocessing import array_scale, label_shape, label_unit, scale_of
 from hpcai.data.encoding.spec import NEXT, DataSpec

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core.arguments import require_file
+from hpcai.common.arguments import require_file
 from hpcai.data import sources
 from hpcai.data.language.text import FILE
 from hpcai.errors import UsageError

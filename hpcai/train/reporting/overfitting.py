@@ -6,8 +6,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.log import advisory
+from hpcai.common.integers import ceil_div
+from hpcai.common.log import advisory
 
 CLEARLY_BETTER = 0.05
 """A run reports overfitting if the held-out loss has risen by this fraction, beyond its noise."""

@@ -12,8 +12,8 @@ import platform
 import subprocess
 from typing import Any
 
-from hpcai.core import strict_json
-from hpcai.core.version import __version__
+from hpcai.common import strict_json
+from hpcai.common.version import __version__
 from hpcai.ops import native
 from hpcai.ops.gpu import device
 from hpcai.train.settings import TrainingSettings

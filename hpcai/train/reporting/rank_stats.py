@@ -19,7 +19,7 @@ import numpy as np
 
 from hpcai.comm import Communicator, stragglers
 from hpcai.comm.launch import host
-from hpcai.core.xp import namespace
+from hpcai.common.xp import namespace
 from hpcai.monitor import energy
 from hpcai.strategies.strategy import find_state
 from hpcai.train.replica import Replica

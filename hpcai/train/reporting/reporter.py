@@ -14,10 +14,10 @@ from time import perf_counter
 from typing import Any
 
 from hpcai.comm import Communicator, stragglers
-from hpcai.core import strict_json
-from hpcai.core.integers import ceil_div
-from hpcai.core.log import advisory, notice
-from hpcai.core.text import counted
+from hpcai.common import strict_json
+from hpcai.common.integers import ceil_div
+from hpcai.common.log import advisory, notice
+from hpcai.common.text import counted
 from hpcai.data.dataset import constant_score
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.monitor import energy

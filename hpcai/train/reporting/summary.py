@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from hpcai.comm import has_two_levels, stragglers
 from hpcai.comm.launch import placement
-from hpcai.core.text import counted
-from hpcai.core.xp import namespace
+from hpcai.common.text import counted
+from hpcai.common.xp import namespace
 from hpcai.nn.metrics import MAX_SHOWN, format_amount, format_regression, format_variables
 from hpcai.strategies.strategy import find_state, get_state
 from hpcai.strategies.wrappers import redundant

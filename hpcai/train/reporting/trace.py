@@ -10,8 +10,8 @@ from statistics import fmean
 from time import perf_counter
 from typing import Any
 
-from hpcai.core import strict_json
-from hpcai.core.text import counted
+from hpcai.common import strict_json
+from hpcai.common.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
 from hpcai.train.replica import Replica

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.common.integers import ceil_div
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.nn import chunked, grouped, models
 from hpcai.nn.models import Model

@@ -13,8 +13,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm import Background, Communicator, has_two_levels, votes
-from hpcai.core import arena
-from hpcai.core.text import counted
+from hpcai.common import arena
+from hpcai.common.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError

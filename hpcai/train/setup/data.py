@@ -15,8 +15,8 @@ import numpy as np
 from hpcai.checkpoint import finding, naming, storage
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm import SHARED_BYTES, Communicator, WorkGroup, broadcast_to_nodes, liveness, votes
-from hpcai.core import progress
-from hpcai.core.options import flag
+from hpcai.common import progress
+from hpcai.common.options import flag
 from hpcai.data import sources, validation
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import old_checkpoints, scaled_samples

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core.options import flag
-from hpcai.core.text import counted, name_list
+from hpcai.common.options import flag
+from hpcai.common.text import counted, name_list
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding import old_checkpoints

@@ -16,8 +16,8 @@ from hpcai import reduce
 from hpcai.checkpoint import adapters, finding, pieces
 from hpcai.checkpoint.local import HUGE_PAGE_BYTES
 from hpcai.comm import Communicator
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.log import advisory
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.log import advisory
 from hpcai.data.dataset import Dataset
 from hpcai.nn import models
 from hpcai.nn.external import is_external

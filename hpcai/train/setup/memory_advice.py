@@ -11,8 +11,8 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from hpcai.core.integers import ceil_div, round_up
-from hpcai.core.log import advisory
+from hpcai.common.integers import ceil_div, round_up
+from hpcai.common.log import advisory
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE, ModelSpec

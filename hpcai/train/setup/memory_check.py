@@ -17,8 +17,8 @@ import numpy as np
 from hpcai.comm import Communicator, WorkGroup
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
-from hpcai.core import log, memory
-from hpcai.core.text import counted
+from hpcai.common import log, memory
+from hpcai.common.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.log import advisory
-from hpcai.core.text import counted
+from hpcai.common.log import advisory
+from hpcai.common.text import counted
 from hpcai.data.encoding.channels import kind_of
 from hpcai.data.loading.formats.named_arrays import JoinedBlock
 from hpcai.data.loading.formats.times import EPOCH, calendar_of

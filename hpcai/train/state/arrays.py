@@ -15,8 +15,8 @@ from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.streams import Destination
 from hpcai.comm import schedule
-from hpcai.core import arena
-from hpcai.core.arena import Layout
+from hpcai.common import arena
+from hpcai.common.arena import Layout
 from hpcai.nn.models import Model
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.builders.parts import full_shapes

@@ -18,8 +18,8 @@ from hpcai.checkpoint import bundle
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.shards import ArrayRun, checksum
 from hpcai.comm import any_true
-from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.xp import Array
 from hpcai.parallel.mesh import Mesh
 from hpcai.run.tracked import generators
 

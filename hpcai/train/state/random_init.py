@@ -18,7 +18,7 @@ from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.checkpoint.streams import WINDOW_ELEMENTS, Block, Destinations
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.nn import models
 from hpcai.nn.layers import Parameter
 from hpcai.nn.models import Model

@@ -22,7 +22,7 @@ from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.checkpoint.streams import Destination
 from hpcai.comm import READING, Communicator, WorkGroup, votes
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.common.xp import Array, namespace, to_library
 from hpcai.reduce import ResidualSpan, residuals
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.strategies.wrappers.compressed import residual_spans

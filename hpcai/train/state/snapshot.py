@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.comm import Transport, gpu_memory
 from hpcai.comm import gpu_streams as streams
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.state.untrained import UntrainedState
 

@@ -10,7 +10,7 @@ import numpy as np
 from hpcai.checkpoint import streams
 from hpcai.checkpoint.redistribute import Redistribution
 from hpcai.comm import Communicator, votes
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.reduce import residuals
 from hpcai.strategies.strategy import PersistentArray

@@ -20,9 +20,9 @@ import numpy as np
 
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import Communicator
-from hpcai.core import log
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.nn.untrained import (
     LOSS,
     NO_STATE,

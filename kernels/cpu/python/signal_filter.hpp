@@ -1,4 +1,4 @@
-// Lets a rank's child survive the signals that stop a run; see hpcai/core/handlers.py. Python
+// Lets a rank's child survive the signals that stop a run; see hpcai/common/handlers.py. Python
 // cannot do this, since its handlers are not told who sent a signal.
 #pragma once
 

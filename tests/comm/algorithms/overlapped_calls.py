@@ -11,7 +11,7 @@ import hpcai
 from hpcai.comm.algorithms import hierarchical
 from hpcai.comm.algorithms.schedule import OnNode
 from hpcai.comm.executors import cost_model, links, native
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from tests.support.teams import with_threads
 
 CASES = [

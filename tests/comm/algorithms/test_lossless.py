@@ -14,7 +14,7 @@ from hpcai.comm.executors import cost_model, links, lossless, lossless_choice
 from hpcai.comm.executors.python import LANE
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import background
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from hpcai.train.loop import fit

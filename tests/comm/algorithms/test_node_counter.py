@@ -15,7 +15,7 @@ from hpcai.comm.base import domains
 from hpcai.comm.checking import checks
 from hpcai.comm.executors import cost_model
 from hpcai.comm.transport.shared_memory import barriers
-from hpcai.core.xp import DTYPES, FOLD_CODES
+from hpcai.common.xp import DTYPES, FOLD_CODES
 
 KERNELS = Path(__file__).parents[3] / "kernels"
 KINDS = checks.NATIVE_KINDS[1:]

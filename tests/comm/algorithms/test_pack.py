@@ -12,7 +12,7 @@ from hpcai.comm.algorithms.schedule import ARRAY, Call, ChunkPieces, Pack, Sched
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors.python import Routine
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.ops import native
 
 ROOM = Span(ARRAY, 4096, 16384)

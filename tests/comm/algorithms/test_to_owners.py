@@ -19,7 +19,7 @@ from hpcai.comm.algorithms.schedule import (
     Send,
 )
 from hpcai.comm.base.layout import NodeLayout
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from tests.comm.algorithms import symbolic
 from tests.support.nodes import on_nodes
 

@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.checking import checks
-from hpcai.core.xp import CPU_DTYPES, DTYPES
+from hpcai.common.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from tests.support.comm.pacing import cut_finely

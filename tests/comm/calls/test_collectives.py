@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops import native
 from tests.support.comm.pacing import cut_finely
 from tests.support.laws import OPS, RANKS, SIZES, assert_reduced, shares

@@ -21,8 +21,8 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.core.text import counted
-from hpcai.core.xp import DTYPES
+from hpcai.common.text import counted
+from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch
 from tests.support.comm.late import LateTransport
 from tests.support.comm.pacing import cut_finely

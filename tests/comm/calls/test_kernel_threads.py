@@ -12,7 +12,7 @@ import hpcai
 from hpcai import ops
 from hpcai.comm.executors.links import Links, Way
 from hpcai.comm.watchdog import background
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops import native
 from hpcai.reduce.reducers.wire import flat_call
 from tests.support.teams import watched_team, with_threads

@@ -10,7 +10,7 @@ from hpcai.comm.calls import message
 from hpcai.comm.calls.borrowed import BorrowedRequest, BufferedReceive
 from hpcai.comm.calls.message import INLINE_BYTES
 from hpcai.comm.transport.threads import _Receive
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import RankMismatch, StallError, UsageError
 from tests.support.clock import Clock
 

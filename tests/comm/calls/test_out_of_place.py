@@ -15,7 +15,7 @@ from hpcai.comm.algorithms import rooted, uneven
 from hpcai.comm.algorithms.schedule import Pacing
 from hpcai.comm.calls import out_of_place
 from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support import device

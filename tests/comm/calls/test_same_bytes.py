@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.ops import native
 from hpcai.reduce import GradientReducer
 from hpcai.reduce.reducers.codec_table import by_name

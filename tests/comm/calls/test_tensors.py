@@ -10,7 +10,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.comm.calls import operands
 from hpcai.comm.checking import checks
-from hpcai.core.xp import bfloat16, to_host
+from hpcai.common.xp import bfloat16, to_host
 from hpcai.errors import RankMismatch
 from hpcai.ops import foreign, native
 from tests.support import command, device

@@ -27,7 +27,7 @@ import numpy as np
 import hpcai
 from hpcai.comm import threads
 from hpcai.comm.watchdog.background import Background
-from hpcai.core.xp import DTYPES, float8
+from hpcai.common.xp import DTYPES, float8
 from hpcai.errors import HpcaiError, Preempted, UsageError
 
 CELL_S = 30.0

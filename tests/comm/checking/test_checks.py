@@ -12,7 +12,7 @@ import pytest
 from hpcai.comm.algorithms.table import ALGORITHM_NAMES
 from hpcai.comm.base import pickles
 from hpcai.comm.checking import checks
-from hpcai.core.xp import DTYPES, bfloat16
+from hpcai.common.xp import DTYPES, bfloat16
 from hpcai.errors import HpcaiError
 
 GAPS = np.zeros((4, 4))[:, ::2]

@@ -15,7 +15,7 @@ from hpcai.comm.executors.links import Way
 from hpcai.comm.executors.python import LinkKind
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from tests.comm.algorithms import symbolic

@@ -10,8 +10,8 @@ from hpcai.comm import threads
 from hpcai.comm.gpu import direct, memory, mpi_aware, peers, winners
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.core import log
-from hpcai.core.xp import bfloat16
+from hpcai.common import log
+from hpcai.common.xp import bfloat16
 from hpcai.doctor import trial_job, tuning
 from hpcai.ops.gpu import collective_launches, compiled, launches
 from tests.support import device

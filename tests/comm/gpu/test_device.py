@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.gpu import memory, peers, pinned
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support import device

@@ -12,7 +12,7 @@ from hpcai.comm.algorithms.schedule import Pacing
 from hpcai.comm.gpu import executor as gpu
 from hpcai.comm.gpu import peers
 from hpcai.comm.watchdog.background import Background
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import RankFailed, RankMismatch
 from hpcai.ops import native
 from tests.support import device

@@ -20,7 +20,7 @@ from hpcai.comm.gpu import memory, messages, peers
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import streams
 from hpcai.comm.watchdog.background import Background
-from hpcai.core.xp import copy_into
+from hpcai.common.xp import copy_into
 from hpcai.errors import UsageError
 from tests.standin.simulated import capture
 from tests.support import device

@@ -13,7 +13,7 @@ from hpcai.comm import threads
 from hpcai.comm.base.layout import NodeLayout
 from hpcai.comm.calls import message
 from hpcai.comm.gpu import messages, slots
-from hpcai.core.xp import bfloat16, to_host
+from hpcai.common.xp import bfloat16, to_host
 from hpcai.errors import RankFailed, RankMismatch, StallError
 from tests.support import device
 from tests.support.command import needs_mpirun, run

@@ -12,7 +12,7 @@ import pytest
 
 import hpcai
 from hpcai.comm.gpu import nccl
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.reduce.reducers.wire import flat_call
 from tests.standin.simulated import nccl as simulated_nccl
 from tests.standin.simulated import wheel

@@ -10,10 +10,10 @@ from hpcai import ops
 from hpcai.comm import threads
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.watchdog.background import Background
+from hpcai.common.xp import gpu_of, namespace
 from hpcai.compress import cast, codec
 from hpcai.compress.blockwise import blockwise
 from hpcai.compress.top_k import top_k
-from hpcai.core.xp import gpu_of, namespace
 from hpcai.optim import clip
 from hpcai.reduce.reducers.codec_table import by_name
 from hpcai.run import exchange

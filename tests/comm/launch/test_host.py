@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from hpcai.comm.launch import host, processes
-from hpcai.core import linux
+from hpcai.common import linux
 
 HERE = host.Process("a", "boot", "pids", 1, "9", 5000, ("10.0.0.1", "192.168.5.1", "10.0.7.1"))
 

@@ -28,7 +28,7 @@ if when == "late openmp":
 import numpy as np  # noqa: E402
 
 from hpcai import ops  # noqa: E402
-from hpcai.core import linux  # noqa: E402
+from hpcai.common import linux  # noqa: E402
 
 SIDE = 1024
 TASKS = "/proc/self/task"

@@ -9,7 +9,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import alone, timeouts
-from hpcai.core import torch_groups
+from hpcai.common import torch_groups
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.watchdog import heartbeat
 from hpcai.comm.watchdog.heartbeat import SlowWork
-from hpcai.core import progress
+from hpcai.common import progress
 from hpcai.errors import RankFailed, StallError
 from tests.support.clock import Clock
 

@@ -7,7 +7,7 @@ import inspect
 import numpy as np
 import pytest
 
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.ops import blocks, native
 from hpcai.ops.gpu import device
 from tests.support import device as devices

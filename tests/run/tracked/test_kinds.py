@@ -6,7 +6,7 @@ import random
 import numpy as np
 import pytest
 
-from hpcai.core.pytrees import MAX_DEPTH
+from hpcai.common.pytrees import MAX_DEPTH
 from hpcai.errors import UsageError
 from hpcai.run.tracked import arrays, kinds
 from hpcai.run.tracked.structure import structure_of

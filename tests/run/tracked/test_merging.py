@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import CheckpointError, RanksLost
 from hpcai.run.tracked import kinds, merging
 from hpcai.run.tracked.group import StateRanks

@@ -10,7 +10,7 @@ import pytest
 import hpcai
 from hpcai.checkpoint import format
 from hpcai.comm import threads
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.errors import CheckpointError, UsageError
 from tests.support.run.helpers import no_step, opened, refusal, tracking, train
 from tests.support.run.ranks import on_ranks

@@ -9,7 +9,7 @@ import time
 from collections import deque
 from typing import NamedTuple
 
-from hpcai.core import linux
+from hpcai.common import linux
 
 from . import faults, machine
 from .faults import Status, error

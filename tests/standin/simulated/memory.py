@@ -18,7 +18,7 @@ from functools import partial
 
 import numpy as np
 
-from hpcai.core import linux
+from hpcai.common import linux
 from tests.cuda.emulator import Span
 from tests.support.kernels import pages
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.core.arena import layout
+from hpcai.common.arena import layout
 from hpcai.strategies.decentralized.local_sgd import fragment_layout
 from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state

@@ -1,7 +1,7 @@
 """What checkpoint/test_writer.py shares with other tests."""
 
 from hpcai.checkpoint import format
-from hpcai.core import arena
+from hpcai.common import arena
 
 SIZE = 4000
 

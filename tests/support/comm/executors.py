@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.core.xp import CPU_DTYPES, DTYPES
+from hpcai.common.xp import CPU_DTYPES, DTYPES
 
 
 def across_nodes(comm, monkeypatch, per_node=1, executor="auto", cyclic=False):

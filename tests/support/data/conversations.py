@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from hpcai.core.packing import END, packing_of
+from hpcai.common.packing import END, packing_of
 
 pytest.importorskip("jinja2")
 

@@ -45,7 +45,8 @@ def parse_arguments(description, names):
 
 def number_of(folder):
     """Return the version of the hpcai in a folder, such as "0.5.0"."""
-    return re.search(r"\d+\.\d+\.\w+", Path(folder, "hpcai/core/version.py").read_text())[0]
+    (path,) = Path(folder).glob("hpcai/*/version.py")  # in core/ up to 0.7, then in common/
+    return re.search(r"\d+\.\d+\.\w+", path.read_text())[0]
 
 
 def folder_of(member):

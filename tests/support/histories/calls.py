@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.watchdog.background import Background
-from hpcai.core.xp import to_host
+from hpcai.common.xp import to_host
 from hpcai.reduce.reducers.codec_table import by_name
 
 ACTIONS = 12

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 
 SIZES = (0, 1, 2, 7, 9, 17, 63, 64, 65, 255, 256, 257, 300, 1023, 2821)
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 
 
 def hard(name, n, seed, offset=0):

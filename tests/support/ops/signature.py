@@ -3,7 +3,7 @@
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 from hpcai.ops import integers
 from hpcai.ops.reference.sparse import packed
 

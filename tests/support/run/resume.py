@@ -7,7 +7,7 @@ import typing
 
 import numpy as np
 
-from hpcai.core.xp import bfloat16
+from hpcai.common.xp import bfloat16
 
 DTYPES = ["f2", "f4", "f8", ">f4", bfloat16, "i1", "u2", "i8", "c8", "c16"]
 

@@ -40,7 +40,7 @@ from hpcai.comm.transport.mpi import abi, library
 from hpcai.comm.transport.mpi.transport import Family, MpiTransport
 from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.transport.shared_memory.node import NOT_HERE
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops import native
 
 MAX_ARRAY_BYTES = 1 << 26

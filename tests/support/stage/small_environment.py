@@ -5,7 +5,7 @@ import sysconfig
 import venv
 from pathlib import Path
 
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common.version import PACKAGE_DIR
 
 
 def create(folder):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.nn import models, per_sample
 
 torch = pytest.importorskip("torch")

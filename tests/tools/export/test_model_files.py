@@ -13,8 +13,8 @@ import pytest
 from hpcai import fit
 from hpcai.checkpoint import weights
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core.arguments import Parser
-from hpcai.core.xp import DTYPES
+from hpcai.common.arguments import Parser
+from hpcai.common.xp import DTYPES
 from hpcai.errors import UsageError
 from hpcai.tools.export import model_files
 from hpcai.tools.export.__main__ import FORMATS, HF_FORMATS, ExportOptions, main

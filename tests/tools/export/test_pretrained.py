@@ -11,7 +11,7 @@ import pytest
 from hpcai import fit
 from hpcai.checkpoint import finding, weights
 from hpcai.checkpoint.pretrained import hub
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.data.language.stored_tokenizer import load_tokenizer
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError

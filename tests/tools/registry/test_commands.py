@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from hpcai.core.options import declaration_of, flag
+from hpcai.common.options import declaration_of, flag
 from hpcai.errors import UsageError
 from hpcai.tools.registry import changes, commands, verifying
 from hpcai.tools.registry.__main__ import COLLECTIVE_COMMANDS

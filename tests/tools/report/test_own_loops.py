@@ -12,7 +12,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.core import strict_json
+from hpcai.common import strict_json
 from hpcai.errors import DataError
 from hpcai.tools.report import curve, figures, page, reading
 from hpcai.tools.report.__main__ import main

@@ -104,7 +104,7 @@ def changes():
 
 
 def report():
-    from hpcai.core import patches
+    from hpcai.common import patches
 
     listed = {(id(each.owner), each.key) for row in patches.applied.values() for each in row}
     changed = changes()
@@ -129,7 +129,7 @@ def remove(path):
 
 def hide(path):
     """Keep a name from the table only, since Python does not run without it."""
-    from hpcai.core import patches
+    from hpcai.common import patches
 
     exists = patches.exists
     patches.exists = lambda other: other != path and exists(other)

@@ -14,7 +14,7 @@ import hpcai.torch
 import hpcai.torch.horovod as hvd
 from hpcai.checkpoint import storage
 from hpcai.comm.algorithms.compressed import payload_bytes
-from hpcai.core import arena
+from hpcai.common import arena
 from hpcai.run.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options import parser

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 import hpcai
 import hpcai.torch
 from hpcai.comm.gpu import nccl
-from hpcai.core.version import PACKAGE_DIR
+from hpcai.common.version import PACKAGE_DIR
 from tests.support import torch_cuda
 
 comm = hpcai.init()

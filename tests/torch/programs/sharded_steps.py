@@ -32,7 +32,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 import hpcai.torch
-from hpcai.core import patches
+from hpcai.common import patches
 from hpcai.torch import sharded
 from hpcai.torch.backend.background import CallQueue
 from hpcai.torch.backend.queued_calls import BackgroundWork

@@ -7,9 +7,9 @@ import json
 import numpy as np
 import pytest
 
+from hpcai.common.xp import namespace
 from hpcai.compress import cast, dynamiq, quantize, random_k
 from hpcai.compress.codec import Codec
-from hpcai.core.xp import namespace
 from hpcai.errors import UsageError
 from tests.support import device
 from tests.support.train.loop import final, options, train

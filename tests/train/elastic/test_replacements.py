@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
-from hpcai.core import handlers
+from hpcai.common import handlers
 from hpcai.ops import native
 from hpcai.train.checkpoints import resume
 from hpcai.train.optional.elastic import join

@@ -6,7 +6,7 @@ import typing
 
 import pytest
 
-from hpcai.core.options import flag
+from hpcai.common.options import flag
 from hpcai.train.options import parser
 from hpcai.train.options.help import WIDTH, value_name
 from hpcai.train.options.options import Options

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.core import memory
+from hpcai.common import memory
 from hpcai.errors import UsageError
 from hpcai.parallel import stages
 from hpcai.train.loop import fit

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from hpcai.comm.launch import host, pmi
 from hpcai.comm.transport.mpi import library
 from hpcai.comm.watchdog import stacks, timeouts, watch
-from hpcai.core.output import flush
+from hpcai.common.output import flush
 from hpcai.errors import RanksLost
 from hpcai.ops import native
 

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 from hpcai.comm.launch import launcher, mismatch, pmi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.core import at_end, log
+from hpcai.common import at_end, log
 from hpcai.errors import LaunchError
 
 FINALIZED = (

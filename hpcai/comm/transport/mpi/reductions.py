@@ -13,7 +13,7 @@ from collections.abc import Callable
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, accumulation_dtype, namespace
+from hpcai.common.xp import Array, accumulation_dtype, namespace
 
 
 def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) -> None:

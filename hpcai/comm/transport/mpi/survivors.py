@@ -26,7 +26,7 @@ from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import library, reductions
 from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTransport
 from hpcai.comm.transport.tls.route import Route
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 MAX_RECOVERIES = 8
 """The number of recoveries whose communicators are made in advance.

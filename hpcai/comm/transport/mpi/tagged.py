@@ -11,8 +11,8 @@ import numpy as np
 from hpcai.comm.transport.mpi.requests import MpiRequest
 from hpcai.comm.transport.mpi.transport import MESSAGE_BYTES, MpiTransport
 from hpcai.comm.transport.tls.route import TlsRequest
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import RankMismatch, UsageError
 
 FIRST = 1 << 15

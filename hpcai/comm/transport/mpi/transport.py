@@ -30,9 +30,9 @@ from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.transport.tls.route import Route, TlsRequest, meet, require_same_choice
 from hpcai.comm.watchdog import timeouts
-from hpcai.core import log
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import HpcaiError, LaunchError, RankFailed
 
 MESSAGE_BYTES = 1 << 30

@@ -16,7 +16,7 @@ from hpcai.comm.base import domains as node_domains
 from hpcai.comm.base import tuning_cache
 from hpcai.comm.base.domains import Domains, Tree
 from hpcai.comm.transport.shared_memory import staging
-from hpcai.core.environment import BARRIERS
+from hpcai.common.environment import BARRIERS
 
 FILE = "barrier"
 """The name of the cache file with the plans."""

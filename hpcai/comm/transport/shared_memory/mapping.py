@@ -24,11 +24,11 @@ import numpy as np
 from hpcai.comm.base import descriptors, votes
 from hpcai.comm.base.protocols import Transport
 from hpcai.comm.launch.host import boot_id
-from hpcai.core import linux, log
-from hpcai.core import memory as free_memory
-from hpcai.core.integers import round_up
-from hpcai.core.text import counted, format_bytes
-from hpcai.core.xp import Array
+from hpcai.common import linux, log
+from hpcai.common import memory as free_memory
+from hpcai.common.integers import round_up
+from hpcai.common.text import counted, format_bytes
+from hpcai.common.xp import Array
 
 FOLDER = "/dev/shm"
 

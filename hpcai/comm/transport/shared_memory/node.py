@@ -32,9 +32,9 @@ from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import barriers, mapping, staging, ways
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.comm.watchdog import ended_peers, timeouts
-from hpcai.core import log
-from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.common import log
+from hpcai.common.text import counted
+from hpcai.common.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.ops import native, threads
 

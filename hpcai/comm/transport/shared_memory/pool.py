@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
 from hpcai.comm.base.protocols import Transport
-from hpcai.core.integers import round_up
+from hpcai.common.integers import round_up
 
 PAGE = 1 << 21
 """Arrays start at multiples of this many bytes: a huge page, and what a GPU allocates at least."""

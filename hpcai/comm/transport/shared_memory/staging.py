@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from hpcai.comm.algorithms import node_counter
 from hpcai.comm.base import tuning_cache
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 
 FILE = "node"
 """The name of the cache file with the limits."""

@@ -9,7 +9,7 @@ from hpcai.comm.algorithms import node_counter
 from hpcai.comm.base import tuning_cache
 from hpcai.comm.base.domains import Domains
 from hpcai.comm.transport.shared_memory import barriers
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 
 FILE = "allreduce"
 """The name of the cache file."""

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.tls.connections import ANSWER, Incoming, Outgoing, TlsConnection
 from hpcai.comm.transport.tls.matching import Matcher, Transfer
-from hpcai.core.text import one_line
+from hpcai.common.text import one_line
 from hpcai.errors import HpcaiError, IntegrityError, UsageError
 
 STRANGERS = 256

@@ -29,8 +29,8 @@ from hpcai.comm.launch import host, identity, keyed
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT
 from hpcai.comm.watchdog import background, stacks, timeouts
-from hpcai.core.text import counted, printable
-from hpcai.core.xp import Array
+from hpcai.common.text import counted, printable
+from hpcai.common.xp import Array
 from hpcai.errors import (
     HpcaiError,
     IntegrityError,

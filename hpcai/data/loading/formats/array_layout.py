@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.storage import DataFile
 

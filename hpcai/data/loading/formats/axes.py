@@ -25,9 +25,9 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.log import advisory
-from hpcai.core.text import counted, name_list
-from hpcai.core.xp import Array
+from hpcai.common.log import advisory
+from hpcai.common.text import counted, name_list
+from hpcai.common.xp import Array
 from hpcai.data.encoding.spec import LABELS, NEXT
 from hpcai.data.loading.formats import cells, old_cells
 from hpcai.data.loading.formats.array_layout import NamedArray

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.common.text import name_list
+from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import GRID_KINDS, is_longitude, is_northward, kind_of
 from hpcai.data.loading.formats.array_layout import Labels, NamedArray
 from hpcai.data.loading.formats.times import in_seconds

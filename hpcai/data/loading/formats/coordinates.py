@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of
 from hpcai.data.loading.columns import MissingValues
 from hpcai.data.loading.formats import old_cells

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.data.loading.formats.format import AS_XARRAY, DEFAULT_FILLS, FILLS_OF_0_4, FILLS_OF_0_5
 
 NETCDF_FILLS = {

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import name_list, printable
+from hpcai.common.text import name_list, printable
 from hpcai.data.loading import media
 from hpcai.data.loading.columns import FileColumn, Kind
 from hpcai.data.loading.formats.format import FileFormat, FileShard

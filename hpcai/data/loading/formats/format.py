@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.text import format_bytes
+from hpcai.common.text import format_bytes
 from hpcai.data.encoding.spec import LABELS, NEXT
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import FileColumn, as_nullable

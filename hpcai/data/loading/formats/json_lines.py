@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from hpcai.core.text import format_bytes, one_line
+from hpcai.common.text import format_bytes, one_line
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import (
     FileColumn,

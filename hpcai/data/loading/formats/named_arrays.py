@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import name_list
+from hpcai.common.text import name_list
 from hpcai.data.encoding.spec import NEXT
 from hpcai.data.loading.columns import FileColumn, common_column
 from hpcai.data.loading.formats import axes as named

@@ -16,8 +16,8 @@ import numpy as np
 from numpy.lib import format as npy_format
 from numpy.lib.stride_tricks import sliding_window_view
 
-from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted
+from hpcai.common.integers import ceil_div
+from hpcai.common.text import counted
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, even_blocks
 from hpcai.data.loading.storage import DataFile

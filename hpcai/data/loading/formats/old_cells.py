@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.loading.columns import MissingValues
 from hpcai.data.loading.formats.array_files import FileVariable
 from hpcai.data.loading.formats.array_layout import NamedArray

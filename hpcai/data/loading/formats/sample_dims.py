@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from hpcai.core.log import advisory
+from hpcai.common.log import advisory
 from hpcai.data.encoding.channels import GRID_KINDS, kind_of, kinds_of
 from hpcai.data.encoding.spec import LABELS
 from hpcai.data.loading.formats.array_layout import Coordinates, NamedArray

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 
-from hpcai.core.text import counted, name_list
+from hpcai.common.text import counted, name_list
 from hpcai.data.loading.formats.arrow import ArrowFiles, Parquet
 from hpcai.data.loading.formats.folders import ImageFolder, SoundFolder
 from hpcai.data.loading.formats.format import FileFormat, ReadOptions

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import printable
+from hpcai.common.text import printable
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading import media
 from hpcai.data.loading.columns import BrokenCell, FileColumn, from_npy, try_decode

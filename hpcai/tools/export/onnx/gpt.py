@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.reference.rows import EPSILON
 from hpcai.tools.export.onnx.graph import Graph
 from hpcai.tools.export.onnx.parameters import Parameters

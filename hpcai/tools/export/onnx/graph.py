@@ -11,8 +11,8 @@ import onnx
 from onnx import checker, helper, numpy_helper
 from onnx.reference import ReferenceEvaluator
 
-from hpcai.core.version import __version__
-from hpcai.core.xp import Array
+from hpcai.common.version import __version__
+from hpcai.common.xp import Array
 from hpcai.errors import UsageError
 
 # Versions of the format that the runtimes of 2024 and later read.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.ops.reference.rows import EPSILON
 from hpcai.tools.export.onnx.graph import Graph
 

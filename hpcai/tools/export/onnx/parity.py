@@ -10,7 +10,7 @@ from importlib.util import find_spec
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.preprocessing import array_scale, encoded
 from hpcai.data.encoding.spec import DataSpec
 from hpcai.errors import CheckpointError

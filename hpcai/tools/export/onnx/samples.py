@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data.encoding.channels import rearranged
 from hpcai.data.encoding.preprocessing import (
     Scale,

@@ -17,7 +17,7 @@ import secrets
 from pathlib import Path
 from typing import Any
 
-from hpcai.core.text import one_line
+from hpcai.common.text import one_line
 from hpcai.errors import CheckpointError, UsageError
 
 KEYGEN = (

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Any
 
 from hpcai.comm import Communicator, Membership, all_or_none, guest, job, timeouts
-from hpcai.core import log
-from hpcai.core.text import counted
+from hpcai.common import log
+from hpcai.common.text import counted
 from hpcai.run import recovery
 from hpcai.torch.horovod import process_sets
 from hpcai.torch.horovod.elastic.sampler import ElasticSampler as ElasticSampler

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from hpcai.core.integers import ceil_div
+from hpcai.common.integers import ceil_div
 from hpcai.torch.horovod import process_sets
 from hpcai.torch.horovod.states import allgather_object
 

@@ -16,7 +16,7 @@ from hpcai.comm import (
     run_command,
     timeouts,
 )
-from hpcai.core import commands, handlers
+from hpcai.common import commands, handlers
 from hpcai.errors import RankFailed, RanksLost
 from hpcai.train.loop import train
 from hpcai.train.optional.elastic import newcomers

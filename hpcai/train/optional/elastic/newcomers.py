@@ -13,9 +13,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcai.comm import Communicator, WorkGroup, run_and_agree, ulfm
-from hpcai.core import commands
-from hpcai.core.text import one_line
-from hpcai.core.xp import Array
+from hpcai.common import commands
+from hpcai.common.text import one_line
+from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import LaunchError, RankFailed, UsageError
 from hpcai.ops import blas, threads

@@ -26,7 +26,7 @@ from hpcai.comm import (
     threads,
     timeouts,
 )
-from hpcai.core import handlers
+from hpcai.common import handlers
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost
 from hpcai.nn.losses import append_sample_weights

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from hpcai.checkpoint.privacy import MAX_NOISE_MULTIPLIER, MIN_NOISE_MULTIPLIER
-from hpcai.core import progress
+from hpcai.common import progress
 from hpcai.errors import UsageError
 
 StepCounts = Mapping[tuple[float, float], int]

@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.privacy import merge_starts
 from hpcai.comm import Communicator, WorkGroup
-from hpcai.core.text import counted
+from hpcai.common.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, Preempted, RankFailed, UsageError
 from hpcai.nn import per_sample

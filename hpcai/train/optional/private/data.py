@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import WorkGroup
-from hpcai.core import progress
-from hpcai.core.xp import Array
+from hpcai.common import progress
+from hpcai.common.xp import Array
 from hpcai.data import sources, validation
 from hpcai.data.dataset import Dataset
 from hpcai.data.encoding.array_scales import Scaler

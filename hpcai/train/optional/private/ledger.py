@@ -23,8 +23,8 @@ from hpcai.checkpoint.privacy import FILE as FILE
 from hpcai.checkpoint.privacy import Start as Start
 from hpcai.checkpoint.privacy import read as read
 from hpcai.checkpoint.privacy import starts_of as starts_of
-from hpcai.core import files
-from hpcai.core.text import counted
+from hpcai.common import files
+from hpcai.common.text import counted
 from hpcai.errors import UsageError
 from hpcai.train.optional.private import accounting
 

@@ -12,7 +12,7 @@ import ssl
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 
 PAIRS = 1 << 14
 """Noise is made in blocks of this many pairs of numbers, which stay in the processor's cache."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.common.xp import Array
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.nn import clipping, memory, models, per_sample

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm.algorithms.schedule import FABRIC
-from hpcai.core.xp import DTYPES
+from hpcai.common.xp import DTYPES
 from hpcai.errors import RankMismatch
 from tests.support.laws import OPS, SIZES, assert_reduced, shares
 

@@ -24,8 +24,8 @@ from hpcai.comm.algorithms.schedule import ARRAY, piece_table, split
 from hpcai.comm.base import domains
 from hpcai.comm.checking import checks
 from hpcai.comm.transport.shared_memory import barriers, node
-from hpcai.core import linux
-from hpcai.core.xp import CODES
+from hpcai.common import linux
+from hpcai.common.xp import CODES
 from hpcai.ops import native
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")

@@ -12,7 +12,7 @@ from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
 from hpcai.comm.transport.shared_memory import barriers, staging
 from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
-from hpcai.core.environment import BARRIERS
+from hpcai.common.environment import BARRIERS
 from hpcai.errors import RankMismatch, StallError
 from hpcai.ops import native
 

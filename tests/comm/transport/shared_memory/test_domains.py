@@ -15,9 +15,9 @@ from hpcai.comm.algorithms.schedule import split
 from hpcai.comm.base import domains
 from hpcai.comm.launch import topology
 from hpcai.comm.transport.shared_memory.barriers import BarrierPlan
-from hpcai.core import environment
-from hpcai.core.environment import BARRIERS
-from hpcai.core.xp import DTYPES, accumulation_dtype
+from hpcai.common import environment
+from hpcai.common.environment import BARRIERS
+from hpcai.common.xp import DTYPES, accumulation_dtype
 from hpcai.errors import HpcaiError, RankMismatch, UsageError
 from hpcai.ops import native
 from hpcai.reduce import GradientReducer

@@ -1,0 +1,240 @@
+"""The record of a batch job, which outlives its allocations. Only this module reads it.
+
+It has three parts, each in the place where its readers can find it:
+
+    JobRecord       $HPCAI_JOB_FILE            was this stop a preemption; has the job got further?
+    TrainingRecord  beside the checkpoints     whose are they: which command, training and step?
+    PatternRecord   beside the job's log       in which order did a program write its own?
+
+hpcai's clients write the first through run/requeue.py, and Lightning and Trainer the second through
+run/ownership.py. `hpcai submit --checkpoints` writes the third. Later jobs read the last two.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from hpcai.common import files
+from hpcai.common.batch_job import batch_job
+from hpcai.errors import UsageError
+
+MAX_BYTES = 64 << 20
+"""A larger file is no record. That of a pattern takes about 200 bytes for each checkpoint."""
+
+
+class JobRecord(NamedTuple):
+    """What a job knows of its trainings.
+
+    Of the training that saved last:
+        directory, checkpoint: where it saves, and its newest checkpoint.
+        began, saved: its step when it began in that allocation, and that of the checkpoint.
+        training: its number among the program's trainings, from 0.
+        can_resume: False if it was told never to resume.
+
+    Of the last allocation:
+        is_supervised: whether job.sh decides on a requeue. In other scripts the exit code does.
+        is_preempted: whether a training has stopped for a signal, and asks for another allocation.
+        is_refused: whether it has stopped, but must get none.
+        has_begun, has_finished: whether any training has begun, and the last one has finished.
+        has_progressed: whether the job has got further; see run/requeue.py.
+        has_repeated: whether it has only trained steps again that it had saved.
+
+    Of the job:
+        finished: digests of the directories in which trainings have finished.
+        idle_allocations: how many have reached their time limit since the last progress.
+        was_preempted: whether Slurm has ever preempted it.
+        final_code: its exit code, if it has ended since; else -1.
+    """
+
+    directory: str = ""
+    checkpoint: str = ""
+    began: int = 0
+    saved: int = 0
+    training: int = 0
+    can_resume: bool = True
+    is_supervised: bool = False
+    is_preempted: bool = False
+    is_refused: bool = False
+    has_begun: bool = False
+    has_finished: bool = False
+    has_progressed: bool = False
+    has_repeated: bool = False
+    finished: tuple[str, ...] = ()
+    idle_allocations: int = 0
+    was_preempted: bool = False
+    final_code: int = -1
+
+    @property
+    def client(self) -> str:
+        """What the allocation's last training did, in the words of submit/decision.py."""
+        events = {
+            "refused": self.is_refused,
+            "stopped": self.is_preempted,
+            "finished": self.has_finished,
+            "began": self.has_begun,
+        }
+        return next((name for name, has_happened in events.items() if has_happened), "")
+
+    @property
+    def is_used(self) -> bool:
+        """Whether a later allocation could learn anything from it."""
+        return bool(self.client or self.directory or self.was_preempted)
+
+    @property
+    def max_idle_allocations(self) -> int:
+        """After so many the job ends. A long start may keep its parts, as a cache does."""
+        return 1 if self.has_repeated else 3
+
+    def for_new_allocation(self) -> JobRecord:
+        """Return the record with which job.sh begins an allocation."""
+        flags = ("is_preempted", "is_refused", "has_begun", "has_finished", "has_progressed")
+        cleared: dict[str, Any] = dict.fromkeys((*flags, "has_repeated"), False)
+        return self._replace(is_supervised=True, can_resume=True, final_code=-1, **cleared)
+
+
+class TrainingRecord(NamedTuple):
+    """An unfinished training of Lightning or Trainer. Paths are relative to the record's folder.
+
+    Attributes:
+        program: the name of the script or command, for messages.
+        command: a digest of its directory and arguments, which may hold a password or a token.
+        inputs: a digest of the scripts and configurations that these arguments name.
+        job, job_file, restarts: the batch job, its $HPCAI_JOB_FILE, and its number of requeues.
+        is_first_command: whether no other command had trained in that job's allocation.
+        number: how many trainings of the command came before this one in the folder.
+        directory: the one that the program named for checkpoints; "" if that tells no training.
+        origin: the checkpoint that the program named when this training first began.
+        checkpoint, step: the furthest complete checkpoint; "" before the first.
+        inode: the checkpoint's, which a file that was downloaded with a record cannot have.
+        was_preempted: whether hpcai has ever stopped the training.
+        links: the names of Lightning's links to its checkpoints.
+        extras: Trainer's checkpoints that only a preemption has asked for.
+        file_kinds: the files in Trainer's last checkpoint when its save ended, without digits.
+    """
+
+    program: str = ""
+    command: str = ""
+    inputs: str = ""
+    job: str = ""
+    job_file: str = ""
+    restarts: int = 0
+    is_first_command: bool = False
+    number: int = 0
+    directory: str = ""
+    origin: str = ""
+    checkpoint: str = ""
+    step: int = 0
+    inode: int = 0
+    was_preempted: bool = False
+    links: tuple[str, ...] = ()
+    extras: tuple[str, ...] = ()
+    file_kinds: tuple[str, ...] = ()
+
+
+class PatternRecord(NamedTuple):
+    """What jobs have seen of the checkpoints that match a pattern.
+
+    Attributes:
+        job, command: the last job's $HPCAI_JOB_FILE, and a digest of its command line.
+        is_running: whether a program has run since, so that a change is probably its work.
+        seen, contents: the version and the fingerprint of each checkpoint, the newest last.
+        reuses_names: whether the program was seen to overwrite a numbered checkpoint.
+        checkpoint, version: the one from which the last start began.
+        fallen_to: the version to which the job went back, for each of its fallbacks.
+        failures: how often this allocation's program has died with that checkpoint.
+        rejected, fallbacks: the versions that the job skips, and how many this allocation added.
+    """
+
+    job: str = ""
+    command: str = ""
+    is_running: bool = False
+    seen: tuple[str, ...] = ()
+    contents: tuple[str, ...] = ()
+    reuses_names: bool = False
+    checkpoint: str = ""
+    version: str = ""
+    fallen_to: tuple[str, ...] = ()
+    failures: int = 0
+    rejected: tuple[str, ...] = ()
+    fallbacks: int = 0
+
+
+Record = TypeVar("Record", JobRecord, TrainingRecord, PatternRecord)
+
+
+def read(path: str | Path) -> JobRecord:
+    """Return the JobRecord in a file, as `read_part` does."""
+    return read_part(path, JobRecord())
+
+
+def read_part(path: str | Path, empty: Record) -> Record:
+    """Return the record in a file, or `empty` if there is no such file.
+
+    Raises: UsageError if it is damaged or unreadable. To go on without it could repeat or overwrite
+        finished work.
+    """
+    try:
+        with open(path, "rb") as file:
+            return _parse(os.fsdecode(file.read(MAX_BYTES)), empty)
+    except (FileNotFoundError, NotADirectoryError):
+        return empty
+    except OSError as error:
+        problem = f"an error ({error.strerror}); try again when it can be read"
+    except (ValueError, RecursionError):
+        problem = (
+            "a damaged file; restore it, or delete it and tell the program which checkpoint to "
+            "resume from"
+        )
+    raise UsageError(f"expected hpcai's record of a job in {path}, got {problem}")
+
+
+def _parse(text: str, empty: Record) -> Record:
+    """Raises: ValueError."""
+    if isinstance(empty, JobRecord) and (of_0_6 := re.fullmatch(r"(?s)(\d+) (.+)", text)):
+        step = int(of_0_6[1])
+        return JobRecord(directory=of_0_6[2], began=step, saved=step + 1)
+    if isinstance(empty, JobRecord) and not text and not batch_job().restarts:
+        return empty  # a batch script of the user's has just made the file
+    fields = json.loads(text)
+    # Every version has written this field. Others may be absent, or unknown to this version.
+    if not isinstance(fields, dict) or "checkpoint" not in fields:
+        raise ValueError
+    values: dict[str, Any] = {}
+    for name, default in empty._asdict().items():
+        value = fields.get(name, default)
+        if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
+            value = tuple(value)
+        if type(value) is not type(default):
+            raise ValueError
+        values[name] = value
+    return empty._replace(**values)
+
+
+def read_step_of_0_7(path: Path, job_file: str) -> int:
+    """Return the step that version 0.7 noted for a job in Trainer's output_dir; 0 if none."""
+    with contextlib.suppress(
+        FileNotFoundError, NotADirectoryError, ValueError, LookupError, TypeError
+    ):
+        return int(json.loads(path.read_bytes())[job_file])
+    return 0
+
+
+def write(path: str | Path, record: Record) -> None:
+    """Replace a record, durably. Raises: OSError."""
+    text = json.dumps(record._asdict())
+    try:
+        files.write_durably(Path(path), text)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not os.path.exists(path):
+            raise
+        # The checkpoint may have taken the last room, and the old record would name a deleted one.
+        with open(path, "r+") as file:
+            file.write(text.ljust(os.path.getsize(path)))
+            file.flush()
+            os.fsync(file.fileno())
