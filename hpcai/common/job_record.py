@@ -6,8 +6,9 @@ It has three parts, each in the place where its readers can find it:
     TrainingRecord  beside the checkpoints     whose are they: which command, training and step?
     PatternRecord   beside the job's log       in which order did a program write its own?
 
-hpcai's clients write the first through run/requeue.py, and Lightning and Trainer the second through
-run/ownership.py. `hpcai submit --checkpoints` writes the third. Later jobs read the last two.
+hpcai's clients write the first through run/queue/requeue.py, and Lightning and Trainer the second
+through run/queue/ownership.py. `hpcai submit --checkpoints` writes the third. Later jobs read the
+last two.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class JobRecord(NamedTuple):
         is_preempted: whether a training has stopped for a signal, and asks for another allocation.
         is_refused: whether it has stopped, but must get none.
         has_begun, has_finished: whether any training has begun, and the last one has finished.
-        has_progressed: whether the job has got further; see run/requeue.py.
+        has_progressed: whether the job has got further; see run/queue/requeue.py.
         has_repeated: whether it has only trained steps again that it had saved.
 
     Of the job:

@@ -16,7 +16,7 @@ from hpcai.comm import Communicator
 from hpcai.common.text import short_repr
 from hpcai.common.xp import Array, to_host
 from hpcai.errors import UsageError
-from hpcai.run import signals
+from hpcai.run.queue import signals
 
 MAX_NAMES = 100
 """The most names that a run logs. Each costs every step's all-reduce 16 bytes."""

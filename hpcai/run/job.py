@@ -29,12 +29,12 @@ from hpcai.errors import (
     StallError,
     UsageError,
 )
-from hpcai.run import signals
 from hpcai.run.events import Events
 from hpcai.run.folder import RunFolder, leave_branch
 from hpcai.run.lock import Locks
 from hpcai.run.progress_line import ProgressLine
-from hpcai.run.requeue import RequeueGuard
+from hpcai.run.queue import signals
+from hpcai.run.queue.requeue import RequeueGuard
 from hpcai.run.saving import Saver
 from hpcai.run.settings import RunSettings, folder_of, validate
 from hpcai.run.state import RunState

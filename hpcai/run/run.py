@@ -16,11 +16,12 @@ from hpcai.common.arguments import integer, require
 from hpcai.common.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor import Sink
-from hpcai.run import call_site, epoch_loop, exchange
-from hpcai.run.epochs import Epochs
+from hpcai.run import exchange
 from hpcai.run.job import Job
-from hpcai.run.loop_record import LoopRecord
-from hpcai.run.program import LoopProgram
+from hpcai.run.loaders.epochs import Epochs
+from hpcai.run.loops import call_site, epoch_loop
+from hpcai.run.loops.loop_record import LoopRecord
+from hpcai.run.loops.program import LoopProgram
 from hpcai.run.settings import DEFAULT_MINUTES, RunSettings
 from hpcai.run.sinks import Monitoring
 from hpcai.run.steps import StepFunction

@@ -31,7 +31,7 @@ from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import Communicator, any_true, heartbeat
 from hpcai.common.xp import Array
 from hpcai.errors import CheckpointError
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.run.state import Capture, RunState
 
 NOT_ON_DISK = "checkpoints are still not on disk"

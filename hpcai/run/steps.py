@@ -14,10 +14,11 @@ from hpcai.comm import Communicator, stacks, stragglers, timeouts, votes
 from hpcai.comm import job as processes
 from hpcai.common import torch_groups
 from hpcai.errors import UsageError
-from hpcai.run import recovery, signals, step_log
+from hpcai.run import recovery, step_log
 from hpcai.run.exchange import CHECKPOINT, STOP, TIMED, StepExchange, StepOutcome
 from hpcai.run.job import Job
 from hpcai.run.progress_line import ProgressLine
+from hpcai.run.queue import signals
 from hpcai.run.recovery import StepRecovery
 from hpcai.run.settings import DefaultMinutes
 from hpcai.run.state import RecoverableState

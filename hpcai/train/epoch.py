@@ -24,7 +24,7 @@ from hpcai.nn.metrics import (
 )
 from hpcai.ops import threads
 from hpcai.ops.gpu import device
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import get_state
 from hpcai.train import preemptible_work

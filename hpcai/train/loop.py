@@ -9,7 +9,7 @@ from typing import Any
 from hpcai.comm import Communicator
 from hpcai.monitor import Sink
 from hpcai.parallel.pipeline import StepDropped
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.train import optional, preemptible_work, start
 from hpcai.train.checkpoints import resume
 from hpcai.train.epoch import RunResult, after_step, finish

@@ -15,7 +15,7 @@ from hpcai.common.text import counted, duration
 from hpcai.common.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import Preempted
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.train import held_out
 from hpcai.train.history import Evaluation
 from hpcai.train.training import Training

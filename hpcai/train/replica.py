@@ -32,7 +32,7 @@ from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
 from hpcai.parallel.waits import CommTimer
 from hpcai.parallel.zero import FullGradients, ShardedGradients
-from hpcai.run.signals import no_votes
+from hpcai.run.queue.signals import no_votes
 from hpcai.strategies.sharded import sharded
 from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, State, Strategy, Totals
 from hpcai.strategies.wrappers import mixed, redundant, tied

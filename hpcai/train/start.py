@@ -15,8 +15,8 @@ from hpcai.errors import (
 )
 from hpcai.monitor import Sink
 from hpcai.ops import blas
-from hpcai.run import signals
 from hpcai.run.job import Job
+from hpcai.run.queue import signals
 from hpcai.run.settings import DEFAULT_MINUTES, RunSettings
 from hpcai.train import preemptible_work
 from hpcai.train.checkpoints import changed_inputs, resume

@@ -18,7 +18,7 @@ from hpcai.nn import losses, models
 from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.strategies.strategy import Batch, StepReport, Totals
 from hpcai.train import step_sums
 from hpcai.train.replica import Replica

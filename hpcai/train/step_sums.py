@@ -14,7 +14,7 @@ import struct
 from typing import NamedTuple
 
 from hpcai.common.xp import Array
-from hpcai.run import signals
+from hpcai.run.queue import signals
 
 DIGITS = 16
 FRACTION_BITS = 80

@@ -17,8 +17,8 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.source import BatchDivision
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn.losses import append_sample_weights
-from hpcai.run import signals
 from hpcai.run.job import Job
+from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.strategies.strategy import Batch, StepReport
 from hpcai.train import step

@@ -139,7 +139,7 @@ def test_no_warning_is_printed_past_logging():
         "watchdog/signal_log.py",  # a signal's arrival, which no level may hide
         "common/__init__.py",  # the installation is damaged
         "monitor/prometheus.py",  # the address of the metrics
-        "run/signals.py",  # the answer to Ctrl-C
+        "run/queue/signals.py",  # the answer to Ctrl-C
     }
 
 

@@ -11,8 +11,9 @@ from hpcai.comm import threads
 from hpcai.common import strict_json
 from hpcai.errors import CheckpointError
 from hpcai.monitor.steps import MetricsFile
-from hpcai.run import saving, signals
+from hpcai.run import saving
 from hpcai.run.job import Job
+from hpcai.run.queue import signals
 from hpcai.run.settings import RunSettings
 from hpcai.strategies.strategy import StepReport
 from hpcai.train.history import Progress

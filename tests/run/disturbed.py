@@ -8,7 +8,7 @@ from unittest import mock
 import hpcai
 from hpcai.checkpoint import naming
 from hpcai.run.exchange import CHECKPOINT
-from hpcai.run.program import _finished_folders
+from hpcai.run.loops.program import _finished_folders
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import kinds, tree
 from tests.support.command import wait_for

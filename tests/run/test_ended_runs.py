@@ -13,7 +13,7 @@ import hpcai
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.errors import Preempted, UsageError
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from tests.support.run.ranks import on_ranks
 
 

@@ -18,7 +18,7 @@ import hpcai
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, Preempted
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from tests.run import ledger_program
 from tests.run.ledger_program import ROWS, make_step, new_state, outcome, undisturbed
 from tests.support import command

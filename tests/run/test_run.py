@@ -17,8 +17,9 @@ from hpcai.checkpoint.worker import WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, FolderTaken, HpcaiError, Preempted, UsageError
-from hpcai.run import lock, signals
+from hpcai.run import lock
 from hpcai.run import steps as steps_module
+from hpcai.run.queue import signals
 from tests.support.command import wait_for
 from tests.support.run.ranks import on_ranks
 from tests.support.run.run import count, lines, once, saved

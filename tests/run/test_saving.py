@@ -10,7 +10,7 @@ import pytest
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.run.tracked.state import TrackedState
 from tests.support.command import wait_for

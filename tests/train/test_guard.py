@@ -15,7 +15,7 @@ from bench.training import guard as bench
 from bench.training.guard import EVERY, Flip, planted, train
 from hpcai.errors import NonFiniteError, SilentCorruption, UsageError
 from hpcai.ops import blas
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.train.checkpoints import resume
 from hpcai.train.optional import replay_random
 from tests.support.train.guard import distance

@@ -16,7 +16,7 @@ from hpcai.common import progress
 from hpcai.errors import Preempted, StallError
 from hpcai.nn import models
 from hpcai.parallel import pipeline, schedules
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.tools import generate
 from hpcai.tools.inference import decoder

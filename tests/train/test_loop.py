@@ -16,7 +16,7 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes, mesh
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.train.builders.parts import overlaps
 from hpcai.train.checkpoints import resume

@@ -18,7 +18,7 @@ from hpcai.comm.work_group import WorkGroup
 from hpcai.common import progress
 from hpcai.errors import Preempted
 from hpcai.parallel.pipeline import Pipeline
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.run.saving import Saver
 from hpcai.train import held_out, preemptible_work
 from hpcai.train.checkpoints import resume

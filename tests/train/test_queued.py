@@ -13,7 +13,7 @@ from hpcai.comm import threads
 from hpcai.comm.watchdog import streams
 from hpcai.errors import DataError, NonFiniteError, Preempted
 from hpcai.nn.losses import Loss
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.strategies.wrappers import mixed
 from hpcai.train import loop
 from hpcai.train import step as steps

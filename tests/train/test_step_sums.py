@@ -11,7 +11,7 @@ from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.errors import NonFiniteError
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.train import step_sums
 from hpcai.train.step import train_step
 from tests.support.train.loop import final, options, train

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.run.signals import REQUEUE
+from hpcai.run.queue.signals import REQUEUE
 from tests.support.record import VERDICT_SEPARATOR
 from tests.zoo import install
 from tests.zoo.launch import Launches

@@ -18,7 +18,7 @@ from types import FrameType, GeneratorType
 from typing import Any
 
 from hpcai.common.log import advisory
-from hpcai.run.call_site import variables_of
+from hpcai.run.loops.call_site import variables_of
 from hpcai.run.tracked import arrays, generators, kinds, unsaved
 from hpcai.run.tracked.implicit import digest_of
 from hpcai.run.tracked.tree import digest_of_text

@@ -18,8 +18,8 @@ from hpcai.common.text import counted, duration
 from hpcai.embeddings.tables import Embeddings, TablesState
 from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.optim.optimizers import adam
-from hpcai.run import signals
 from hpcai.run.job import Job
+from hpcai.run.queue import signals
 from hpcai.run.settings import RunSettings
 from hpcai.run.steps import Steps
 from hpcai.tools.recommend import clicks, model

@@ -18,7 +18,7 @@ from hpcai.data.language import text
 from hpcai.data.sources import TABLE_OPTIONS
 from hpcai.errors import Preempted, UsageError
 from hpcai.nn import pruning
-from hpcai.run.requeue import REQUEUE, RequeueGuard
+from hpcai.run.queue.requeue import REQUEUE, RequeueGuard
 from hpcai.tools.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.train.api import fit
 

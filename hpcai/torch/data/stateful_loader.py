@@ -14,7 +14,7 @@ from hpcai.common import log
 from hpcai.common.arguments import integer, require
 from hpcai.data.loading.loader import MAX_BATCH, Loader
 from hpcai.errors import UsageError
-from hpcai.run.data_loaders import empty_batch
+from hpcai.run.loaders.data_loaders import empty_batch
 from hpcai.run.tracked import generators
 from hpcai.torch.data import samplers
 from hpcai.torch.data.batch_sampler import ResumableBatches, tell_lightning

@@ -20,7 +20,7 @@ from typing import Any
 from hpcai.common import environment, patches
 from hpcai.common.batch_job import batch_job
 from hpcai.common.importing import after_import
-from hpcai.run import ownership, signals, site_signals
+from hpcai.run.queue import ownership, signals, site_signals
 from hpcai.torch.backend import backends
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks import (

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from hpcai.common import patches
-from hpcai.run import ownership
+from hpcai.run.queue import ownership
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import trainer_generator, trainer_warnings
 from hpcai.torch.frameworks.preemption import (

@@ -1,4 +1,4 @@
-"""Which checkpoint a `fit` of Lightning resumes from. See run/ownership.py.
+"""Which checkpoint a `fit` of Lightning resumes from. See run/queue/ownership.py.
 
 Under Slurm, Lightning takes the newest hpc_ckpt_N.ckpt of its root folder, whichever job has made
 it. So it does not get to see the links that a record claims: the record decides instead.
@@ -15,8 +15,8 @@ from typing import Any
 
 from hpcai.common import files, log
 from hpcai.errors import UsageError
-from hpcai.run import ownership
-from hpcai.run.ownership import Ownership
+from hpcai.run.queue import ownership
+from hpcai.run.queue.ownership import Ownership
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import lightning_files
 from hpcai.torch.frameworks.lightning_state import is_a

@@ -3,7 +3,7 @@
 A signal is only recorded. After each step the ranks vote on it, the framework saves, and all exit
 with 85. for_lightning.py and for_transformers.py tie this into the frameworks' loops.
 
-run/requeue.py decides whether the job is requeued.
+run/queue/requeue.py decides whether the job is requeued.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from hpcai.common.job_record import TrainingRecord
 from hpcai.common.log import advisory
 from hpcai.common.text import name_list
 from hpcai.errors import UsageError
-from hpcai.run import ownership, signals, site_signals
-from hpcai.run.requeue import RequeueGuard
+from hpcai.run.queue import ownership, signals, site_signals
+from hpcai.run.queue.requeue import RequeueGuard
 from hpcai.torch.backend import backends, signal_handlers, start
 
 ALLOW_CLASSES_ADVICE = "pass these classes to torch.serialization.add_safe_globals in your program"

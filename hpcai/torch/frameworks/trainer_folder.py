@@ -2,7 +2,7 @@
 
 Trainer overwrites a checkpoint of the same step, and `save_total_limit` deletes any that is older.
 So the checkpoints of an unfinished training move aside before another begins here, and come back
-when their own command starts again. run/ownership.py tells whose they are.
+when their own command starts again. run/queue/ownership.py tells whose they are.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ import torch.distributed as dist
 from hpcai.common import environment, files, job_record
 from hpcai.common.text import counted
 from hpcai.errors import UsageError
-from hpcai.run import ownership
-from hpcai.run.ownership import ASIDE_PREFIX, Ownership
+from hpcai.run.queue import ownership
+from hpcai.run.queue.ownership import ASIDE_PREFIX, Ownership
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import preemption, trainer_checkpoints
 from hpcai.torch.frameworks.trainer_checkpoints import (

@@ -24,7 +24,7 @@ from hpcai.comm import ended_peers, job, library, rank_exit, signal_log, stacks
 from hpcai.common import log, patches, program_files
 from hpcai.common.output import flush
 from hpcai.errors import HpcaiError
-from hpcai.run.signals import REQUEUE
+from hpcai.run.queue.signals import REQUEUE
 
 OTHER_RANKS_GRACE_S = 5.0
 """How long the other ranks may go on after this rank's program has crashed."""

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from hpcai.common import patches
 from hpcai.errors import UsageError
-from hpcai.run.requeue import TRAINING_EVENT
+from hpcai.run.queue.requeue import TRAINING_EVENT
 
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 

@@ -40,7 +40,7 @@ from hpcai.common.text import counted, one_line
 from hpcai.common.torch_options import PLACEHOLDER, TorchOptions
 from hpcai.common.xp import Array
 from hpcai.errors import Preempted, UsageError
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.torch.backend import backends
 from hpcai.torch.backend.group import exclude_from_tracing, ready_for_call
 from hpcai.torch.launcher import ending

@@ -12,7 +12,7 @@ import numpy as np
 from hpcai.common.text import counted
 from hpcai.common.xp import Array
 from hpcai.errors import UsageError
-from hpcai.run.signals import REQUEUE
+from hpcai.run.queue.signals import REQUEUE
 from hpcai.torch.resume_check import sketches
 
 EXACT = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from time import perf_counter
 from typing import Any
 
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.strategies.strategy import StepReport
 from hpcai.train.training import Callback
 

@@ -19,7 +19,7 @@ from time import perf_counter
 import numpy as np
 
 from hpcai.comm import Pending, message
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.train.state import generators
 from hpcai.train.state.snapshot import Undo
 from hpcai.train.training import Callback

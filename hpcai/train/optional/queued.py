@@ -30,7 +30,7 @@ from hpcai.ops.gpu import cached_checks, update_launches
 from hpcai.optim.optimizers import ELEMENTWISE
 from hpcai.optim.scale import DeviceScale
 from hpcai.parallel.waits import CommTimer
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.strategies import sharded
 from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state, get_state
 from hpcai.strategies.wrappers.calibrated import Calibrated

@@ -6,7 +6,7 @@ import contextlib
 import threading
 from collections.abc import Iterator
 
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.run.settings import DefaultMinutes
 from hpcai.train.training import Callback
 

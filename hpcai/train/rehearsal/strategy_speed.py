@@ -12,7 +12,7 @@ from hpcai.comm import Communicator
 from hpcai.common.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.reduce import Prediction, best, measure_seconds
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.strategies.decentralized.gossip import mix_into, peers
 from hpcai.strategies.decentralized.topology import TOPOLOGIES
 from hpcai.train.replica import new_replica

@@ -11,7 +11,7 @@ import pytest
 import hpcai
 from hpcai.comm import Communicator, stragglers, threads, timeouts
 from hpcai.errors import Preempted
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from tests.support import command
 
 HOST = socket.gethostname()

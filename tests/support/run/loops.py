@@ -1,11 +1,11 @@
-"""What run/test_loops.py shares with other tests."""
+"""What run/loops/test_loops.py shares with other tests."""
 
 import contextlib
 
 import hpcai
 from hpcai.errors import Preempted
-from hpcai.run import signals
-from hpcai.run.program import _finished_folders
+from hpcai.run.loops.program import _finished_folders
+from hpcai.run.queue import signals
 from tests.support.run.ranks import on_ranks
 
 

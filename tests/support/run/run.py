@@ -7,7 +7,7 @@ import numpy as np
 import hpcai
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
-from hpcai.run.program import _finished_folders
+from hpcai.run.loops.program import _finished_folders
 from tests.support.run.ranks import on_ranks
 
 

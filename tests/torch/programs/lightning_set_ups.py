@@ -32,7 +32,7 @@ from torch.utils import data
 from torchdata import stateful_dataloader as torchdata
 
 import hpcai.data
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.torch.backend import backends
 from hpcai.torch.data import StatefulDataLoader
 from hpcai.torch.frameworks.preemption import WatchedTraining

@@ -21,7 +21,7 @@ import transformers
 import transformers.trainer
 from transformers.trainer_utils import get_last_checkpoint
 
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks.trainer_warnings import LOAD_ON_CPU, is_version_4
 

@@ -19,7 +19,7 @@ import transformers
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from hpcai.errors import UsageError
-from hpcai.run import ownership, requeue, signals
+from hpcai.run.queue import ownership, requeue, signals
 from hpcai.torch.backend import backends
 from hpcai.torch.frameworks import lightning_files
 

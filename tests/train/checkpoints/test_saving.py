@@ -16,8 +16,9 @@ from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.comm import threads
 from hpcai.comm.watchdog import heartbeat
 from hpcai.errors import CheckpointError, Preempted
-from hpcai.run import saving, signals
+from hpcai.run import saving
 from hpcai.run.job import Job
+from hpcai.run.queue import signals
 from hpcai.train import loop
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit

@@ -19,7 +19,8 @@ from hpcai.errors import (
     StallError,
 )
 from hpcai.monitor import Sink
-from hpcai.run import recovery, signals
+from hpcai.run import recovery
+from hpcai.run.queue import signals
 from hpcai.train import start
 from hpcai.train.checkpoints import resume
 from hpcai.train.epoch import RunResult

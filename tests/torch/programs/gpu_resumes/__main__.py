@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from hpcai.errors import Preempted
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from tests.support import torch_cuda
 
 parser = argparse.ArgumentParser()

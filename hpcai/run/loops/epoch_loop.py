@@ -19,8 +19,8 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.common.arguments import integer, require
 from hpcai.common.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.run.loop_record import LoopRecord
-from hpcai.run.loops import misfit
+from hpcai.run.loops.loop_record import LoopRecord
+from hpcai.run.loops.loops import misfit
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.forgotten import CarriedNumbers
 

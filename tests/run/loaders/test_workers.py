@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hpcai import ops
-from hpcai.run.signals import INTERRUPTED
+from hpcai.run.queue.signals import INTERRUPTED
 from tests.support.command import environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not ops.is_native(), reason="needs the kernels")]
@@ -52,7 +52,7 @@ def under_flux(folder, *arguments):
 def test_children_serve_the_step_in_which_the_job_is_signaled(tmp_path, method, kind):
     if kind == "loader":
         pytest.importorskip("torch")
-    program = Path(__file__).with_name("workers_program.py")
+    program = Path(__file__).parents[1] / "workers_program.py"
     code, out, err = under_flux(tmp_path, program, method, kind)
     assert (code, out) == (INTERRUPTED, "[2, 4, 6, 8, 10]\n"), err
     assert "a checkpoint at step 1." in err.splitlines()[-1]

@@ -24,8 +24,8 @@ from hpcai.common.handlers import Handler, dumps_stacks, handling, sparing_child
 from hpcai.common.output import write_stderr
 from hpcai.common.xp import Array
 from hpcai.errors import Preempted
-from hpcai.run import site_signals
-from hpcai.run.requeue import REQUEUE, RequeueGuard
+from hpcai.run.queue import site_signals
+from hpcai.run.queue.requeue import REQUEUE, RequeueGuard
 
 DEFAULT = ("USR1", "TERM")
 

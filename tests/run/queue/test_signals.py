@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from hpcai.comm import threads
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from hpcai.run.run import Run
 
 

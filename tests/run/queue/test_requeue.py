@@ -12,7 +12,7 @@ from hpcai import Run
 from hpcai.comm import alone
 from hpcai.common import job_record
 from hpcai.errors import UsageError
-from hpcai.run import requeue, signals
+from hpcai.run.queue import requeue, signals
 
 
 @pytest.fixture(autouse=True)

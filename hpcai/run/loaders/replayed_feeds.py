@@ -15,10 +15,10 @@ from typing import Any
 from hpcai.comm import votes
 from hpcai.common.log import advisory
 from hpcai.errors import UsageError
-from hpcai.run import batch_contents
-from hpcai.run.feeds import BatchFeed
 from hpcai.run.job import Job
-from hpcai.run.loader_parts import (
+from hpcai.run.loaders import batch_contents
+from hpcai.run.loaders.feeds import BatchFeed
+from hpcai.run.loaders.loader_parts import (
     epoch_takers,
     is_data_loader,
     loaders_within,

@@ -12,18 +12,18 @@ from hpcai.checkpoint.shards import checksum
 from hpcai.common.log import advisory
 from hpcai.common.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.run.data_loaders import feed_of
-from hpcai.run.epoch_loop import EpochLoop, label
 from hpcai.run.exchange import STOP
-from hpcai.run.feeds import BatchFeed
 from hpcai.run.job import Job
-from hpcai.run.loader_parts import epoch_of, epoch_takers
-from hpcai.run.loop_record import LoopRecord
-from hpcai.run.replayed_feeds import ReplayFeed
+from hpcai.run.loaders.data_loaders import feed_of
+from hpcai.run.loaders.feeds import BatchFeed
+from hpcai.run.loaders.loader_parts import epoch_of, epoch_takers
+from hpcai.run.loaders.replayed_feeds import ReplayFeed
+from hpcai.run.loaders.wrapped_loaders import WrapperFeed, WrapperHistory
+from hpcai.run.loops.epoch_loop import EpochLoop, label
+from hpcai.run.loops.loop_record import LoopRecord
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import arrays, forgotten, generators
 from hpcai.run.tracked.recovering import loader_within
-from hpcai.run.wrapped_loaders import WrapperFeed, WrapperHistory
 
 COMPARED_BATCHES = 8
 

@@ -103,7 +103,7 @@ def test_a_sweep_that_swallows_the_exception_makes_no_further_step(start, tmp_pa
 
 @pytest.mark.parametrize("client", CLIENTS)
 def test_submitit_requeues_after_the_checkpoint(slurm, monkeypatch, tmp_path, client):
-    root = str(Path(__file__).parents[2])
+    root = str(Path(__file__).parents[3])
     for name, value in command.environment(**slurm.environment, PYTHONPATH=root).items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)

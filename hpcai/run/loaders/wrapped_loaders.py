@@ -14,8 +14,8 @@ from collections.abc import Iterator, Mapping
 from numbers import Integral
 from typing import Any
 
-from hpcai.run import epoch_calls
-from hpcai.run.loader_parts import (
+from hpcai.run.loaders import epoch_calls
+from hpcai.run.loaders.loader_parts import (
     COUNTS_AGAIN_WARNING,
     CounterPart,
     EpochPart,
@@ -32,8 +32,8 @@ from hpcai.run.loader_parts import (
     samplers_of,
     start_workers,
 )
-from hpcai.run.old_wrappers import RULE, OldPass
-from hpcai.run.replayed_feeds import END, MAX_FEEDS, ReplayFeed, Replays
+from hpcai.run.loaders.old_wrappers import RULE, OldPass
+from hpcai.run.loaders.replayed_feeds import END, MAX_FEEDS, ReplayFeed, Replays
 from hpcai.run.tracked import arrays, generators
 
 MAX_PARTS = 1024

@@ -9,7 +9,7 @@ import pytest
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.retention import Retention
 from hpcai.errors import CheckpointError
-from hpcai.run import counted_loops, loops
+from hpcai.run.loops import counted_loops, loops
 from tests.support.run.loops import start
 
 
@@ -250,7 +250,7 @@ def test_a_long_word_is_stored_as_its_digest(tmp_path, monkeypatch, stored_lengt
 
 
 def test_a_list_that_grows_gets_one_warning_in_good_time(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr("hpcai.run.program.MANY_RECORDS_BYTES", 3000)
+    monkeypatch.setattr("hpcai.run.loops.program.MANY_RECORDS_BYTES", 3000)
     start(tmp_path / "counted", of(counted, range(16)))
     assert "has reached" not in capsys.readouterr().err
     start(tmp_path / "words", of(with_words, "abcdefghijklmnop"))

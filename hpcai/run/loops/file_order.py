@@ -10,8 +10,8 @@ import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
 from hpcai.errors import CheckpointError
-from hpcai.run.loop_record import LoopRecord
-from hpcai.run.loops import NEW_FILE_WARNING, TEMPORARY_NAME, LoopHistory
+from hpcai.run.loops.loop_record import LoopRecord
+from hpcai.run.loops.loops import NEW_FILE_WARNING, TEMPORARY_NAME, LoopHistory
 
 _FILE_NAME = re.compile(r"/|\.[A-Za-z]\w*$")
 

@@ -17,7 +17,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.retention import Retention
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, RankMismatch, UsageError
-from hpcai.run.program import LoopProgram
+from hpcai.run.loops.program import LoopProgram
 from tests.support.command import wait_for
 from tests.support.run.loops import start
 from tests.support.run.run import count, once, saved
@@ -576,7 +576,7 @@ def test_a_run_keeps_no_earlier_value_of_a_variable_alive(tmp_path):
 def test_an_endless_loop_of_epochs_that_never_reaches_the_checkpoint_is_refused(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("hpcai.run.loops.MAX_LEFT_OUT", 3)
+    monkeypatch.setattr("hpcai.run.loops.loops.MAX_LEFT_OUT", 3)
     start(tmp_path, loops_of(("a", 1), ("b", 1)), leave_at=2)
     with pytest.raises(CheckpointError, match="got loop 6"):
         start(tmp_path, loops_of(*[("a", 1)] * 9))

@@ -13,7 +13,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from tests.support.run.loops import start
 
 torch = pytest.importorskip("torch")
@@ -341,7 +341,7 @@ def test_an_ended_run_gives_set_epoch_back_and_holds_no_loader(tmp_path, body):
 def test_a_stored_epoch_ends_by_the_rule_of_its_release(tmp_path, release, epochs):
     from tests.run.stored_wrapper_program import SAMPLES, train
 
-    folder = shutil.copytree(Path(__file__).parent / "stored" / release, tmp_path / "run")
+    folder = shutil.copytree(Path(__file__).parents[1] / "stored" / release, tmp_path / "run")
     assert len(train(folder, leave_after=5)["told"]) == 20
     seen = {name: np.reshape(items, (3, -1)).tolist() for name, items in train(folder).items()}
     assert seen.pop("schedule") == [[epoch] * len(SAMPLES) for epoch in epochs]

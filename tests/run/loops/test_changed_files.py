@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.errors import CheckpointError
-from hpcai.run.program import LoopProgram
+from hpcai.run.loops.program import LoopProgram
 from tests.support.run.loops import start
 
 PATHS = {

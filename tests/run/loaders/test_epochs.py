@@ -11,7 +11,8 @@ import pytest
 
 import hpcai
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.run import call_site, signals
+from hpcai.run.loops import call_site
+from hpcai.run.queue import signals
 from tests.support.run.loops import start
 from tests.support.run.run import lines, saved
 

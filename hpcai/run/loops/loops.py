@@ -17,8 +17,8 @@ from typing import Any
 from hpcai.checkpoint.shards import checksum
 from hpcai.common.text import common_prefix
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.run.counted_loops import CountedLoops
-from hpcai.run.loop_record import LoopRecord
+from hpcai.run.loops.counted_loops import CountedLoops
+from hpcai.run.loops.loop_record import LoopRecord
 
 MAX_LEFT_OUT = 10_000
 """The rounds that a resume passes after an early stop. The outer loop may be endless."""

@@ -28,16 +28,16 @@ from hpcai.common.integers import ceil_div
 from hpcai.common.log import advisory
 from hpcai.common.text import counted
 from hpcai.errors import DataError, UsageError
-from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
 from hpcai.run.job import Job
-from hpcai.run.loader_parts import loaders_within, set_epoch
-from hpcai.run.replayed_feeds import PreparedFeed, ReplayFeed
+from hpcai.run.loaders.feeds import BatchFeed, EpochBatches, LoaderFeed, SeekingFeed
+from hpcai.run.loaders.loader_parts import loaders_within, set_epoch
+from hpcai.run.loaders.replayed_feeds import PreparedFeed, ReplayFeed
+from hpcai.run.loaders.wrapped_loaders import WrapperFeed, WrapperHistory
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.forgotten import stored_members
 from hpcai.run.tracked.implicit import digest_of
 from hpcai.run.tracked.recovering import loader_within
 from hpcai.run.tracked.tree import digest_of_text
-from hpcai.run.wrapped_loaders import WrapperFeed, WrapperHistory
 
 ShareTask = tuple[tuple[int, ...], list[Any]]
 """The seeds and the indices of a rank's share of a batch."""

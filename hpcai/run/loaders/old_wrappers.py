@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from hpcai.run.loader_parts import (
+from hpcai.run.loaders.loader_parts import (
     COUNTS_AGAIN_WARNING,
     CounterPart,
     EpochPart,

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from hpcai.run import call_site
+from hpcai.run.loops import call_site
 from tests.support.run.loops import start
 
 LOOPS = (

@@ -16,19 +16,21 @@ from hpcai.checkpoint import naming
 from hpcai.common.log import advisory
 from hpcai.common.text import name_list
 from hpcai.errors import RankMismatch, UsageError
-from hpcai.run import call_site, signals, step_log
-from hpcai.run.data_loaders import samples_of
-from hpcai.run.epoch_loop import DECIDE_LATER_ADVICE, EpochItems, EpochLoop
-from hpcai.run.epochs import Epochs
+from hpcai.run import step_log
 from hpcai.run.exchange import STOP, StepExchange
-from hpcai.run.file_order import FileOrder
 from hpcai.run.job import Job
-from hpcai.run.loop_record import LoopRecord
-from hpcai.run.loops import CHANGED_LOOPS_ADVICE, LoopHistory, content_of, shortened
+from hpcai.run.loaders.data_loaders import samples_of
+from hpcai.run.loaders.epochs import Epochs
+from hpcai.run.loops import call_site
+from hpcai.run.loops.epoch_loop import DECIDE_LATER_ADVICE, EpochItems, EpochLoop
+from hpcai.run.loops.file_order import FileOrder
+from hpcai.run.loops.loop_record import LoopRecord
+from hpcai.run.loops.loops import CHANGED_LOOPS_ADVICE, LoopHistory, content_of, shortened
+from hpcai.run.loops.untracked_warnings import UntrackedWarnings
+from hpcai.run.queue import signals
 from hpcai.run.steps import Steps
 from hpcai.run.tracked import forgotten, generators
 from hpcai.run.tracked.state import TrackedState
-from hpcai.run.untracked_warnings import UntrackedWarnings
 
 _SKIPPED_LOOP_NOTE = (
     "hpcai: this resume has skipped a loop that was finished; move code that needs the loop's "

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from hpcai.errors import UsageError
-from hpcai.run import ownership
-from hpcai.run.ownership import Ownership
+from hpcai.run.queue import ownership
+from hpcai.run.queue.ownership import Ownership
 
 SUBMITTED = {"SLURM_JOB_ID": "1", "HPCAI_JOB_FILE": "job-1"}
 REQUEUED = SUBMITTED | {"SLURM_RESTART_COUNT": "1"}
@@ -187,7 +187,7 @@ def test_two_modules_of_a_package_are_two_commands(tmp_path):
     package = tmp_path / "package"
     package.mkdir()
     (package / "__init__.py").write_text(
-        "from hpcai.run import ownership\nprint(*ownership.this_command().words)"
+        "from hpcai.run.queue import ownership\nprint(*ownership.this_command().words)"
     )
     (package / "pretrain.py").touch()
     line = [sys.executable, "-m", "package.pretrain", "--fast"]

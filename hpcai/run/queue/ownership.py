@@ -25,7 +25,7 @@ from hpcai.common import environment, job_record, log
 from hpcai.common.batch_job import batch_job
 from hpcai.common.job_record import TrainingRecord
 from hpcai.run.lock import LOCK_HELD_ERRORS
-from hpcai.run.requeue import without_time
+from hpcai.run.queue.requeue import without_time
 
 RECORD_NAME = "_hpcai-training-{}.json"
 """The underscore keeps the file out of uploads to Hugging Face's Hub."""

@@ -13,7 +13,7 @@ import pytest
 
 import hpcai
 from hpcai.errors import DataError, Preempted, UsageError
-from hpcai.run import signals
+from hpcai.run.queue import signals
 from tests.support.run.loops import start
 
 torch = pytest.importorskip("torch")

@@ -15,7 +15,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from typing import Any
 
 from hpcai.errors import CheckpointError
-from hpcai.run.loop_record import LoopRecord
+from hpcai.run.loops.loop_record import LoopRecord
 
 KEPT_ITERATIONS = 8
 """So many of the latest finished iterations of a counter keep their records."""
