@@ -52,12 +52,14 @@ LONGEST_LEAD_S = 65_535
 """The largest number of seconds before the end that Slurm accepts for a signal."""
 
 CHECK_TIME = "0:30:00"
-"""The check of a long training should not wait in the queue as long as that training."""
+"""The longest default walltime of --check-resume, since a short job leaves the queue sooner."""
 
+# --launcher takes the same names as the variable HPCAI_LAUNCHER, so one row validates both.
 _LAUNCHER = environment.VARIABLES["LAUNCHER"]
 
 
 def _launcher(text: str) -> str:
+    """Parse --launcher. A list of choices would not do, since srun-PLUGIN takes any plugin."""
     if not _LAUNCHER.is_valid(text):
         raise argparse.ArgumentTypeError(
             f"invalid choice: {text!r} (choose from {_LAUNCHER.expected})"
@@ -187,7 +189,11 @@ def _is_program(words: Sequence[str]) -> bool:
 
 
 def _training(args: SubmitOptions, training: list[str]) -> _Submission:
-    """Check a training run, or each run of a sweep, and return its submission."""
+    """Check a training run, or each run of a sweep, and return its submission.
+
+    A mistake that the job itself finds costs a wait in the queue, so the trainer's options, data
+    and folders are all checked here.
+    """
     if args.log_dir:
         raise UsageError(
             "--log-dir: expected a program after --, got options of hpcai.train; give --run-dir "
@@ -206,7 +212,9 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
     tasks = [flags for flags, _ in runs if flags]
     job = _job(args, training, folder, base_options.elastic, tasks)
     job, notes = _with_gpus(job, ["-m", "hpcai.train"])
+    # After _with_gpus, which may reserve the GPUs that need these cores.
     job, notes = _with_cores(job, notes)
+    # If _with_gpus has added --device, the checks must see the options that the job gets.
     if job.arguments != training:
         runs = sweep.runs(job.arguments, args.sweep)
     ranks = args.nodes * args.ranks_per_node
@@ -245,7 +253,11 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
 
 
 def _resume_check(args: SubmitOptions, command: list[str]) -> _Submission:
-    """Return the submission that makes all starts of `hpcai torch --check-resume`."""
+    """Return the submission of one short job that runs `hpcai torch --check-resume` to its end.
+
+    The check starts the program several times. One allocation holds all these starts, so that the
+    user waits in the queue once.
+    """
     module, words = commands.module_of(command)
     if module != "hpcai.torch":
         raise UsageError(
@@ -257,14 +269,16 @@ def _resume_check(args: SubmitOptions, command: list[str]) -> _Submission:
             "--check-resume: expected one program that a signal preempts, got --sweep or "
             "--save-command; leave it out"
         )
-    if args.checkpoints and not args.save_signal:  # so the real job would end the program
+    # The check must preempt as the real job would, which ends such a program by TERM.
+    if args.checkpoints and not args.save_signal:
         args = dataclasses.replace(args, save_signal="TERM")
     given = {name: getattr(args, name) for name in torch_options.CHECK_OPTIONS}
     flags = [f"{flag(name)}={value}" for name, value in given.items() if value]
     command = ["-m", module, "--check-resume", *flags, *words]
     time = args.check_time or min(args.time, CHECK_TIME, key=seconds)
-    # The real job's signal may come earlier before the end than the whole check lasts.
+    # The real job's --signal-seconds may exceed the check's whole walltime.
     lead_s = min(args.signal_seconds, 1 + seconds(time, "--check-time") // 10)
+    # `hpcai torch` has the pattern in `flags`. The batch script must not restart from it too.
     args = dataclasses.replace(args, time=time, signal_seconds=lead_s, checkpoints=None)
     submission = _program(args, command)
     note = f"the check may take {time}; --check-time changes that. Its verdict ends the log"
@@ -283,6 +297,8 @@ def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[st
     reserved = SCHEDULERS[job.scheduler].reservation(job)
     devices = {gpus.given_device([*command, *task]) for task in job.tasks or [[]]}
     notes = []
+    # Only if the user has said nothing about GPUs. Whole nodes bring theirs, and an explicit
+    # --gres=none gets a warning below.
     if "cuda" in devices and reserved == gpus.Reservation():
         job = job._replace(gpus_per_rank=1)
         notes.append("--device cuda: one GPU per rank is reserved")
@@ -291,6 +307,7 @@ def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[st
         return job, notes
     notes += sorted({line for device in devices for line in gpus.warnings(device, reserved)})
     flags = gpus.device_flags(None, reserved)
+    # No task names a device, so the reserved GPUs would stay idle.
     if devices == {None} and flags:
         job = job._replace(arguments=[*job.arguments, *flags])
         notes.append(f"{reserved.source} reserves GPUs: --device cuda is added")
@@ -298,7 +315,12 @@ def _with_gpus(job: BatchJob, program: Sequence[str]) -> tuple[BatchJob, list[st
 
 
 def _with_cores(job: BatchJob, notes: list[str]) -> tuple[BatchJob, list[str]]:
-    """Return the job with the cores that its GPUs need, unless the user has chosen, and notes."""
+    """Return the job with the cores that its GPUs need, unless the user has chosen, and notes.
+
+    A scheduler may give a rank one core, on which the threads that feed a GPU would take turns (see
+    gpus.CORES_PER_GPU). The request is a minimum, so a site's larger default still holds.
+    """
+    # A rank uses one GPU at most, so further GPUs need no cores.
     gpus_per_rank = min(1, SCHEDULERS[job.scheduler].reservation(job).per_rank)
     if gpus_per_rank and job.cpus_per_rank == 1:
         return job, [*notes, gpus.ONE_CORE_NOTICE]
@@ -307,6 +329,7 @@ def _with_cores(job: BatchJob, notes: list[str]) -> tuple[BatchJob, list[str]]:
     has_chosen = re.search(r"(--cpus-per-gpu|--mincpus|\bncpus|\bcpu)[= :]", options)
     if job.cpus_per_rank or has_chosen or os.environ.get("SBATCH_CPUS_PER_GPU"):
         return job, notes
+    # One core for each rank comes without a request.
     if cpus <= job.ranks_per_node:
         return job, notes
     note = f"each GPU gets at least {gpus.CORES_PER_GPU} cores; --cpus-per-rank changes that"
@@ -320,6 +343,7 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
 
     Returns: the exit code; with --follow, that of the job.
     """
+    # The job inherits this environment, and would fail on an invalid variable only after its wait.
     environment.check()
     environment.check_choice("ALGORITHM", ALGORITHM_NAMES)
     environment.warn_unknown("hpcai.submit")
@@ -342,6 +366,7 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
             "submit from another folder"
         )
     if args.dry_run:
+        # Warnings, and the note on cores that the script requests although the user has not.
         for note in submission.notes:
             if note.startswith("warning:") or "--cpus-per-rank" in note:
                 _say(note)
@@ -353,7 +378,9 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
     except UsageError:
         if not submission.job.min_cpus:
             raise
-        submission = prepare(dataclasses.replace(args, cpus_per_rank=1), words)  # for small nodes
+        # The nodes may lack the cores that _with_cores has added. That default must not get a job
+        # refused, so try again with one core, of which the user is warned.
+        submission = prepare(dataclasses.replace(args, cpus_per_rank=1), words)
         scheduler.trial(submission.job, submission.text)
     job = submission.job
     folder = Path(str(job.folder))
@@ -361,6 +388,7 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
         job_number, address = scheduler.enqueue(path)
     for note in dict.fromkeys([*submission.notes, *scheduler.caveats(job)]):  # each note once
         _say(note)
+    # The names that slurm.directives and pbs.setup give the logs.
     stem = f"{args.scheduler}-{job_number}"
     if job.tasks:
         logs = [folder / f"{stem}_{task}.log" for task in range(len(job.tasks))]
@@ -381,7 +409,10 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
 
 
 def _check_combination(args: SubmitOptions) -> None:
-    """Raise UsageError for options that need another option, or another scheduler."""
+    """Raise UsageError for options that need another option, or another scheduler.
+
+    Such an option would otherwise be ignored in silence.
+    """
     for name, scheduler in SCHEDULERS.items():
         for own in scheduler.options:
             if name != args.scheduler and getattr(args, own):
@@ -392,6 +423,7 @@ def _check_combination(args: SubmitOptions) -> None:
                 )
     schedulers.check_launcher(args.launcher, args.scheduler)
     pattern_options = (args.restart_args, args.save_signal, args.save_command)
+    # `is not None` also catches --checkpoints with an empty value.
     needs_pattern = any(pattern_options) or args.checkpoints is not None
     if needs_pattern and not args.checkpoints:
         raise UsageError(
@@ -432,7 +464,8 @@ def _job(
 ) -> BatchJob:
     """Return the script's settings.
 
-    Paths are absolute, except in training options, so you can resubmit it from any folder.
+    Paths are absolute, except in training options, so the script can be submitted again from any
+    folder.
     """
     scheduler = SCHEDULERS[args.scheduler]
     default_name = scheduler.job_name(os.path.basename(os.path.abspath(folder)) or "hpcai")
@@ -464,6 +497,7 @@ def _job(
         save_command=args.save_command,
         resubmits=args.resubmit,
     )
+    # HPCAI_SITE comes first, as in the batch script.
     if problem := site_file.problem(os.environ.get("HPCAI_SITE") or job.site):
         raise UsageError(problem)
     scheduler.check(job)
@@ -481,6 +515,8 @@ def _site(requested: Path | None) -> str:
         raise UsageError(f"--site {str(requested)!r} is not a file")
     checkout = Path(PACKAGE_DIR).parent
     installed = Path(sysconfig.get_path("data"), "share", "hpcai")
+    # The user's own file comes before the templates of a checkout and of a wheel. The last resort
+    # need not exist: the batch script skips a default file that is missing.
     candidates = [folder / "slurm" / "site.sh" for folder in (Path(), checkout, installed)]
     site = requested or next((path for path in candidates if path.is_file()), candidates[0])
     return str(site.absolute())
@@ -488,7 +524,10 @@ def _site(requested: Path | None) -> str:
 
 @contextlib.contextmanager
 def _writing_script(path: Path, text: str) -> Iterator[Path]:
-    """Write the script atomically. If the scheduler refuses it, leave the folders as they were."""
+    """Write the script atomically. If the scheduler refuses it, leave the folders as they were.
+
+    Replacing an earlier script is safe, since the scheduler keeps its own copy of a queued one.
+    """
     new_folders = [folder for folder in path.parents if not folder.exists()]
     previous_script = path.read_bytes() if path.is_file() else None
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -497,6 +536,8 @@ def _writing_script(path: Path, text: str) -> Iterator[Path]:
     try:
         yield path
     except UsageError:
+        # Only a UsageError is undone: after another error the job may be queued, and needs the
+        # folder for its log. A failure to tidy up must not hide the scheduler's message.
         with contextlib.suppress(OSError):
             if previous_script is None:
                 path.unlink()

@@ -1,4 +1,8 @@
-"""What the scheduler has given a running job: ranks, cores and GPUs on each node."""
+"""What the scheduler has given a running job: ranks, cores and GPUs on each node.
+
+A *CPU* is a hardware thread, and a *core* a physical core. Ranks are bound to cores, while
+schedulers may count either. A *task* is the scheduler's word for a rank.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,11 @@ def processors() -> Processors:
 
 
 def variables_for_new_job(given: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return an environment without what belongs to the job in which this process runs."""
+    """Return an environment without what belongs to the job in which this process runs.
+
+    sbatch and qsub pass their environment on. The new job's srun would ask for the outer job's
+    memory and GPUs, and a requeue could hit the outer job's array task.
+    """
     job = batch_job(given).id
     variables = launcher.without(OF_OUTER_JOB if job else launcher.RANK_VARIABLES, given)
     if job and job in variables.get("TMPDIR", ""):  # the folder ends with that job
@@ -67,7 +75,11 @@ def variables_for_new_job(given: Mapping[str, str] = os.environ) -> dict[str, st
 
 
 def count(text: str | None) -> int:
-    """Return the number in a variable, or 0 if it holds anything else."""
+    """Return the number in a variable, or 0 if it holds anything else.
+
+    Variables may be unset or hold any text, and a job should not fail on one that it can do
+    without.
+    """
     return int(text) if text and re.fullmatch(r"[0-9]{1,9}", text) else 0
 
 
@@ -89,17 +101,21 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
     nodes = count(variables.get("SLURM_NNODES")) or 1
     tasks = per_node(variables.get("SLURM_TASKS_PER_NODE", ""))
     cpus = per_node(variables.get("SLURM_JOB_CPUS_PER_NODE", ""))
+    # Without both lists a rank's share of the cores is unknown, so none is claimed.
     if not tasks or len(cpus) != len(tasks):
         return Allocation(tasks, nodes)
 
     # Slurm's CPUs are hardware threads, unless the site or the job hides all but one of each core.
     threads_per_core = max(1, seen.cpus // seen.cores)
+    # A count that equals the cores is ambiguous: on an unconfined node it may also be half of the
+    # threads. So it counts cores only if the job is confined, or has asked for one thread a core.
     hides_threads = cpus[0] == seen.cores and (
         seen.visible_cpus < seen.machine_cpus
         or seen.cpus < seen.machine_cpus
         or variables.get("SLURM_THREADS_PER_CORE") == "1"
     )
     cpus_per_core = 1 if hides_threads else threads_per_core
+    # The launcher takes one share for all nodes, so the share must fit the tightest node.
     cpus_per_rank = min(node_cpus // ranks for node_cpus, ranks in zip(cpus, tasks, strict=True))
     cpus_per_rank = count(variables.get("SLURM_CPUS_PER_TASK")) or cpus_per_rank
     held_threads = cpus[0] // cpus_per_core * threads_per_core
@@ -116,7 +132,10 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
 def _slurm_gpus(
     variables: Mapping[str, str], tasks: Sequence[int], whole_nodes: bool
 ) -> gpus.Reservation:
-    """Return the GPUs that the job has asked for, from the first variable that tells."""
+    """Return the GPUs that the job has asked for, from the first variable that tells.
+
+    Each option of sbatch leaves a different variable, and these differ between Slurm's versions.
+    """
     ranks_by_variable = {  # the ranks that share the GPUs which each variable counts
         "SLURM_GPUS_PER_TASK": 1,
         "SLURM_GPUS_PER_NODE": max(tasks),
@@ -149,22 +168,27 @@ def of_pbs(
         select: the job's select statement; empty if PBS did not answer.
         seen: the processors of the first node.
         whole_nodes: whether the site gives whole nodes, whatever a job asks for.
-        is_minimum: whether hpcai.submit has chosen the cores, and not the user.
+        is_minimum: whether hpcai.submit has chosen the cores, and not the user. That default must
+            not keep ranks from using all cores of a whole node.
     """
     if not tasks:
         return Allocation()
+    # A chunk is PBS's unit of resources. Only the first kind is read: `seen` is of the first node.
     chunk = dict(re.findall(r"(\w+)=([^:]*)", select.partition("+")[0]))
     chunk_ranks = count(chunk.get("mpiprocs")) or 1
+    # PBS may put several chunks on one node, so scale by the ranks that the node really has.
     cpus = count(chunk.get("ncpus")) * max(tasks) // chunk_ranks
     whole_nodes = whole_nodes or cpus >= seen.machine_cpus
     owns_visible_cpus = whole_nodes or cpus >= seen.visible_cpus
     cores_per_rank = seen.cores // max(tasks)
     asked_for_cores = cpus > max(tasks) and not is_minimum  # more than one for each rank
+    # Ranks divide the whole node, unless the user has named their share or other jobs run there.
     if asked_for_cores or not owns_visible_cpus:
         cores_per_rank = min(cores_per_rank, cpus // max(tasks))
     reservation = gpus.Reservation(whole_nodes=whole_nodes)
     if chunk_gpus := count(chunk.get("ngpus")):
         reservation = gpus.Reservation(chunk_gpus / chunk_ranks, f"ngpus={chunk_gpus}")
+    # Without PBS's answer the GPUs are unknown, which is not the same as none.
     return Allocation(
         tasks, len(tasks), cores_per_rank, owns_visible_cpus, reservation if select else None
     )

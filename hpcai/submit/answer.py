@@ -1,6 +1,9 @@
 """How Python answers job.sh: lines of a verb, a name and a value, which bash never evaluates.
 
 job.sh's `ask` skips all other lines, such as the banner of a site's wrapper around Python.
+
+Values include paths and the user's own words. If bash evaluated the answer, a checkpoint's name
+could run a command.
 """
 
 from __future__ import annotations
@@ -30,12 +33,20 @@ def assign(**values: object) -> list[AnswerLine]:
 
 
 def add(array: str, words: Iterable[str]) -> list[AnswerLine]:
-    """Return the lines that append words to one of the arrays launch, device and words."""
+    """Return the lines that append words to one of the arrays launch, device and words.
+
+    job.sh accepts only these three names: the launcher's command, the flags of the device, and the
+    words for the next launch or submission.
+    """
     return [AnswerLine("add", array, word) for word in words]
 
 
 def send(lines: Iterable[AnswerLine]) -> None:
-    """Print the lines, with each value escaped for printf's %b."""
+    """Print the lines, with each value escaped for printf's %b.
+
+    A tab or a line break in a value would split the answer. Escaping all but printable ASCII also
+    carries file names that are not valid UTF-8.
+    """
     for verb, name, value in lines:
         text = "".join(
             chr(byte) if 32 <= byte < 127 and byte != ord("\\") else f"\\x{byte:02x}"

@@ -11,11 +11,16 @@ LINE_BYTES = 4096
 """The longest word of an #SBATCH line. Older Slurms read it into 8 KiB without a check."""
 
 _PLAIN = re.compile(r"[A-Za-z0-9@%+=:,./_-]+")
+# sbatch takes packjob and hetjob for the separator of a heterogeneous job, even inside a value.
 _JOB_OF_JOBS = re.compile("(pack|het)(?=job)", re.IGNORECASE)
 
 
 def check(label: str, text: str) -> None:
-    """Raise UsageError for line ends, control characters, and what UTF-8 cannot encode."""
+    """Raise UsageError for line ends, control characters, and what UTF-8 cannot encode.
+
+    A line break would end a directive or a comment, and bash would run the rest as a command. No
+    quoting prevents that, so such a text is refused.
+    """
     for character in text:
         if unicodedata.category(character) in ("Cc", "Cs") or character in "\u2028\u2029":
             raise UsageError(
@@ -47,6 +52,7 @@ def for_slurm(label: str, text: str) -> str:
 def _in_quotes(text: str) -> str:
     """Return a text in double quotes, with Slurm's special characters and words escaped."""
     escaped = re.sub(r'[\\"#]', r"\\\g<0>", text)
+    # Slurm does not find its word in het\job, and drops the backslash when it reads the value.
     escaped = _JOB_OF_JOBS.sub(lambda match: match[0] + "\\", escaped)
     return f'"{escaped}"'
 
@@ -70,4 +76,5 @@ def log_pattern(folder: str, name: str) -> str:
 
 
 def _short(text: str) -> str:
+    """Quote a text for a one-line message: with control characters visible, and cut if long."""
     return repr(text if len(text) <= 80 else f"{text[:60]}...{text[-10:]}")

@@ -1,4 +1,8 @@
-"""Checks a run before it waits in a queue."""
+"""Checks a run before it waits in a queue.
+
+A job may wait for hours and then fail in its first second. These checks run on the login node, so
+they refuse only what must fail, and warn where the compute nodes may differ.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ from hpcai.train.reporting import curve
 from hpcai.train.settings import TrainingSettings
 
 SMALL_BYTES = 256 << 20
-"""Data up to this size is read as training would read it. Larger data only has to exist."""
+"""Data up to this size is read as training would read it. Larger data only has to exist.
+
+The limit trades an early error against the time and memory of the login node.
+"""
 
 NAME_BYTES = 255
 """The longest name, in bytes, that file systems accept."""
@@ -60,7 +67,11 @@ NO_RESUME = (
 
 
 def check_flags(arguments: Sequence[str]) -> None:
-    """Raise UsageError for an option of training with which a job cannot be requeued."""
+    """Raise UsageError for an option of training with which a job cannot be requeued.
+
+    The script appends --resume auto, which would override the user's value in silence. The words
+    are searched because parsed options cannot tell a given --resume never from the default.
+    """
     for word, following in itertools.pairwise([*arguments, ""]):
         name, _, value = word.partition("=")
         if name == "--resume" and (value or following) != "auto":
@@ -68,7 +79,11 @@ def check_flags(arguments: Sequence[str]) -> None:
 
 
 def check_sbatch_options(options: Sequence[str]) -> None:
-    """Raise UsageError for a --sbatch that is not an option of sbatch, or that the script sets."""
+    """Raise UsageError for a --sbatch that is not an option of sbatch, or that the script sets.
+
+    Further options come last in the script, and would override what the checks, the requeue and
+    --follow rely on.
+    """
     for option in options:
         match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
         if not match:
@@ -84,6 +99,7 @@ def check_sbatch_options(options: Sequence[str]) -> None:
                 f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}"
             )
         value = option.removeprefix(match[0])
+        # A second option after the space would escape the check above.
         if value.startswith(" ") and (not value.strip() or value.strip().startswith("-")):
             raise UsageError(
                 "--sbatch: expected one option each, with its value after = or a space, got "
@@ -107,10 +123,11 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     `time` is the walltime of one allocation, and the job is signaled `lead_s` seconds before its
     end.
 
-    Raises: UsageError if it could not.
+    Raises: UsageError if the run would fail.
     """
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
+    # Spare ranks only wait for a failure, so the options must fit the other ranks.
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
     require_ranks(TrainingSettings.of(options, ranks))
     if "USR1" not in options.signals:
@@ -118,6 +135,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
             "the batch script asks training to leave by USR1; add it to --signals "
             f"{','.join(options.signals)}"
         )
+    # The plot is drawn after the training, which is a late time to miss its library.
     if options.plot:
         curve.require_matplotlib()
     dataset = data(options)
@@ -131,9 +149,10 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
 
 
 def program_name(command: Sequence[str]) -> str:
-    """Return the name of a program.
+    """Return the name of a program, which also names the default folder of its logs.
 
-    Raises: UsageError if its file is missing; others' modules are looked for in the job.
+    Raises: UsageError if its file is missing. Modules outside hpcai are not looked for, since
+        site.sh may give the job another environment.
     """
     first_word = command[0]
     if Path(first_word).name in ("mpirun", "mpiexec", "srun"):
@@ -142,6 +161,7 @@ def program_name(command: Sequence[str]) -> str:
             "write -- FILE.py"
         )
     is_python = re.fullmatch(r"python[\d.]*", Path(first_word).name)
+    # `python train.py` is named and checked as train.py.
     if is_python and len(command) > 1 and (command[1] == "-m" or command[1].endswith(".py")):
         return program_name(command[1:])
     module, arguments = module_of(command)
@@ -158,6 +178,7 @@ def program_name(command: Sequence[str]) -> str:
             )
         package, _, name = module.partition(".")
         commands = [entry.name for entry in pkgutil.iter_modules([str(PACKAGE_DIR)])]
+        # A module that has moved still runs under its released name.
         is_known = name.partition(".")[0] in commands or module in released.MOVED
         if package == "hpcai" and name and not is_known:
             hint = did_you_mean(name, commands)
@@ -200,6 +221,7 @@ def check_torch_program(command: Sequence[str], site: str, is_resume_check: bool
         program_files.find(name, prefers_command)
     except UsageError as error:
         is_file = os.sep in name or name.endswith((".py", ".pyc", ".pyz", ".zip"))
+        # site.sh, or a Python that the command names, may bring commands that are not found here.
         has_other_environment = command[0] != "-m" or _has_commands(site)
         if os.path.isfile(name) or not (is_file or has_other_environment):
             raise
@@ -208,13 +230,17 @@ def check_torch_program(command: Sequence[str], site: str, is_resume_check: bool
 
 
 def _has_commands(site: str) -> bool:
-    """Return whether the site's settings have more than comments."""
+    """Return whether site.sh has more than comments, and so may change the job's PATH."""
     path = Path(os.environ.get("HPCAI_SITE") or site)
     return path.is_file() and bool(re.search(rb"(?m)^\s*[^#\s]", path.read_bytes()))
 
 
 def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = False) -> list[str]:
-    """Return what the text of a Python program suggests will go wrong in its job."""
+    """Return what the text of a Python program suggests will go wrong in its job.
+
+    Both mistakes are silent and costly: ranks that each train alone, and a job that is lost at its
+    time limit. A search of one file's text can be wrong, so these are only warnings.
+    """
     module, _ = module_of(command)
     if module.partition(".")[0] == "hpcai":
         return []
@@ -224,6 +250,7 @@ def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = Fal
         scripts = [f"{stem}.py", f"{stem}/__main__.py"]
     script = next(filter(os.path.isfile, scripts), None)
     text = Path(script).read_text(errors="replace") if script else ""
+    # The text is unknown or tells nothing, or the program already uses hpcai's bridge to PyTorch.
     if "import" not in text or "hpcai.torch" in text:
         return []
     advice = f"write -- hpcai torch {f'-m {module}' if module else script}"
@@ -231,6 +258,7 @@ def program_warnings(command: Sequence[str], ranks: int, has_pattern: bool = Fal
         r"(import|from) +(accelerate|transformers|(pytorch_)?lightning)", text
     )
     found = []
+    # These frameworks set up their own world of ranks, so a mention of MPI does not clear them.
     if ranks > 1 and (has_framework or not re.search("hpcai|mpi4py|horovod", text)):
         found.append(
             f"warning: unless {script} connects its ranks itself, each is a world of one "
@@ -257,6 +285,8 @@ def data(options: Options) -> Dataset | None:
     Raises: UsageError if it cannot be read.
     """
     data_dir = Path(options.data_dir) if options.data_dir else None
+    # A loader reads its data while it trains, so only the folder is checked. A URL or a pattern is
+    # no path whose existence could be tested.
     if sources.uses_loader(options.data):
         place = sources.place_of(options.data, options.data_dir)
         if not re.search(r"://|[*?[{]", place) and not Path(place).exists():
@@ -283,11 +313,12 @@ def total_steps(options: Options, dataset: Dataset | None) -> int | None:
 def _require_writable(folder: Path) -> None:
     """Raise UsageError unless the folder, or its nearest existing ancestor, is writable.
 
-    Leaves nothing behind.
+    The folder is not created, since a refused job or a dry run must leave nothing behind.
     """
     existing = folder.absolute()
     try:
         while not existing.exists() and existing != existing.parent:
+            # A name below a missing folder merely looks absent; only mkdir would find it too long.
             if len(os.fsencode(existing.name)) > NAME_BYTES:
                 raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
             existing = existing.parent

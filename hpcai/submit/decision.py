@@ -6,6 +6,10 @@ from these rows.
 
 Lost work is the costliest failure. Next comes a job that is called complete and is not, and only
 then a wasted allocation. So a job is requeued when in doubt.
+
+To *finish* is to end the job, to *retry* is to launch the ranks again in this allocation, and to
+*requeue* is to ask for another allocation. A *client* is a training that writes the job's record:
+one of hpcai, Lightning or Trainer.
 """
 
 from __future__ import annotations
@@ -40,21 +44,21 @@ class JobEnd(NamedTuple):
     From the scheduler:
         scheduler: its name; "" outside a job.
         is_preempted: whether it has begun to preempt the job, and grants it a grace time.
-        is_ending: whether it is ending the job anyway. It then requeues it itself, if at all.
+        is_ending: whether it is ending the job anyway. Any requeue is then the scheduler's own.
         restarts, max_restarts: how often the job was requeued, and may be.
 
     From the record (common/job_record.py):
         client: what the last training of hpcai, Lightning or Trainer did: "stopped" for a signal,
             "finished", "refused" a requeue, or just "began"; "" if there was none.
         can_resume: False if the stopped training was told never to resume.
-        idle_time_limits, max_idle: those without progress since the last progress, this one
+        idle_time_limits, max_idle: the time limits reached since the last progress, this one
             included; and how many end the job.
         no_progress: what to tell the user then.
 
     Of a program with its own checkpoints, which has failed soon after a restart without saving:
         checkpoint: the one that it was given; "" for any other end.
-        failures: how often it had failed with that one before.
-        why_no_fallback: "" if it may go back to the one before.
+        failures: how often the program had failed with that checkpoint before.
+        why_no_fallback: "" if the program may go back to the previous checkpoint.
     """
 
     kind: str = "program"
@@ -81,7 +85,10 @@ class JobEnd(NamedTuple):
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether anybody has told the job to stop."""
+        """Whether anybody has told the job to stop.
+
+        Both facts are needed: by default Slurm's preemption signals the ranks, but not the script.
+        """
         return self.is_signaled or self.is_preempted
 
 
@@ -114,6 +121,7 @@ _DIED = "the program failed soon after its restart from {checkpoint!r}"
 _AGAIN = "the same command goes on from the newest checkpoint"
 
 RULES = (
+    # First, since the signal may itself have caused the problem, by killing a helper command.
     RequeueRule(
         "the signal to stop comes before the ranks start",
         lambda end: end.is_interrupted and (end.code is None or end.problem),
@@ -121,6 +129,7 @@ RULES = (
         "the signal to stop came before {work} had begun",
     ),
     RequeueRule("the ranks cannot start", lambda end: end.problem, "finish", "error: {problem}"),
+    # Before the rules on 85, so that the refusal holds whatever the exit code is.
     RequeueRule(
         "a training under hpcai 0.7 refuses a requeue",
         lambda end: end.client == "refused",
@@ -128,18 +137,22 @@ RULES = (
         "not requeued: {work} gets no further; see the lines above",
         code=2,
     ),
+    # The program uses the signal as a time budget. A requeue would train from step 0 again.
     RequeueRule(
         'a training with `resume="never"` was stopped, and the program ends with 0',
         lambda end: end.client == "stopped" and not end.can_resume and end.code == 0,
         "finish",
         f"{_ENDED}; not requeued, since its stopped run does not resume",
     ),
+    # The record counts, since frameworks change the exit code: Hydra turns 85 into 1, and a sweep
+    # may swallow the stop and end with 0.
     RequeueRule(
         "a training has saved for a signal, whatever the program's exit code",
         lambda end: end.client == "stopped" or (end.kind == "training" and end.code == REQUEUE),
         "requeue",
         "a checkpoint is written",
     ),
+    # Such a program may end with 0 after saving, so 0 does not prove that it is complete.
     RequeueRule(
         "a program with `--checkpoints` was stopped or preempted",
         lambda end: (
@@ -148,6 +161,7 @@ RULES = (
         "requeue",
         "the program was stopped (exit code {code})",
     ),
+    # A server's work is never complete, so even its exit code 0 leads to a requeue.
     RequeueRule(
         "a server ends after a signal",
         lambda end: end.kind == "server" and end.is_interrupted,
@@ -166,18 +180,21 @@ RULES = (
         "requeue",
         "the program ended with 85",
     ),
+    # The trainer had no handler yet. A code above 128 is a shell's report of a fatal signal.
     RequeueRule(
         "the signal kills the trainer while it starts",
         lambda end: end.kind == "training" and end.is_interrupted and (end.code or 0) > 128,
         "requeue",
         "the signal to stop came before training had begun",
     ),
+    # Any exit code may be the effect of Slurm's TERM, even 0.
     RequeueRule(
         "Slurm is preempting the job, and no training has finished it",
         lambda end: end.is_preempted and (end.code or end.client != "finished"),
         "requeue",
         "the job is being preempted, and {work} ended with exit code {code}",
     ),
+    # The next rule's advice to handle USR1 would mislead here, since a client handles it.
     RequeueRule(
         "a training fails after the signal",
         lambda end: end.kind == "program" and end.is_signaled and end.code and end.client,
@@ -192,6 +209,7 @@ RULES = (
         "checkpoint and exit with 85, or name the program's own checkpoints by --checkpoints. "
         f"{_ENDED}",
     ),
+    # Here and in the next rule, the trainer's files overrule an exit code that proves nothing.
     RequeueRule(
         "`mpirun` fails after the trainer's last step",
         lambda end: end.may_hide_loss and end.is_finished,
@@ -205,6 +223,7 @@ RULES = (
         "requeue",
         "ranks or a node were lost",
     ),
+    # Before the retries, since a lost node is not the checkpoint's fault.
     RequeueRule(
         "a node is lost, and `mpirun` hides that or a program with `--checkpoints` has failed",
         lambda end: (
@@ -213,6 +232,7 @@ RULES = (
         "requeue",
         "a node was lost",
     ),
+    # Falling back costs work, so one failure is not enough: a GPU may just have been busy.
     RequeueRule(
         "a restart from `--checkpoints` fails within 10 minutes, before it has saved",
         lambda end: end.checkpoint and not end.failures,
@@ -242,6 +262,7 @@ OBSTACLES = (
         f"{{reason}}; not requeued outside Slurm or PBS; {_AGAIN}",
         code=REQUEUE,
     ),
+    # After scancel the ranks also save and end with 85. A requeue would undo the cancellation.
     RequeueRule(
         "the scheduler is ending the job, as after `scancel`. A preempted job it requeues itself",
         lambda end: end.is_ending,
@@ -249,6 +270,7 @@ OBSTACLES = (
         f"{{reason}}; {{scheduler}} is ending the job; {_AGAIN}",
         code=REQUEUE,
     ),
+    # Each further allocation would be spent in the same way.
     RequeueRule(
         "the job has reached its time limit without getting further",
         lambda end: end.idle_time_limits >= end.max_idle,

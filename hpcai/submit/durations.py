@@ -1,4 +1,7 @@
-"""Reads and writes times in Slurm's notation."""
+"""Reads and writes times in Slurm's notation.
+
+--time has this notation under PBS too, so that one command line serves both schedulers.
+"""
 
 import re
 from math import ceil
@@ -18,6 +21,7 @@ def seconds(text: str, flag: str = "--time") -> int:
     Raises: UsageError for other texts, for 0, and for more than a year.
     """
     match = re.fullmatch(r"(?:([0-9]+)-)?([0-9]+)(?::([0-9]+))?(?::([0-9]+))?", text)
+    # The limit on the length keeps int() from raising ValueError for thousands of digits.
     if not match or len(text) > 40:
         raise UsageError(f"{flag}: expected minutes, H:M:S or D-H:M:S, as in 1:00:00, got {text!r}")
     days, *fields = match.groups()
@@ -26,6 +30,7 @@ def seconds(text: str, flag: str = "--time") -> int:
         numbers.insert(0, 0)
     hours, minutes, secs = numbers + [0] * (3 - len(numbers))
     total = 86_400 * int(days or 0) + 3600 * hours + 60 * minutes + secs
+    # To Slurm, 0 means no limit, and the job's signal is timed from its limit.
     if not total:
         raise UsageError(f"{flag} {text} is 0; expected a time above 0")
     if total > LONGEST_S:

@@ -19,7 +19,7 @@ from hpcai.train.planning import files
 from hpcai.train.settings import TrainingSettings
 
 NOT_FINISHED = 3
-"""The exit code for a run that is not finished."""
+"""The exit code for a run that is not finished. Not 1, with which a crashed Python ends too."""
 
 LENGTH_OPTIONS = ("data", "batch", "epochs", "steps", "validation", "patience")
 """Options that determine how many steps a run has."""
@@ -28,6 +28,7 @@ LENGTH_OPTIONS = ("data", "batch", "epochs", "steps", "validation", "patience")
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run with these arguments (default: the command line's), and return the exit code."""
     argv = sys.argv[1:] if arguments is None else arguments
+    # A command such as --help writes no summary, and must not be requeued for lack of one.
     if parser.only_prints(argv):
         return 0
     try:
@@ -49,6 +50,7 @@ def finished(options: Options) -> bool:
         recorded = summary["options"]
         steps = int(summary["steps"])
     except walltime.UNREADABLE as error:
+        # A missing or damaged summary means "not finished". An I/O error tells nothing.
         if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
             raise
         return False
@@ -56,8 +58,11 @@ def finished(options: Options) -> bool:
     def are_unchanged(names: Sequence[str]) -> bool:
         return all(recorded.get(name) == getattr(options, name) for name in names)
 
+    # The summary may be of an earlier, shorter run in this folder, which the user has extended. So
+    # it is proof only if the options that set the length are the same.
     if are_unchanged(LENGTH_OPTIONS):
         return True
+    # More epochs do not continue a run that has stopped early; only another stopping rule does.
     if "stopped_early" in summary and are_unchanged(("validation", "patience")):
         return True
     dataset = checks.data(options) if options.epochs else None
@@ -66,6 +71,7 @@ def finished(options: Options) -> bool:
         raise UsageError(
             f"{options.data} is too large to count the steps of --epochs {options.epochs}"
         )
+    # The extended run may have saved its last step without replacing the earlier summary.
     checkpoints = TrainingSettings.of(options).origins.folder.open_store().names()
     saved_step = naming.step_of(checkpoints[-1]) if checkpoints else 0
     return max(steps, saved_step) >= total

@@ -22,7 +22,11 @@ _ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES, errno.ENAMETO
 
 @contextlib.contextmanager
 def unless_absent() -> Iterator[None]:
-    """Skip the body's rest if a file is gone or not the user's. Other errors may pass, so raise."""
+    """Skip the rest of the block if a file is gone or not the user's.
+
+    Files come and go while a program rotates its checkpoints. Other errors, such as a stale NFS
+    handle, may be temporary and are raised: they must not look like a missing checkpoint.
+    """
     try:
         yield
     except OSError as error:
@@ -32,7 +36,10 @@ def unless_absent() -> Iterator[None]:
 
 @contextlib.contextmanager
 def within(seconds: float) -> Iterator[None]:
-    """Raise TimeoutError in a search that takes longer, as ** through a data set may."""
+    """Raise TimeoutError in a search that takes longer, as ** through a data set may.
+
+    A signal ends the search even inside a call that waits for the file system.
+    """
 
     def interrupt(*_: object) -> None:
         raise TimeoutError(
@@ -40,6 +47,7 @@ def within(seconds: float) -> Iterator[None]:
             "the directory of the checkpoints"
         )
 
+    # Only the main thread may set a signal handler, so other threads search without a limit.
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -62,6 +70,11 @@ def expand(pattern: str) -> Iterator[Path]:
 
 
 def _expand(folder: Path, parts: Sequence[str], entered: set[tuple[str, int]]) -> Iterator[Path]:
+    """Yield the paths below `folder` that match the remaining `parts` of a pattern.
+
+    `entered` has each real directory that was searched, with the number of parts left there. It
+    keeps ** out of loops of links.
+    """
     if not parts:
         yield folder
         return
@@ -75,8 +88,10 @@ def _expand(folder: Path, parts: Sequence[str], entered: set[tuple[str, int]]) -
         return
     entered.add(place)
     if first == "**":
+        # ** also matches no directory at all.
         yield from _expand(folder, rest, entered)
     for entry in _entries(folder):
+        # As in bash, a wildcard matches no hidden name.
         if entry.name.startswith(".") and not first.startswith("."):
             continue
         path = folder / entry.name
@@ -97,6 +112,7 @@ def files_below(path: Path) -> Iterator[Path]:
         yield path
         return
     for entry in _entries(path):
+        # A link to a directory may form a loop, or lead out of the checkpoint.
         if not (entry.is_symlink() and _is_folder(path / entry.name)):
             yield from files_below(path / entry.name)
 
@@ -108,6 +124,7 @@ def _is_folder(path: Path) -> bool:
 
 
 def _entries(folder: Path) -> list[os.DirEntry[str]]:
+    """List a directory with links last, so that ** reaches a directory by its real name first."""
     with unless_absent(), os.scandir(folder) as entries:
         return sorted(entries, key=lambda entry: (entry.is_symlink(), entry.name))
     return []

@@ -2,6 +2,8 @@
 
 `hpcai.submit` does this before it queues a job. The job does it again, for scripts that were
 submitted by hand and for variables of site.sh.
+
+A reserved GPU that stays idle is paid for in vain, and an unreserved one may be another job's.
 """
 
 from __future__ import annotations
@@ -76,12 +78,18 @@ def takes_device(command: Sequence[str]) -> bool:
 
 
 def given_device(command: Sequence[str]) -> str | None:
-    """Return the device that a flag, a variable or a file of options names; None if none does."""
+    """Return the device that a flag, a variable or a file of options names; None if none does.
+
+    None differs from "cpu": a default may be changed to use reserved GPUs, a user's choice may not.
+    """
     return _given_options(command).get("device")
 
 
 def _given_options(command: Sequence[str]) -> dict[str, Any]:
     """Return at least the given device and model by name.
+
+    The words are scanned by hand, and the trainer's parser is imported only for a file of options,
+    since this runs at the start of every allocation.
 
     Raises: UsageError for invalid options of training.
     """
@@ -115,10 +123,12 @@ def device_flags(device: str | None, reservation: Reservation) -> list[str]:
     >>> device_flags(None, Reservation(1, "--gres=gpu:4")), device_flags("auto", Reservation())
     (['--device', 'cuda'], ['--device', 'cpu'])
     """
+    # The user's choice stands; `warnings` tells if it contradicts the reservation.
     if device in ("cpu", "cuda"):
         return []
     if reservation.per_rank:
         return ["--device", "cuda"]  # auto could leave the GPUs idle
+    # On a shared node, auto could take a GPU that the job has not reserved.
     return ["--device", "cpu"] if device == "auto" and not reservation.whole_nodes else []
 
 

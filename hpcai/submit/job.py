@@ -10,7 +10,10 @@ FILES = ("schedulers.sh", "relay.sh", "job.sh")
 
 
 def functions() -> str:
-    """Return the text that a batch script evaluates."""
+    """Return the text that a batch script evaluates.
+
+    The parts are joined here, since text that bash evaluates has no directory to source them from.
+    """
     return "".join(Path(__file__).with_name(name).read_text(encoding="utf-8") for name in FILES)
 
 

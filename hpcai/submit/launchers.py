@@ -1,4 +1,9 @@
-"""The launchers of a job's ranks: which one fits the MPI library, and how each binds ranks."""
+"""The launchers of a job's ranks: which one fits the MPI library, and how each binds ranks.
+
+To *bind* a rank is to set its CPU affinity. Binding is only a default: each launcher's function
+adds none where the user's options (HPCAI_LAUNCHER_OPTIONS) bind or change the layout. Hydra is
+MPICH's mpirun, PALS is HPE's launcher under PBS, and a *plugin* is a value of `srun --mpi`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ OF_THIS_NODE = ("_", "SHLVL", "PWD", "OLDPWD", "TMPDIR", "HOSTNAME")
 """Variables that must not reach other nodes, like the lists of visible devices."""
 
 MAX_STEPS = 16
-"""A batch script calls srun less often than this in one allocation."""
+"""A batch script calls srun less often than this in one allocation; see `stale_memory`."""
 
 
 class JobFacts(NamedTuple):
@@ -50,6 +55,8 @@ class LaunchPlan(NamedTuple):
 def plugins(listing: str) -> list[str]:
     r"""Return the MPI plugins in the output of `srun --mpi=list`.
 
+    Known names are searched for, since the listing mixes them with prose.
+
     >>> plugins("MPI plugin types are...\n\tnone\n\tpmix\nspecific pmix plugin versions: pmix_v4")
     ['none', 'pmix', 'pmix_v4']
     """
@@ -58,12 +65,18 @@ def plugins(listing: str) -> list[str]:
 
 
 def is_cray(library: str) -> bool:
-    """Return whether the library is HPE's Cray MPICH."""
+    """Return whether the library is HPE's Cray MPICH.
+
+    Its version text also says MPICH, so callers must ask this before they assume a plain MPICH.
+    """
     return "CRAY MPICH" in library.upper()
 
 
 def is_pals(library: str, mpiexec: str) -> bool:
-    """Return whether this mpiexec is that of PALS, and can start the library's ranks."""
+    """Return whether this mpiexec is that of PALS, and can start the library's ranks.
+
+    The launcher's name does not tell, since MPICH's is called mpiexec too.
+    """
     if "Open MPI" in library or not mpiexec:
         return False
     return is_cray(library) or re.search(r"[/-]pals[/-]", mpiexec) is not None
@@ -71,6 +84,8 @@ def is_pals(library: str, mpiexec: str) -> bool:
 
 def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bool) -> str:
     """Return the launcher for an MPI library: plain srun if the site's default plugin is right.
+
+    With a wrong plugin nothing need fail: N ranks may each run alone, and the job ends with 0.
 
     `offered` lists Slurm's MPI plugins, and `default` is the one that plain srun uses.
 
@@ -87,16 +102,22 @@ def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bo
         supported = ["pmix", "pmi2"]
     else:
         supported = ["pmi2"]
+    # The default may carry a version, as in pmix_v4.
     if default.partition("_v")[0] in supported or (is_cray(library) and not default):
         return "srun"
     for plugin in supported:
         if plugin in offered:
             return f"srun-{plugin}"
+    # No plugin is known to fit. Cray's MPI has no mpirun of its own, so one on PATH is another
+    # MPI's.
     return "mpirun" if has_mpirun and not is_cray(library) else "srun"
 
 
 def _has_option(facts: JobFacts, *names: str) -> bool:
-    """Return whether the user's options have one of these, with one dash or two."""
+    """Return whether the user's launcher options include one of `names`.
+
+    Launchers differ in their spelling, so one dash counts as two, and _ as -.
+    """
     given = {
         word.partition("=")[0].lstrip("-").replace("_", "-")
         for word in facts.options
@@ -140,6 +161,7 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
             # makes --cpus-per-task count cores on every site
             command.append("--threads-per-core=1")
     ranks = max(facts.allocation.tasks, default=0)
+    # Only on a full node: on a partly used one, blocks would leave a socket idle.
     fills_node = ranks > 2 and ranks * cores == facts.processors.cores
     if fills_node and "SLURM_DISTRIBUTION" not in facts.variables:
         # else consecutive ranks would lie on different sockets; an option of the user wins
@@ -159,6 +181,7 @@ def stale_memory(launcher: str, facts: JobFacts) -> list[str]:
         return []
     ids = []
     for step in range(MAX_STEPS):
+        # FNV-1a's 32-bit offset basis, and below its prime.
         digest = 0x811C9DC5
         for byte in f"{count(facts.variables.get('SLURM_JOB_ID'))}.{step}".encode():
             digest = (digest ^ byte) * 0x01000193 % 2**32
@@ -167,7 +190,11 @@ def stale_memory(launcher: str, facts: JobFacts) -> list[str]:
 
 
 def _binds_gpus_by_tres(facts: JobFacts) -> bool:
-    """Return whether Slurm 23.11 or later would give each rank only its own GPUs."""
+    """Return whether Slurm 23.11 or later would give each rank only its own GPUs.
+
+    Ranks need to see all GPUs of their node; see `_without_gpu_binding`. TRES is Slurm's word for
+    trackable resources.
+    """
     return re.search("gres[/:]gpu", facts.variables.get("SLURM_TRES_PER_TASK", "")) is not None
 
 
@@ -189,6 +216,7 @@ def _mpirun(facts: JobFacts, _plugin: str) -> LaunchPlan:
     allocation = facts.allocation
     cores = allocation.cores_per_rank
     notes = []
+    # The user binds, or changes the number of ranks, which makes the computed share wrong.
     if _has_option(facts, "bind-to", "map-by", "cpu-set", "cpu-list", "rankfile", "n", "np", "ppn"):
         cores = 0
     elif allocation.tasks and (obstacle := _obstacle_to_binding(facts)):
@@ -220,6 +248,7 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
     options = []
     tasks = facts.allocation.tasks
     ranks_per_node = count(facts.variables.get("SLURM_NTASKS_PER_NODE"))
+    # Only PBS has a hostfile. Under Slurm, mpirun learns the hosts from the scheduler.
     if facts.allocation.hostfile is not None and tasks:
         ranks_per_node = tasks[0] if len(set(tasks)) == 1 else 0
         if not _has_option(facts, "host", "H", "hostfile", "machinefile"):
@@ -229,9 +258,11 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
         for name in sorted(names.union(filter(str.isidentifier, facts.of_site))):
             if not name.endswith("_VISIBLE_DEVICES") and name not in OF_THIS_NODE:
                 options += ["-x", name]
+    # "none" must be said, since Open MPI binds by default.
     if not _has_option(facts, "bind-to"):
         options += ["--bind-to", "core" if cores else "none"]
     if (ranks_per_node or cores) and not _has_option(facts, "map-by"):
+        # ppr puts equally many ranks on each node. Uneven nodes are filled by their slots instead.
         mapping = f"ppr:{ranks_per_node}:node" if ranks_per_node else "slot"
         options += ["--map-by", f"{mapping}:PE={cores}" if cores else mapping]
         if not ranks_per_node:
@@ -239,6 +270,7 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
     if facts.elastic != "never" and ulfm.is_offered_by(facts.library):  # else training says why not
         options += ["--with-ft", "ulfm"]
         if facts.elastic == "grow":
+            # Without this, the end of a rank that was spawned later would fail the whole job.
             options += ["--prtemca", ulfm.RECOVERABLE, "1"]
     return options
 
@@ -248,13 +280,18 @@ def _counts(facts: JobFacts, per_node_flag: str) -> list[str]:
     tasks = facts.allocation.tasks
     if facts.allocation.hostfile is None or not tasks or _has_option(facts, "n", "np"):
         return []
+    # One number for each node cannot describe uneven nodes, and must not contradict the user's.
     if len(set(tasks)) > 1 or _has_option(facts, "ppn"):
         return ["-n", str(sum(tasks))]
     return ["-n", str(sum(tasks)), per_node_flag, str(tasks[0])]
 
 
 def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
-    """Return variables that let the daemons, which mpirun starts by srun, see all their GPUs."""
+    """Return variables that let the daemons, which mpirun starts by srun, see all their GPUs.
+
+    mpirun starts one daemon on a node, and the node's ranks inherit the daemon's GPUs. To Slurm the
+    daemon is a single task.
+    """
     variables = facts.variables
     gpus_on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
     if facts.allocation.nodes == 1 or not gpus_on_node:
@@ -306,4 +343,5 @@ def plan(launcher: str, facts: JobFacts) -> LaunchPlan:
     """Return how a launcher other than auto starts the job's ranks."""
     name, _, plugin = launcher.partition("-")
     planned = _LAUNCHERS[name](facts, plugin)
+    # The user's options come last, so that they override ours where a launcher lets them.
     return planned._replace(command=[*planned.command, *facts.options])

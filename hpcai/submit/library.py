@@ -27,13 +27,19 @@ _LINKED = re.compile(r"^\s*libmpi(?:ch|_cray|_[a-z]+_\d+)?\.so\S* => (/.*) \(0x"
 
 
 def is_python(command: Sequence[str]) -> bool:
-    """Return whether a command surely runs in Python."""
+    """Return whether a command surely runs in Python.
+
+    Such a command uses mpi4py's library, so its executable need not be inspected.
+    """
     name = Path(_executable(command)).name
     return name in ("-m", "hpcai") or name.endswith(".py") or name.startswith("python")
 
 
 def linked(command: Sequence[str]) -> Path | None:
-    """Return the MPI library to which a command's executable is linked, if it is to one."""
+    """Return the MPI library to which a command's executable is linked, if it is to one.
+
+    A shell script, or a program that loads MPI at run time, shows none.
+    """
     path = None if is_python(command) else shutil.which(_executable(command))
     match = _LINKED.search(_output("ldd", path)) if path else None
     return Path(match[1]) if match else None
@@ -42,6 +48,7 @@ def linked(command: Sequence[str]) -> Path | None:
 def mpirun_of(library: Path, version: str) -> Path | None:
     """Return the mpirun that was installed with a library."""
     suffix = "openmpi" if "Open MPI" in version else "mpich"  # Debian has both in /usr/bin
+    # The library lies in PREFIX/lib, or one level deeper, as in Debian's /usr/lib/x86_64-linux-gnu.
     for prefix in library.resolve().parents[1:3]:
         for name in (f"mpirun.{suffix}", "mpirun"):
             if os.access(prefix / "bin" / name, os.X_OK):
@@ -50,18 +57,25 @@ def mpirun_of(library: Path, version: str) -> Path | None:
 
 
 def is_of_open_mpi(mpirun: str) -> bool:
-    """Return whether a launcher calls itself Open MPI's."""
+    """Return whether a launcher calls itself Open MPI's.
+
+    Older versions give the name of their runtime, OpenRTE.
+    """
     return bool(re.search("Open MPI|OpenRTE", _output(mpirun, "--version")))
 
 
 def _executable(command: Sequence[str]) -> str:
-    """Return the first word after `env` and its assignments."""
+    """Return the program of a command, which may stand after `env` and its assignments.
+
+    env itself is linked to no MPI, and would hide the program's library.
+    """
     is_after_env = bool(command) and Path(command[0]).name == "env"
     words = [word for word in command[1:] if "=" not in word] if is_after_env else command
     return words[0] if words else ""
 
 
 def _output(*command: str) -> str:
+    """Return a command's stdout, or "" if it is missing or hangs: a probe must not stop the job."""
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
         done = subprocess.run(command, input=b"", capture_output=True, timeout=60, check=False)
         return os.fsdecode(done.stdout)
@@ -75,7 +89,9 @@ def version(command: Sequence[str]) -> str:
             text = ctypes.create_string_buffer(MAX_VERSION_BYTES)
             ctypes.CDLL(str(library)).MPI_Get_library_version(text, ctypes.byref(ctypes.c_int()))
             return text.value.decode(errors="replace")
-        # Its own libraries may be found only through the executable's search path.
+        # Loading failed: the library's dependencies may be found only through the executable's
+        # search path. So guess from its name; Open MPI's ends in .so.20 or .so.40, and MPICH's in
+        # .so.12.
         if "cray" in str(library):
             return "CRAY MPICH"
         return "Open MPI" if re.search(r"\.so\.[2-9]0\b", library.name) else "MPICH"

@@ -1,4 +1,7 @@
-"""Prints the logs of a running job as they grow."""
+"""Prints the logs of a running job as they grow.
+
+This serves --follow under both schedulers. The logs are polled, since other nodes write them.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ POLL_S = 1.0
 """Seconds between two reads of a followed log; the scheduler is asked at every third read."""
 
 READ_BYTES = 1 << 20
-"""A followed log is read in pieces of this size."""
+"""A followed log is read in pieces of this size, so that a large log does not fill the memory."""
 
 
 class LogPrinter:
@@ -23,13 +26,19 @@ class LogPrinter:
         self._offsets = dict.fromkeys(logs, 0)
 
     def print_new(self) -> None:
-        """Print the complete lines that were added since the last call."""
+        """Print the complete lines that were added since the last call.
+
+        An incomplete line waits, or another task's output would land in the middle of it.
+        """
         for task, (log, offset) in enumerate(self._offsets.items()):
             prefix = f"[{task}] " if len(self._offsets) > 1 else ""
             self._offsets[log] = _print_new(log, offset, prefix)
 
     def print_for_a_while(self) -> None:
-        """Print new lines until it is time to ask the scheduler again."""
+        """Print new lines until it is time to ask the scheduler again.
+
+        The scheduler serves all users, so it is asked less often than the files are read.
+        """
         for _ in range(3):
             self.print_new()
             time.sleep(POLL_S)
@@ -38,13 +47,15 @@ class LogPrinter:
 def status_of(log: Path) -> tuple[str, int | None]:
     """Return the newest job that writes a log, and its exit code if it has left one.
 
-    A job notes these in a file with the suffix .status. Without that the answer is ("", None).
+    A job notes both in a file with the suffix .status, since the scheduler does not know which job
+    continues a run, and may forget or misreport a result. Without the file: ("", None).
     """
     try:
         job, _, code = log.with_suffix(".status").read_text(encoding="ascii").strip().partition(" ")
     except (OSError, ValueError):
         return "", None
     exit_code = int(code) if code.isdecimal() else None
+    # The id becomes an argument of scontrol or qstat, so nothing else may pass for one.
     return (job if re.fullmatch(r"[0-9][\w.@;\[\]-]*", job) else ""), exit_code
 
 
@@ -55,6 +66,7 @@ def _print_new(log: Path, start: int, prefix: str) -> int:
         if not complete and len(new_bytes) == READ_BYTES:  # a line that is longer than a read
             complete = new_bytes
         if complete:
+            # Not splitlines(), which would also split at a progress bar's carriage returns.
             for line in complete.decode("utf-8", "replace").removesuffix("\n").split("\n"):
                 print(f"{prefix}{line}", flush=True)
         start += len(complete)
@@ -66,6 +78,7 @@ def _print_new(log: Path, start: int, prefix: str) -> int:
 def _read(log: Path, start: int) -> bytes:
     """Return up to READ_BYTES of the log from `start`; nothing of a pipe, which may block."""
     try:
+        # A log does not exist until its job starts, so a failure only means "nothing yet".
         handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
         return b""

@@ -1,4 +1,8 @@
-"""--checkpoints: the options for a program with its own checkpoints, and their checks."""
+"""--checkpoints: the options for a program with its own checkpoints, and their checks.
+
+The *pattern* is the glob of --checkpoints. The options that go with it first act at the time limit,
+perhaps a day into the job, so their mistakes are looked for at submission.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from hpcai.submit import globbing, search
 from hpcai.submit.request import BatchJob
 
 SEARCH_S = 30
-"""How long `hpcai submit` looks for existing checkpoints."""
+"""How long `hpcai submit` looks for existing checkpoints. The user waits, and only for notes."""
 
 
 def of_task(job: BatchJob, task: int) -> BatchJob:
@@ -27,9 +31,11 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
     for flag in job.tasks[task]:
         name, _, value = flag.removeprefix("--").partition("=")
         values[f"{{{name}}}"] = value
+    # {checkpoint} is filled in at each restart, even if a swept option has that name.
     values.pop(PLACEHOLDER, None)
     names = re.compile(f"(?<![$])(?:{'|'.join(map(re.escape, values))})")  # ${NAME} is the shell's
 
+    # Inside the user's quotes, shlex.quote's own quotes would not protect a value from bash.
     for match in names.finditer(job.save_command):
         value = values[match[0]]
         if shlex.quote(value) != value and _ends_in_quotes(job.save_command[: match.start()]):
@@ -41,6 +47,7 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
     def filled(text: str, escape: Callable[[str], str] = str) -> str:
         return names.sub(lambda name: escape(values[name[0]]), text)
 
+    # A value must stay text: no wildcard in the pattern, and no command in the line of bash.
     return job._replace(
         arguments=list(map(filled, job.arguments)),
         checkpoints=filled(job.checkpoints, glob.escape),
@@ -50,6 +57,7 @@ def of_task(job: BatchJob, task: int) -> BatchJob:
 
 
 def _ends_in_quotes(line: str) -> bool:
+    """Return whether a quote is still open at the end of this beginning of a line of bash."""
     try:
         shlex.split(line)
     except ValueError:
@@ -67,7 +75,7 @@ def _check_save_command(line: str) -> None:
 
 
 def check(job: BatchJob) -> list[str]:
-    """Return notes on how the job will resume. Raises: UsageError if it could not."""
+    """Return notes on how the job will resume. Raises: UsageError if it could not resume."""
     if any(PLACEHOLDER in word for word in job.arguments):
         raise UsageError(
             f"expected {PLACEHOLDER} in --restart-args, got it after --; the first start has no "
@@ -76,6 +84,7 @@ def check(job: BatchJob) -> list[str]:
     if job.save_command:
         _check_save_command(job.save_command)
     patterns = [of_task(job, task).checkpoints for task in range(len(job.tasks))]
+    # Tasks with the same pattern would resume from each other's checkpoints.
     if len(set(patterns)) < len(patterns):
         raise UsageError(
             f"--checkpoints: expected a pattern that differs between the tasks of --sweep, got "
@@ -87,6 +96,7 @@ def check(job: BatchJob) -> list[str]:
             f"warning: --checkpoints {job.checkpoints!r} keeps its $ as text, so it may match "
             "nothing. To expand a variable, put the pattern in double quotes"
         )
+    # A name with a number and no wildcard is probably what the shell made of an unquoted *.
     if not glob.has_magic(job.checkpoints) and re.search("[0-9]", Path(job.checkpoints).stem):
         notes.append(
             f"warning: --checkpoints {job.checkpoints!r} matches only this one checkpoint. If "
@@ -111,11 +121,15 @@ def check(job: BatchJob) -> list[str]:
 
 
 def _about_existing(job: BatchJob, command: Sequence[str]) -> list[str]:
-    """Return notes on the checkpoint from which the job will resume, if there is one."""
+    """Return notes on the checkpoint from which the job will resume, if there is one.
+
+    The job would log the same doubts, but at submission the user can still act on them.
+    """
     record = search.read_record(job.folder or "", job.checkpoints)
     listing = search.find(job.checkpoints, record)
     if not listing.found:
         return []
+    # The same digest as job.sh's command_digest, which the record holds.
     doubts = listing.doubts(record, search.digest_of(" ".join(command)))
     return [
         f"{listing.found[-1].path!r} exists, so the job resumes; to start afresh, move the "

@@ -20,7 +20,10 @@ from hpcai.submit.logs import LogPrinter, status_of
 from hpcai.submit.request import BatchJob, HostFacts, LaunchReport
 
 UNREACHABLE_AFTER = 200
-"""Following stops after this many failed queries in a row: ten minutes or more."""
+"""Following stops after this many failed queries in a row.
+
+That takes ten minutes or more, so that --follow outlasts a restart of the server.
+"""
 
 RESERVED_OPTIONS = {
     "-N": "give --name instead",
@@ -43,7 +46,11 @@ _JOB_ID = re.compile(r"[0-9]+(\[[0-9]*\])?(\.[\w.@-]+)?")
 
 
 def check(job: BatchJob) -> None:
-    """Raise UsageError for further options that are not qsub's, or that the script sets."""
+    """Raise UsageError for further options that are not qsub's, or that the script sets.
+
+    A second value would contradict the one that the checks, the timer of the walltime and --follow
+    rely on.
+    """
     for option in job.more:
         flag, value = _split(option)
         if flag in RESERVED_OPTIONS:
@@ -59,6 +66,7 @@ def check(job: BatchJob) -> None:
                 )
         if "depend" in names and len(names) > 1:  # later jobs of the run leave the whole line out
             raise UsageError(f"--qsub: expected depend= in an option of its own, got {option!r}")
+    # --select goes into a #PBS line unquoted.
     if job.select and not re.fullmatch(r"\w+=[\w.-]+(:\w+=[\w.-]+)*", job.select, re.ASCII):
         raise UsageError(
             "--select: expected NAME=VALUE:NAME=VALUE, as in system=polaris, got "
@@ -89,7 +97,10 @@ def caveats(job: BatchJob) -> list[str]:
 
 
 def _split(option: str) -> tuple[str, str]:
-    """Return the flag and the value of an option of qsub."""
+    """Return the flag and the value of an option of qsub.
+
+    A second option within the value is refused, since it would escape `check`.
+    """
     match = re.fullmatch(r"(-[A-Za-z])\s*(.*?)\s*", option, re.DOTALL)
     if not match or re.search(r"(^|\s)-[A-Za-z]", match[2]):
         raise UsageError(
@@ -105,14 +116,17 @@ def _chunk(job: BatchJob) -> dict[str, str]:
 
 
 def _place(job: BatchJob) -> str:
-    """Return the placement among the further options, if any."""
+    """Return the value of the user's `-l place=`, if any. It replaces the default placement."""
     options = ",".join(value for flag, value in map(_split, job.more) if flag == "-l")
     match = re.search(r"(?:^|,)\s*place=([^,]*)", options)
     return match[1] if match else ""
 
 
 def reservation(job: BatchJob) -> gpus.Reservation:
-    """Return the GPUs that the job asks for."""
+    """Return the GPUs that the job asks for.
+
+    An exclusive placement (excl, exclhost) gives whole nodes, and their GPUs with them.
+    """
     if job.gpus_per_rank:
         return gpus.Reservation(job.gpus_per_rank, "--gpus-per-rank")
     if on_node := _chunk(job).get("ngpus"):
@@ -122,6 +136,8 @@ def reservation(job: BatchJob) -> gpus.Reservation:
 
 def job_name(folder_name: str) -> str:
     """Return a name that PBS accepts.
+
+    The default name is that of the run's folder, which may have any character.
 
     >>> job_name("lr=0.1,seed=2"), job_name("-x")
     ('lr_0.1_seed_2', 'x')
@@ -145,7 +161,9 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
     resources = ":".join(f"{name}={value}" for name, value in (chunk | _chunk(job)).items())
     options = [f"-N {job.name}", f"-l select={job.nodes}:{resources}"]
     if not _place(job):
+        # One chunk on each node. PBS might otherwise pack several of --nodes onto one.
         options.append("-l place=scatter")
+    # Always H:M:S, since PBS reads a bare number as seconds and --time means minutes.
     options.append(f"-l walltime={durations.slurm_time(durations.seconds(job.time))}")
     if job.partition is not None:
         options.append(f"-q {_quote('--partition', job.partition)}")
@@ -153,9 +171,12 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
         options.append(f"-A {_quote('--account', job.account)}")
     if job.folder and re.fullmatch(r"[\w./+=,-]+", job.folder, re.ASCII):
         options.append(f"-o {job.folder}/")  # for PBS's own messages; else they go where qsub ran
+    # One stream of output; bash whatever the login shell is; and the user's environment, which
+    # sbatch passes on by default.
     options += ["-j oe", "-S /bin/bash", "-V"]
     extra_options = [_split(option) for option in job.more]
     if requeues and "-r" not in dict(extra_options):
+        # Rerunnable, so that PBS starts the job again after a preemption.
         options.append("-r y")
     if len(job.tasks) > 1:  # PBS has no array of one task
         limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
@@ -177,7 +198,11 @@ def _quote(label: str, text: str) -> str:
 
 
 def setup(job: BatchJob) -> list[str]:
-    """Return the script's first commands: they do what Slurm does by itself."""
+    """Return the script's first commands, which do what Slurm does by itself.
+
+    PBS sends no signal before the walltime, so the script gets the numbers to time its own. PBS
+    also starts a job in the home directory, and gives each job of a run a log of its own.
+    """
     lines = [
         f"walltime_s={durations.seconds(job.time)}",
         f"signal_seconds={job.signal_seconds}",
@@ -186,6 +211,8 @@ def setup(job: BatchJob) -> list[str]:
     if job.min_cpus:
         lines.append(f"min_cpus={job.min_cpus}")
     if job.tasks:
+        # Only a run's first job is an array. Later jobs get the index by HPCAI_SWEEP_INDEX, and a
+        # sweep of one task never was an array.
         only_task = ":-0" if len(job.tasks) == 1 else ""
         task = f"${{PBS_ARRAY_INDEX:-${{HPCAI_SWEEP_INDEX{only_task}}}}}"
         lines.append(f"task={task}; export PBS_ARRAY_INDEX=$task")
@@ -213,13 +240,17 @@ def granted(
 ) -> allocation.Allocation:
     """Return the allocation of the running job."""
     tasks = [int(word) for word in host.tasks.split()]
+    # Sites with PALS, such as ALCF, are taken to give whole nodes whatever ncpus says.
     whole_nodes = launcher == "pals"
     found = allocation.of_pbs(tasks, host.select, seen, whole_nodes, bool(host.min_cpus))
     return found._replace(hostfile=variables.get("PBS_NODEFILE", ""))
 
 
 def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[str]:
-    """Return qsub's options for the run's next job: what the first qsub's command line has set."""
+    """Return qsub's options for the run's next job: what the first qsub's command line has set.
+
+    The next job is submitted from a copy of the script, which lacks those options.
+    """
     attributes = dict(re.findall(r"^ +(\S+) = (.*)$", report.account, re.MULTILINE))
     flags = ["-V"]
     for name in ("select", "place", "walltime", "filesystems"):
@@ -250,6 +281,7 @@ def enqueue(path: Path) -> tuple[str, str]:
         lines = [line.removeprefix("qsub:").strip() for line in process.stderr.splitlines()]
         reason = "; ".join(filter(None, lines)) or "without saying why"
         raise UsageError(f"PBS refuses the job: {reason}")
+    # The last line, since a site's wrapper may print a banner first.
     job_id = process.stdout.strip().rpartition("\n")[2]
     if not _JOB_ID.fullmatch(job_id):
         raise HpcaiError(
@@ -262,6 +294,7 @@ def enqueue(path: Path) -> tuple[str, str]:
 def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
     """Print the tasks' logs until the last job of each has ended; return the largest exit code."""
     printer = LogPrinter(logs)
+    # An array's id is 7[].server, and that of its task 2 is 7[2].server.
     newest_job_by_log = {log: job_id.replace("[]", f"[{task}]") for task, log in enumerate(logs)}
     exit_code_by_log: dict[Path, int | None] = {}
     failed_queries = 0
@@ -273,6 +306,7 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
         active = _active(list(open_jobs.values()))
         failed_queries = failed_queries + 1 if active is None else 0
         for log, job in open_jobs.items():
+            # A server that does not answer is no sign that the job has ended.
             if active is None or _without_server(job) in active:
                 continue
             # A job names its successor before it ends, so this is read after the query.
@@ -282,6 +316,7 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
             elif _without_server(job_in_status) == _without_server(job) and code is not None:
                 exit_code_by_log[log] = code
             else:
+                # The job was killed before it could leave its exit code.
                 exit_code_by_log[log] = _exit_status(job)
     printer.print_new()
 
@@ -305,13 +340,17 @@ def _without_server(job_id: str) -> str:
 
 
 def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
-    """Return the attributes of each job that qstat lists, and its error messages."""
+    """Return the attributes of each job that qstat lists, and its error messages.
+
+    A failure does not raise, since following must outlast a server that is busy or restarts.
+    """
     try:
         process = subprocess.run(
             ["qstat", *words], capture_output=True, encoding="utf-8", errors="replace", timeout=60
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return {}, str(error)
+    # qstat breaks a long value by a line break and a tab.
     records = re.split(r"^Job Id: *", process.stdout.replace("\n\t", ""), flags=re.MULTILINE)[1:]
     jobs = {}
     for record in records:
@@ -321,17 +360,22 @@ def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
 
 
 def _active(job_ids: Sequence[str]) -> set[str] | None:
-    """Return the jobs among these that have not ended; None if the server did not answer."""
+    """Return the jobs that have not ended; None if the server did not answer."""
     jobs, errors = _qstat("-f", *job_ids)
+    # qstat also reports an ended job as an error, but that is an answer.
     if not jobs and not re.search("Unknown Job Id|has finished", errors):
         return None
+    # F is a finished job, and X a finished task of an array.
     return {
         job for job, attributes in jobs.items() if attributes.get("job_state") not in ("F", "X")
     }
 
 
 def _exit_status(job_id: str) -> int | None:
-    """Return a job's exit code from PBS's history, as a shell would give it; None if unknown."""
+    """Return a job's exit code from PBS's history, as a shell would give it; None if unknown.
+
+    A site may keep no history, so `follow` tries the job's .status file first.
+    """
     jobs, _ = _qstat("-x", "-f", job_id)
     text = jobs.get(_without_server(job_id), {}).get("Exit_status", "")
     if not re.fullmatch(r"-?[0-9]+", text):

@@ -3,6 +3,9 @@
 job.sh passes what only the host's commands can tell, and takes the answer (answer.py).
 """
 
+# This is decided in the job and not at submission, since site.sh may load another MPI, only the
+# allocation shows its cores and GPUs, and a script may be submitted by hand.
+
 from __future__ import annotations
 
 import os
@@ -25,6 +28,7 @@ def main(arguments: Sequence[str]) -> None:
     host_arguments, command = split_at_dashes(arguments)
     args = Parser("hpcai.submit.plan", __doc__, HostFacts).parse(host_arguments)
     try:
+        # Collected first, so that an error does not leave job.sh with half a plan.
         lines = list(statements(args, command, os.environ, allocation.processors()))
     except HpcaiError as error:
         lines = answer.assign(code=error.exit_code, problem=one_line(error))
@@ -54,6 +58,7 @@ def statements(
     if launcher == "mpirun" and command:
         planned.command[0], warnings = _mpirun_for(command, args, variables.get("PATH", ""))
         notes += warnings
+    # Checked again for scripts that were submitted by hand. It has already run, so only warn.
     if problem := site_file.problem(args.site):
         notes.append(f"warning: {problem}")
     device_flags = []
@@ -61,6 +66,7 @@ def statements(
     has_gpus = reserved is not None and bool(reserved.per_rank or reserved.present)
     if gpus.takes_device(command):
         given_device = gpus.given_device(command)
+        # None means that the scheduler has not told, and then the device is left alone.
         if reserved is not None:
             device_flags = gpus.device_flags(given_device, reserved)
             notes += gpus.warnings(given_device, reserved)
@@ -72,10 +78,13 @@ def statements(
     yield from answer.assign(launcher=launcher, nodes=job_allocation.nodes)
     yield from answer.add("launch", planned.command)
     yield from answer.add("device", device_flags)
+    # job.sh then tries whether MPI can send from GPU memory between nodes.
     if has_gpus and job_allocation.nodes > 1:
         yield from answer.assign(has_gpu_nodes=1)
     if ids := launchers.stale_memory(launcher, facts):
         yield from answer.assign(stale_memory=" ".join(f"/dev/shm/mpich_???_{id}_*" for id in ids))
+    # USR1 would kill these ranks or be lost while they start, so job.sh holds it until they are
+    # ready.
     if module_of(command)[0] == "hpcai.torch":
         yield from answer.assign(tells_when_ready=1)
     changes = dict(planned.variables)
@@ -100,6 +109,7 @@ def _mpirun_for(command: Sequence[str], args: HostFacts, path: str) -> tuple[str
     is_pythons = Path(args.mpirun).parent == Path(folder) == Path(sys.executable).parent
     if linked := library.linked(command):
         own = library.mpirun_of(linked, args.library)
+        # Python's mpirun is first on PATH only through the script, so prefer the user's.
         if own is None and is_pythons:
             return shutil.which("mpirun", path=users_path) or "mpirun", []
         if own is None or (args.mpirun and own.samefile(args.mpirun)):
@@ -109,6 +119,8 @@ def _mpirun_for(command: Sequence[str], args: HostFacts, path: str) -> tuple[str
         is_chosen = bool(args.mpirun) and not is_pythons
         fits = is_chosen and library.is_of_open_mpi(args.mpirun) == is_open_mpi
         return "mpirun" if fits else str(own), []
+    # A command such as a shell script does not show its MPI. If there are two to choose from, the
+    # wrong one would fail in silence, so warn.
     users = shutil.which("mpirun", path=users_path)
     if (
         is_pythons

@@ -1,4 +1,9 @@
-"""What a user asks of a scheduler, and what the job finds, in terms that all schedulers share."""
+"""What a user asks of a scheduler, and what the job finds, in terms that all schedulers share.
+
+BatchJob goes from the command line into the script. HostFacts and LaunchReport go from job.sh to
+Python as options: job.sh's `ask` passes each variable under its own name, so a field here and the
+variable there must be renamed together.
+"""
 
 from __future__ import annotations
 

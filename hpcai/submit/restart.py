@@ -1,4 +1,11 @@
-"""The restarts of a program with its own checkpoints: from which one, and whether it has saved."""
+"""The restarts of a program with its own checkpoints: from which one, and whether it has saved.
+
+A *retry* starts again from the same checkpoint. A *fallback* starts from the one before, and
+*rejects* the failed one, which later allocations skip until it is rewritten. search.py defines
+*version*, *series* and *rival*.
+
+Each call of supervise.py is a new process, so all state lies in the pattern's record.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +44,10 @@ class Restarts:
         record = search.read_record(self._log_dir, checkpoints)
         if record.job != job_file:
             of_0_7 = job_record.read_part(f"{job_file}.pattern", PatternRecord())
-            # A new job takes the order from the last one, but none of its verdicts.
+            # A new job takes the order from the last one, but none of its verdicts: the user may
+            # have mended the cause of a failure, or removed the checkpoints to start afresh.
             record = record._replace(checkpoint="", rejected=(), fallen_to=())
+            # A job that began under hpcai 0.7 keeps its order and its rejections across an upgrade.
             if of_0_7.seen:
                 record = of_0_7._replace(is_running=True)
         self._listing = search.find(checkpoints, record, is_witnessed=has_ended)
@@ -48,7 +57,11 @@ class Restarts:
 
     @property
     def has_progressed(self) -> bool:
-        """Whether there is a new checkpoint, unless the last ones were of no use either."""
+        """Whether the program has saved a new checkpoint that is likely to work.
+
+        After two fallbacks to the same checkpoint, new ones do not count: a program whose saves are
+        always truncated would otherwise be requeued again and again.
+        """
         return self._has_saved and self._record.fallen_to.count(self._record.version) < 2
 
     def no_progress(self) -> str:
@@ -62,24 +75,29 @@ class Restarts:
     def start(self) -> Iterator[AnswerLine]:
         """Resume from the newest checkpoint. Raises: UsageError if the job's are gone."""
         record = self._record
+        # This job has resumed before. To start afresh in silence would hide that its work is gone.
         if record.checkpoint and not self._usable:
             raise UsageError(
                 f"expected a checkpoint such as {record.checkpoint!r}, got none that works; "
                 "restore it, or submit again to start afresh"
             )
+        # The doubts are about the newest checkpoint, and do not apply if that one is rejected.
         if self._usable and self._usable[-1] == self._listing.found[-1]:
             yield from self._warnings()
             if rival := self._listing.rival():
                 yield self._keep(rival)
+        # Retries and fallbacks are counted for each allocation.
         yield from self._resume(record._replace(fallbacks=0, failures=0, command=self._command))
 
     def failure(self) -> tuple[str, int, str]:
         """Return `checkpoint`, `failures` and `why_no_fallback` of decision.py, after an error."""
         record = self._record
+        # The checkpoint is not to blame if the program has saved since, or did not start from it.
         if self._has_saved or not self._usable or self._usable[-1].version != record.version:
             return "", 0, ""
         advice = "If that checkpoint is truncated, move it away and submit again"
         why_not = ""
+        # Without the placeholder the program picks its checkpoint itself, and would pick the same.
         if not any(PLACEHOLDER in word for word in self._arguments):
             why_not = f"--restart-args has no {PLACEHOLDER}. {advice}"
         elif record.fallbacks and (record.fallbacks >= MAX_FALLBACKS or not self._may_go_back()):
@@ -95,7 +113,8 @@ class Restarts:
             yield from self._resume(record._replace(failures=1))
             return
         failed = self._usable.pop()
-        yield self._keep(failed)  # an error is no proof, and the program will write that name
+        # A failure does not prove the file damaged, and the program will write that name again.
+        yield self._keep(failed)
         yield from self._resume(
             record._replace(
                 rejected=(*record.rejected, failed.version),
@@ -108,6 +127,7 @@ class Restarts:
     def end(self, is_finished: bool) -> Iterator[AnswerLine]:
         """Record what the program has written, before anybody touches or copies these files."""
         try:
+            # A later job with this pattern must not be warned that it continues an unfinished one.
             if is_finished:
                 search.record_path(self._log_dir, self._pattern).unlink(missing_ok=True)
                 return
@@ -118,6 +138,7 @@ class Restarts:
             yield say(f"warning: the order of the checkpoints was not recorded: {error}")
 
     def _tell_of_newest(self) -> Iterator[AnswerLine]:
+        """Log the newest checkpoint, and copy a rival that the next start could overwrite."""
         yield say(f"the newest checkpoint is {self._usable[-1].path!r}")
         if self._has_rewritten_several():
             yield say(
@@ -141,11 +162,16 @@ class Restarts:
         return before.series == newest.series and before.numbers < newest.numbers
 
     def _warnings(self) -> Iterator[AnswerLine]:
+        """Yield a line of the log for each doubt that the newest checkpoint is the right one."""
         for doubt in self._listing.doubts(self._record, self._command):
             yield say(f"warning: {doubt}")
 
     def _keep(self, one: FoundCheckpoint) -> AnswerLine:
-        """Copy a checkpoint beside the log. A hard link would change with it. Raises: OSError."""
+        """Copy a checkpoint that the program may overwrite into a new folder beside the log.
+
+        A hard link would change with the original. If the copy fails, OSError is raised, so that
+        the job does not go on without one, and no partial copy is left to pass for a checkpoint.
+        """
         folder = files.make_numbered_folder(Path(self._log_dir), search.KEPT_PREFIX)
         copy = folder / os.path.basename(one.path)
         try:
@@ -156,14 +182,25 @@ class Restarts:
         return say(f"the program may overwrite {one.path!r}, so a copy is kept as {str(copy)!r}")
 
     def _has_rewritten_several(self) -> bool:
-        """Return whether more checkpoints were overwritten than a "last" and a "best" one."""
+        """Return whether more checkpoints were overwritten than a "last" and a "best" one.
+
+        That suggests a program that starts afresh each time, which would otherwise look like
+        progress.
+        """
+        # A version is "TIME SIZE PATH".
         old_paths = {version.split(" ", 2)[-1] for version in self._record.seen}
         new_versions = {one.version for one in self._listing.found}.difference(self._record.seen)
         return sum(version.split(" ", 2)[-1] in old_paths for version in new_versions) > 2
 
     def _resume(self, record: PatternRecord) -> Iterator[AnswerLine]:
+        """Record the start from the newest usable checkpoint, and yield the arguments for it.
+
+        The record is written before the launch, since a job that is killed gets no chance
+        afterward.
+        """
         path, version, *_ = self._usable[-1] if self._usable else ("", "")
         self._write(record._replace(checkpoint=path, version=version, is_running=True))
+        # A first start gets no --restart-args, which would make the program look for a checkpoint.
         if path:
             yield say(f"restarting from {path!r}")
             words = (word.replace(PLACEHOLDER, path) for word in self._arguments)
@@ -172,5 +209,6 @@ class Restarts:
             yield say(f"no checkpoint matches {self._pattern!r} yet; starting afresh")
 
     def _write(self, record: PatternRecord) -> None:
+        """Store the record with the present order, by which the next search tells what is new."""
         path = search.record_path(self._log_dir, self._pattern)
         job_record.write(path, self._listing.noted_in(record))

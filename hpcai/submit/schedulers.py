@@ -1,4 +1,7 @@
-"""The table of batch systems. What each does inside a job is in schedulers.sh."""
+"""The table of batch systems. What each does inside a job is in schedulers.sh.
+
+The other files look a scheduler up here instead of branching on its name.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +72,8 @@ SCHEDULERS = {
         choose_launcher=slurm.choose_launcher,
         allocation=lambda host, launcher, variables, seen: of_slurm(variables, seen),
         is_preempted=slurm.is_preempted,
+        # SIGNALING is a running job that is getting a signal. "" is a controller that did not
+        # answer, and in doubt the job is requeued.
         is_ending=lambda report: report.state not in ("", "RUNNING", "SIGNALING"),
         full_time=slurm.full_time,
         resubmit_flags=slurm.resubmit_flags,
@@ -102,7 +107,10 @@ SCHEDULERS = {
 
 
 def check_launcher(launcher: str, scheduler: str) -> None:
-    """Raise UsageError if there is no such launcher, or if it belongs to another scheduler."""
+    """Raise UsageError if there is no such launcher, or if it belongs to another scheduler.
+
+    The job checks this too, since site.sh or HPCAI_LAUNCHER may set the launcher.
+    """
     is_valid, expected = environment.VARIABLES["LAUNCHER"]
     if not is_valid(launcher):
         raise UsageError(f"there is no launcher {launcher}; expected {expected}")
@@ -117,6 +125,7 @@ def check_launcher(launcher: str, scheduler: str) -> None:
 def detect() -> str:
     """Return the first scheduler whose command is on PATH, else slurm.
 
-    Slurm sites may have a qsub too.
+    Slurm comes first, since its sites may have a qsub too. The default lets --dry-run work on a
+    machine without a scheduler.
     """
     return next((name for name, row in SCHEDULERS.items() if shutil.which(row.command)), "slurm")

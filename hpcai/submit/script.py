@@ -55,6 +55,8 @@ def train(job: BatchJob) -> str:
 def program(job: BatchJob) -> str:
     """Return the batch script of any program. `job.arguments` is its command line.
 
+    A program with its own checkpoints is stopped by the script; any other gets USR1 passed on.
+
     The job's Python runs a command line that begins with FILE.py or -m.
     Raises: UsageError, as `train`.
     """
@@ -85,6 +87,7 @@ def serve(job: BatchJob) -> str:
         "`scancel JOB` ends the service; `scancel --batch --signal=USR1 JOB` moves it to another "
         "allocation.",
     ]
+    # Only training survives the loss of a rank, so HPCAI_ELASTIC must not choose the launcher here.
     return _script(_checked(job)._replace(elastic="never"), comments, "run_server")
 
 
@@ -94,6 +97,7 @@ def bench(job: BatchJob) -> str:
         "Compares hpcai with the site's MPI on the nodes of this allocation.",
         "  sbatch -N 2 --ntasks-per-node=4 slurm/bench.sbatch --json bench.json",
     ]
+    # A benchmark has no checkpoint to resume from, and does not survive the loss of a rank.
     job = _checked(job)._replace(elastic="never")
     return _script(job, comments, "run_benchmark", requeues=False)
 
@@ -112,12 +116,15 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         "",
     ]
     if requeues:
+        # The traps come first, since a signal while site.sh loads modules would kill the script.
+        # They only note the signal: bash loses one while a trap waits for a command.
         traps = (f"trap 'signals+={name},' {name}" for name in STOP_SIGNALS.split())
         lines.append("; ".join(["signals=", *traps]))
     lines += scheduler.setup(job)
     elastic = quote(job.elastic) if job.elastic else "${HPCAI_ELASTIC:-never}"
     lines += [
         f"scheduler={job.scheduler}",
+        # An array, so that site.sh can set a command of several words, such as a container's.
         f"python=({quote(job.python)})",
         f"site={quote(job.site)}",
         f"launcher={quote(job.launcher)}",
@@ -129,12 +136,16 @@ def _script(job: BatchJob, comments: Sequence[str], function: str, requeues: boo
         *_tasks(job, scheduler.task_index, is_program=function != "run_training"),
         "",
     ]
-    if os.path.isabs(job.python) and ":" not in job.python:  # for the environment's own mpirun
+    # For the mpirun of Python's own environment. PATH cannot hold a directory with a colon.
+    if os.path.isabs(job.python) and ":" not in job.python:
         lines.append("PATH=${python%/*}:$PATH")
     lines += [
+        # site.sh comes after the settings, so that it can override them. The default file may be
+        # missing, but one that HPCAI_SITE names must exist.
         "site=${HPCAI_SITE:-$site}",
         'if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; '
         '. "$site"; fi',
+        # Schedulers may signal all processes of a job, which must not kill this Python.
         f"functions=$(trap '' {STOP_SIGNALS}; "
         '"${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh',
         'eval "$functions"',
@@ -152,9 +163,11 @@ def _tasks(job: BatchJob, index: str, is_program: bool) -> list[str]:
     for number, task in enumerate(job.tasks):
         own = pattern.of_task(job, number)
         settings = [f"options+=({join(task)})", *_restart_settings(own)]
+        # Only a program's command line has placeholders such as {task}, filled in for each task.
         if is_program and own.arguments != list(job.arguments):
             settings.insert(0, f"options=({join(own.arguments)})")
         lines.append(f"    {number}) {'; '.join(settings)} ;;")
+    # An index from the user's own --array would otherwise run without any task's options.
     return [*lines, f'    *) echo "{error}" >&2; exit 2 ;;', "esac"]
 
 
@@ -173,6 +186,7 @@ def _restart_settings(job: BatchJob) -> list[str]:
 
 def _checked(job: BatchJob) -> BatchJob:
     """Return the job. Raises: UsageError if a script cannot hold one of its texts."""
+    # All fields, so that a new one cannot reach a script unchecked.
     for field, value in job._asdict().items():
         for text in _texts(value):
             bash.check(FIELD_LABELS.get(field, f"--{field}"), text)
@@ -189,7 +203,10 @@ def _texts(value: object) -> Iterator[str]:
 
 
 def templates() -> dict[str, str]:
-    """Return the scripts of the folder slurm/ by their file names."""
+    """Return the scripts of the folder slurm/ by their file names.
+
+    They are generated (`make slurm-scripts`), so that they cannot drift from what is submitted.
+    """
     on_gpus = BatchJob(
         ranks_per_node=4,
         cpus_per_rank=gpus.CORES_PER_GPU,

@@ -8,6 +8,12 @@ evaluation changes them. So the order follows from
     3. the times.
 
 No file of the program is changed.
+
+Terms: a *version* is a checkpoint's time, size and real path, which any write or `touch` changes. A
+*fingerprint* is a hash of samples of its data, which a copy shares. Its *content* is the
+fingerprint and the relative path. A *place* is an index in the record's order. *Slots* are numbered
+files that a program overwrites in turn, so that their numbers tell no order. A *rival* is a
+checkpoint that may be newer than the one taken for the newest.
 """
 
 from __future__ import annotations
@@ -64,12 +70,12 @@ class FoundCheckpoint(NamedTuple):
 
     @property
     def series(self) -> str:
-        """The path without its numbers."""
+        """The path without its numbers. Only within a series are numbers comparable."""
         return _NUMBER.sub("#", self.path)
 
     @property
     def fractions(self) -> list[float]:
-        """All numbers in its path."""
+        """All numbers in the path. They may be losses, so they raise doubts but set no order."""
         return list(map(float, _NUMBER.findall(self.path)))
 
 
@@ -90,26 +96,33 @@ class OrderedCheckpoints(NamedTuple):
     is_witnessed: bool
 
     def noted_in(self, record: PatternRecord) -> PatternRecord:
-        """Return the record with this order."""
+        """Return the record with this order, which later searches trust more than file times."""
         versions = tuple(one.version for one in self.found)
         contents = tuple(self.contents)
         return record._replace(seen=versions, contents=contents, reuses_names=self.reuses_names)
 
     def rival(self) -> FoundCheckpoint | None:
-        """Return a checkpoint that may be newer than the newest, which a restart could replace."""
+        """Return a checkpoint that may be newer than the newest, which a restart could replace.
+
+        restart.py copies the rival first, so that a wrong guess about the order loses no work.
+        """
+        # The order of a checkpoint that the record knows is no guess.
         if not self.found or self.found[-1] not in self.unseen:
             return None
         *others, newest = self.found
         series = [one for one in others if one.series == newest.series]
         rivals = []
+        # Numbers and times disagree, and the program has not yet shown whether it uses slots.
         if not self.reuses_names:
             if _may_be_slots([*series, newest]):
                 rivals += [one for one in series if one.modified_ns > newest.modified_ns]
             rivals += [one for one in series if one.numbers > newest.numbers]
+        # Times may be those of a copy, so a higher fraction (a simulated time) speaks against them.
         if not self.is_witnessed:
             equals = [one for one in series if one.numbers == newest.numbers]
             rivals += [one for one in equals if one.fractions > newest.fractions]
-        # GROMACS writes its backup after the checkpoint.
+        # A name such as last.pt speaks against the times too. Against a backup it does so even if
+        # the times are true, since GROMACS modifies its backup after the checkpoint.
         if not self.is_witnessed or _BACKUP.search(os.path.basename(newest.path)):
             unseen = [one for one in others if one in self.unseen]
             rivals += [
@@ -118,7 +131,11 @@ class OrderedCheckpoints(NamedTuple):
         return rivals[-1] if rivals else None
 
     def doubts(self, record: PatternRecord, command: str) -> Iterator[str]:
-        """Yield what speaks against a restart of this command from the newest checkpoint."""
+        """Yield what speaks against a restart of this command from the newest checkpoint.
+
+        These are warnings, not errors, since the order is probably right. Of the doubts about the
+        order only the first is told.
+        """
         *others, newest = self.found
         advice = "If that is wrong, cancel the job, and move the older checkpoints away"
         series = [one for one in others if one.series == newest.series]
@@ -155,11 +172,14 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
     is_witnessed: whether the program has only just ended, so that nobody has copied its files.
     """
     found = matches(pattern)
+    # An unchanged checkpoint is not read again. Not strict: a record of 0.7 has no contents.
     known = dict(zip(record.seen, record.contents, strict=False))
     contents = {one: known.get(one.version) or _content(one) for one in found}
     places = _known_places(contents, record)
     unseen = set(found) - places.keys()
     known_paths = {content.partition(" ")[2] for content in record.contents}
+    # New data under a known path shows slots, but only in a series of several: a lone last.pt is
+    # always overwritten.
     overwritten = {one.series for one in unseen if contents[one].partition(" ")[2] in known_paths}
     has_reused = sum(one.series in overwritten for one in found) > len(overwritten)
     # After a fallback a program also overwrites the checkpoint that was skipped.
@@ -167,18 +187,22 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
 
     last = len(record.seen) - 1
     usable = (one for one, place in places.items() if one.version not in record.rejected)
+    # The record's newest checkpoint; None if it has since been deleted, overwritten or rejected.
     newest = next((one for one in usable if places[one] == last), None)
     by_times = set()
     for series in _by_series(found):
         is_ring = reuses_names or _may_be_slots(series, may_be_many=is_witnessed)
+        # Times order slots only if a job wrote them. Otherwise they may be the times of a copy.
         if record.is_running and is_ring:
             by_times.add(series[0].series)
     for one in unseen:
         # What a job has written is newer than the rest, whatever its node's clock said. But unless
         # the job has only just ended, a user may have brought an old milestone back.
         if newest and one.series == newest.series and not is_witnessed:
+            # Sharing the newest's place lets the numbers decide between the two.
             places[one] = last + 1 if one.series in by_times else last
         else:
+            # What appeared while no job ran, such as a rewritten best.pt, counts as the oldest.
             places[one] = last + 1 if record.is_running or not newest else -1
 
     groups = defaultdict(list)
@@ -192,7 +216,11 @@ def find(pattern: str, record: PatternRecord, is_witnessed: bool = False) -> Ord
 def _known_places(
     contents: Mapping[FoundCheckpoint, str], record: PatternRecord
 ) -> dict[FoundCheckpoint, int]:
-    """Return the place in the record of each checkpoint that it knows, if touched or copied too."""
+    """Return the place in the record's order of each checkpoint that the record knows.
+
+    A checkpoint is known by its version, else by fingerprint and path (it was touched), else by its
+    fingerprint alone (it was copied). So neither a touch nor a copy makes an old one the newest.
+    """
     by_version = {version: place for place, version in enumerate(record.seen)}
     by_content = {content: place for place, content in enumerate(record.contents)}
     by_fingerprint = {_fingerprint(content): place for content, place in by_content.items()}
@@ -204,7 +232,9 @@ def _known_places(
         if one.version in by_version:
             places[one] = by_version[one.version]
             continue
-        # A fingerprint may miss what a step changes, such as a small head on a frozen model.
+        # A fingerprint may miss what a step changes, such as a small head on a frozen model. So a
+        # file such as last.pt that was rewritten during a job counts as new, if its name outranks
+        # the name of the record's newest.
         may_be_new = record.is_running and content in by_content and sizes[one.series] == 1
         if place is not None and not (may_be_new and _rank_of_name(one.path) > newest_rank):
             places[one] = place
@@ -214,7 +244,10 @@ def _known_places(
 def _in_order(
     group: Iterable[FoundCheckpoint], contents: Mapping[FoundCheckpoint, str], by_times: set[str]
 ) -> list[FoundCheckpoint]:
-    """Sort checkpoints by their times, after each series has dealt its times out by the numbers.
+    """Sort checkpoints that share a place, the newest last.
+
+    Numbers order a series, but only times can compare two series. So each series' times are sorted
+    and reassigned in the order of its numbers, and then all checkpoints are sorted by time.
 
     by_times: the series whose numbers tell no order.
     """
@@ -230,12 +263,14 @@ def _in_order(
 
     def age(one: FoundCheckpoint) -> tuple[object, ...]:
         first_time = first_times[_fingerprint(contents[one])]
+        # Times may be equal. The path comes last, so that every search gives the same order.
         return first_time, times[one], _rank_of_name(one.path), one.numbers, one.path
 
     return sorted(times, key=age)
 
 
 def _by_series(found: Iterable[FoundCheckpoint]) -> Iterable[list[FoundCheckpoint]]:
+    """Group checkpoints by series, since numbers compare only within one."""
     groups = defaultdict(list)
     for one in found:
         groups[one.series].append(one)
@@ -243,6 +278,10 @@ def _by_series(found: Iterable[FoundCheckpoint]) -> Iterable[list[FoundCheckpoin
 
 
 def _with_numbers(series: Sequence[FoundCheckpoint]) -> Iterator[FoundCheckpoint]:
+    """Fill in `numbers`, from the positions at which every path of the series has an integer.
+
+    That takes the whole series: in 0.5, 1, 1.5 the 1 is no step number.
+    """
     rows = [_NUMBER.findall(one.path) for one in series]
     are_integers = [all(map(str.isdecimal, column)) for column in zip(*rows, strict=False)]
     for one, row in zip(series, rows, strict=True):
@@ -250,14 +289,21 @@ def _with_numbers(series: Sequence[FoundCheckpoint]) -> Iterator[FoundCheckpoint
 
 
 def _may_be_slots(series: Sequence[FoundCheckpoint], may_be_many: bool = True) -> bool:
-    """Return whether the numbers may name files that take turns, as restart.1 and restart.2."""
+    """Return whether the numbers may name files that take turns, as restart.1 and restart.2.
+
+    Slots have small numbers, and steps soon have large ones. Single digits always qualify, and with
+    `may_be_many` so do numbers up to the count of files, as in a ring of twelve.
+    """
     highest = max(9, len(series)) if may_be_many else 9
     columns = zip(*(one.numbers for one in series), strict=False)
     return all(len(set(column)) == 1 or max(column) <= highest for column in columns)
 
 
 def _rank_of_name(path: str) -> int:
-    """Return 1 for a name such as last.pt, -1 for one such as best.pt or a backup's, and else 0."""
+    """Return 1 for a name such as last.pt, -1 for one such as best.pt or a backup's, and else 0.
+
+    A best checkpoint or a backup may be written last and still hold an earlier step.
+    """
     name = os.path.basename(path)
     if _BACKUP.search(name) or "best" in name.lower():
         return -1
@@ -265,15 +311,19 @@ def _rank_of_name(path: str) -> int:
 
 
 def _fingerprint(content: str) -> str:
+    """Return the part of a content (see `_content`) that a copy under another path shares."""
     return content.partition(" ")[0]
 
 
 def matches(pattern: str) -> list[FoundCheckpoint]:
     """Return the checkpoints in no order of age. A link and its target count once."""
     pattern = os.path.expanduser(pattern)
+    # The pattern is also tried as a plain path, since a name such as a[1] does not match itself.
     paths = {path.absolute() for path in (Path(pattern), *expand(pattern))}
     by_version: dict[str, FoundCheckpoint] = {}
+    # Real paths before links, so that a checkpoint keeps the name with its number.
     for path in sorted(paths, key=lambda path: (os.path.realpath(path) != str(path), path)):
+        # ** may reach restart.py's copies, which must not compete with their originals.
         is_kept_copy = KEPT_PREFIX in str(path) and KEPT_PREFIX not in pattern
         if not is_kept_copy and (stats := _file_stats(path)):
             modified_ns = max(stat.st_mtime_ns for stat in stats.values())
@@ -286,7 +336,11 @@ def matches(pattern: str) -> list[FoundCheckpoint]:
 
 
 def _file_stats(path: Path) -> dict[Path, os.stat_result]:
-    """Return the status of a file, or of all files below a directory."""
+    """Return the status of a file, or of all files below a directory.
+
+    A directory's own time does not change when a file in it is rewritten. A file that vanishes
+    meanwhile is skipped, since the program may be deleting old checkpoints.
+    """
     stats = {}
     for file in files_below(path):
         with unless_absent():
@@ -306,7 +360,9 @@ def _content(one: FoundCheckpoint) -> str:
     with unless_absent():
         size = os.path.getsize(one.main_file)
         last = max(0, size - SAMPLE_BYTES)
+        # Spread over the whole file, since checkpoints of one model may begin alike.
         offsets = [last * index // (SAMPLES - 1) for index in range(SAMPLES)]
+        # Non-blocking, since the pattern may match a named pipe.
         with open(os.open(one.main_file, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
             samples = [os.pread(file.fileno(), SAMPLE_BYTES, at) for at in offsets if size]
         pieces = [str(size).encode(), *samples]
@@ -314,12 +370,16 @@ def _content(one: FoundCheckpoint) -> str:
 
 
 def digest_of(text: str) -> str:
-    """Return a short name for a command line or a pattern."""
+    """Return a short name for a command line or a pattern.
+
+    job.sh computes the same digest of the command line by sha256sum; the two must agree.
+    """
     return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]
 
 
 def record_path(log_dir: str, pattern: str) -> Path:
     """Return the path of a pattern's record. All jobs with this pattern and log_dir share it."""
+    # Relative to the logs, so that a project that is moved as a whole finds its record.
     return Path(log_dir, f".checkpoints-{digest_of(os.path.relpath(pattern, log_dir or '.'))}")
 
 

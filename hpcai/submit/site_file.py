@@ -1,4 +1,8 @@
-"""Checks site.sh. No scheduler sees this file, and bash goes on after its errors."""
+"""Checks site.sh. No scheduler sees this file, and bash goes on after its errors.
+
+site.sh holds the user's modules and variables, and every batch script sources it. A misread file
+would start the ranks in the wrong environment.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,10 @@ def problem(path: str) -> str:
         for line in content.split(b"\n")
         if not re.match(rb"\s*(#|$)", line.removeprefix(codecs.BOM_UTF8))
     ]
+    # UTF-16 has zero bytes, and bash takes a BOM for part of the first command's name.
     if b"\0" in content or any(line.startswith(codecs.BOM_UTF8) for line in commands):
         return f"expected plain text in {path}, got UTF-16 or a BOM; save it as UTF-8 without a BOM"
+    # In a line that ends with a comment, the carriage return is part of that comment.
     if any(line.endswith(b"\r") and b" #" not in line for line in commands):
         return (
             f"expected Unix line ends in {path}, got those of Windows, which bash takes as part of "

@@ -1,4 +1,7 @@
-"""Slurm: a script's directives, and the commands that test it, submit it and follow its job."""
+"""Slurm: a script's directives, and the commands that test it, submit it and follow its job.
+
+A *task* here is one job of an array, and the *controller* is slurmctld, which scontrol asks.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,10 @@ def check(job: BatchJob) -> None:
 
 
 def reservation(job: BatchJob) -> gpus.Reservation:
-    """Return the GPUs that the job asks for, by any option or variable of sbatch."""
+    """Return the GPUs that the job asks for, by any option or variable of sbatch.
+
+    A request that is missed here would get a second one added, or leave its GPUs idle.
+    """
     options = {}
     for option in job.more:
         name, value = re.findall(r"(--[a-z-]+|-[A-Za-z])[= ]*(.*)", option, re.DOTALL)[0]
@@ -115,6 +121,7 @@ def _gpus_per_rank(option: str, value: str, job: BatchJob) -> float | None:
         return 1 / max(1, gpus.total(value))
     if option not in sharing_ranks:
         return None
+    # --gres=none is a request for no GPUs, which differs from no request.
     if value == "none":
         return 0
     count = gpus.total(value) if option.startswith("gpus") else gpus.among_resources(value)
@@ -142,6 +149,8 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
         f"--{name}={_value(name, value)}" for name, value in values.items() if value is not None
     ]
     if requeues:
+        # Append, or a requeue would truncate the log. B: signals only the batch script, which
+        # passes the signal on and must know of it to decide on a requeue.
         requeue = "--no-requeue" if job.resubmits else "--requeue"
         options += [requeue, "--open-mode=append", f"--signal=B:USR1@{job.signal_seconds}"]
     if job.tasks:
@@ -152,6 +161,7 @@ def directives(job: BatchJob, requeues: bool) -> list[str]:
 
 
 def _value(name: str, value: object) -> str:
+    """Quote an option's value. An empty one, as from an unset shell variable, is refused."""
     if value == "":
         raise UsageError(f"--{name}: expected a value, got ''")
     return bash.for_slurm(f"--{name}", str(value))
@@ -169,6 +179,7 @@ def check_with_slurm(job: BatchJob, script: str) -> None:
     if plugin := job.launcher.partition("srun-")[2]:
         listing = "".join(_query("srun", "--mpi=list"))
         offered = launchers.plugins(listing)
+        # --test-only does not see the launcher. A listing without any known plugin proves nothing.
         if offered and plugin not in re.findall(r"\w+", listing):
             raise UsageError(
                 f"--launcher: expected a plugin of this Slurm ({', '.join(offered)}), got "
@@ -179,6 +190,8 @@ def check_with_slurm(job: BatchJob, script: str) -> None:
 
 def trial(script: str) -> None:
     """Test a script by `sbatch --test-only`.
+
+    The script goes to stdin, so that a job that Slurm refuses leaves no file or folder.
 
     Raises: UsageError with Slurm's message if Slurm would reject the script.
     """
@@ -191,13 +204,17 @@ def choose_launcher(host: HostFacts, variables: Mapping[str, str]) -> str:
     """Return the launcher that "auto" means for the job's MPI library."""
     if not host.srun:
         return "mpirun"
+    # As in srun, the variable overrides the site's MpiDefault.
     default = variables.get("SLURM_MPI_TYPE") or host.mpi_default.rpartition("=")[2].strip()
     offered = launchers.plugins(host.plugins)
     return launchers.for_slurm(host.library, offered, default, bool(host.mpirun))
 
 
 def _field(report: LaunchReport, name: str) -> str:
-    """Return a time from `scontrol show job`, but not from the lines with the user's texts."""
+    """Return a time from `scontrol show job`, but not from the lines with the user's texts.
+
+    A job's name or comment may contain "PreemptTime=...". A value such as None or N/A gives "".
+    """
     lines = r"^ +(?:RunTime|StartTime|PreemptEligibleTime|PreemptTime)=.*"
     text = " ".join(re.findall(lines, report.account, re.MULTILINE)) or report.account
     match = re.search(rf"(?:^|\s){name}=([0-9]\S*)", text)
@@ -205,13 +222,20 @@ def _field(report: LaunchReport, name: str) -> str:
 
 
 def is_preempted(report: LaunchReport) -> bool:
-    """Return whether a preemption has begun in this allocation. Slurm's times sort as text."""
+    """Return whether a preemption has begun in this allocation.
+
+    During its grace time a preempted job stays RUNNING, so only PreemptTime tells. That time may be
+    left from an earlier allocation, hence the comparison. Slurm's times sort as text.
+    """
     preempted_at = _field(report, "PreemptTime")
     return bool(preempted_at) and preempted_at >= _field(report, "StartTime")
 
 
 def full_time(report: LaunchReport) -> str:
-    """Return the script's --time, if backfilling has lowered the limit towards --time-min."""
+    """Return the script's --time, if backfilling has lowered the limit towards --time-min.
+
+    Slurm would keep the lowered limit for all later requeues.
+    """
     asked = re.search(r"--time=([0-9:-]+)$", report.directives, re.MULTILINE)
     limit = _field(report, "TimeLimit")
     # Without a log's folder the script is a template, whose time sbatch may have overridden.
@@ -224,6 +248,7 @@ def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[s
     """Return sbatch's options for the run's next job, which appends to the same log."""
     folder, name = os.path.split(report.log)
     flags = ["--parsable", f"--output={bash.log_pattern(folder, name)}"]
+    # job.sh removes the script's --array, so that only this task is submitted again.
     if task := report.first_job.partition("_")[2]:
         flags.append(f"--array={task}")
     # With --export=NONE the new job would not learn of the first.
@@ -236,9 +261,11 @@ def resubmit_flags(report: LaunchReport, variables: Mapping[str, str]) -> list[s
 
 def enqueue(path: Path) -> tuple[str, str]:
     """Queue the script; return the job's number and, if sbatch got --clusters, its cluster."""
+    # Absolute, since sbatch would take a folder whose name begins with a dash for an option.
     process = _sbatch("--parsable", str(path.absolute()))
     if process.returncode:
         raise HpcaiError(f"Slurm refused {path}: {_error_text(process.stderr)}")
+    # The last line, since a site's wrapper may print a banner first.
     match = re.search(r"^([0-9]+)(?:;(.*))?$", process.stdout.strip().rpartition("\n")[2])
     if not match:
         raise HpcaiError(
@@ -249,7 +276,10 @@ def enqueue(path: Path) -> tuple[str, str]:
 
 
 def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Run sbatch with these arguments and capture its output. A failure does not raise."""
+    """Run sbatch with these arguments and capture its output. A failure does not raise.
+
+    If this command runs inside a job, sbatch must not pass that job's variables to the new one.
+    """
     return subprocess.run(
         ["sbatch", *words],
         input=stdin,
@@ -262,6 +292,7 @@ def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProces
 
 
 def _error_text(stderr: str) -> str:
+    """Join sbatch's lines without their prefixes, since hpcai reports an error in one line."""
     lines = [re.sub(r"^(sbatch: )?(error: )?", "", line).strip() for line in stderr.splitlines()]
     return "; ".join(line for line in lines if line) or "without saying why"
 
@@ -292,7 +323,11 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
 
 
 def _await_end(job: str, logs: Sequence[Path], printer: LogPrinter, flags: Sequence[str]) -> States:
-    """Print the logs until a job has ended, and return the results that Slurm has."""
+    """Print the logs until a job has ended, and return the results that Slurm has.
+
+    One answer is not trusted: the controller may be restarting, and a job that is PREEMPTED or
+    NODE_FAIL may be PENDING a moment later.
+    """
     seen: States = {}
     empty_answers = failed_queries = 0
     while empty_answers < GONE_AFTER and failed_queries < UNREACHABLE_AFTER:
@@ -314,6 +349,7 @@ def _await_end(job: str, logs: Sequence[Path], printer: LogPrinter, flags: Seque
         printer.print_for_a_while()
     printer.print_new()
     results = _ended(seen)
+    # Ask the accounting database only for tasks that the controller has forgotten.
     return _ended(_accounted(job, *flags)) | results if len(results) < len(logs) else results
 
 
@@ -331,6 +367,7 @@ def _report(job: str, results: States, tasks: int) -> int:
         if codes[task] and tasks > 1
     ]
     states = sorted({state for state, _ in results.values()})
+    # A task without a result counts as a failure, so that `--follow && next` does not go on.
     unknown_tasks = max(1, tasks) - len(results)
     if unknown_tasks > 0:
         states.append(
@@ -343,7 +380,10 @@ def _report(job: str, results: States, tasks: int) -> int:
 
 
 def _query(*command: str) -> tuple[str, str]:
-    """Return stdout and stderr of a Slurm command; both are empty if it is not installed."""
+    """Return stdout and stderr of a Slurm command; both are empty if it is not installed.
+
+    A failure does not raise, since following must outlast a controller that hangs or restarts.
+    """
     # otherwise Slurm cuts lists of tasks after 64 characters
     variables = os.environ | {"SLURM_BITSTR_LEN": "0"}
     try:
@@ -365,6 +405,7 @@ def _query(*command: str) -> tuple[str, str]:
 def _states(job: str, *flags: str) -> States | None:
     """Return the tasks of a job that the controller still knows, or None if the query failed."""
     out, errors = _query("scontrol", *flags, "show", "job", job)
+    # "Invalid job id" is an answer: the controller has forgotten the job.
     failed = errors and not out and "Invalid job id" not in errors
     return None if failed else _parse_states(out)
 
@@ -373,6 +414,7 @@ def _accounted(job: str, *flags: str) -> States:
     """Return the tasks of a job from the accounting database; empty if the site has none."""
     table = ("--noheader", "--parsable2", "--allocations", "--format=JobID,State,ExitCode")
     out, _ = _query("sacct", *flags, *table, "-j", job)
+    # An id is 7, 7_2 or 7_[3-5], and a state may have more words, as in "CANCELLED by 1000".
     rows = re.findall(r"^(\d+)(?:_\[?([^]|]+)]?)?\|(\w+)[^|]*\|(\d+:\d+)$", out, re.MULTILINE)
     return {
         task: (state, code)
@@ -412,6 +454,7 @@ def _parse_states(output: str) -> States:
         state = re.search(r"^ +JobState=(\w+)", record, re.MULTILINE)
         code = re.search(r"^ +Requeue=\d+ (?:\w+=\d+ )*ExitCode=(\d+:\d+)", record, re.MULTILINE)
         if number and state and code:
+            # The job's name follows on the same line, and could imitate these fields.
             before_name = record.partition("JobName=")[0]
             array = re.search(r" ArrayJobId=(\d+) ArrayTaskId=(\S*)", before_name)
             for task in _task_ids(array[1], array[2]) if array else [number[1]]:
@@ -434,4 +477,5 @@ def _code(state: str, exit_code: str) -> int:
         return int(code)
     if signal.isdigit() and int(signal):
         return 128 + int(signal)
+    # Slurm may give 0:0 for a job that did not complete, which must not look like success.
     return FAILED.get(state, 1)

@@ -5,6 +5,10 @@ decide, and keeps the record. The answer (answer.py) sets `action` to launch, re
 finish. stdin has the environment with which the job began.
 """
 
+# The *report* is what job.sh knows (request.LaunchReport), and the *record* what the job keeps
+# between allocations (common/job_record.py). An allocation is *idle* if it reaches its time limit
+# without progress. `first_job` is set if each allocation is a new job: PBS, or --resubmit.
+
 from __future__ import annotations
 
 import contextlib
@@ -30,18 +34,22 @@ AT_ONCE_S = 600
 """A program that fails later than this after its restart has read its checkpoint well."""
 
 RETRY_PAUSE_S = 10
-"""Time for a passing cause to pass, such as a GPU that the job before still holds."""
+"""The wait before a retry, for a temporary cause such as a GPU that the previous job holds."""
 
 SIGNAL_JITTER_S = 60
 """Slurm's signal may come so much earlier than it was asked for."""
 
 DEFAULT_SIGNAL_S = 120
+"""The default of --signal-seconds, for a script that does not tell its own value."""
 
 MAX_SITE_LEAD_S = 3600
 """Some sites send a signal of their own, up to so long before the time limit."""
 
 SEARCH_S = (5, 1800)
-"""The least and the most time for a search of checkpoints, which gets half of what is left."""
+"""The least and the most time for a search of checkpoints.
+
+The search gets half of the allocation's remaining time, so that the requeue has the other half.
+"""
 
 RAN_IN_VAIN = (
     "expected the job to get further, got {count} time limits without progress, so it is not "
@@ -60,7 +68,9 @@ MAY_BE_LEFT = (
 
 def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     """Prepare an allocation's first launch. Raises: UsageError, OSError."""
+    # In a first allocation, a file of this name cannot be this job's record.
     record = job_record.read(report.job_file) if count(report.restarts) else JobRecord()
+    # Slurm has requeued a job that had ended (see _finish). A launch would repeat finished work.
     if record.final_code >= 0:
         yield answer.say(
             f"this job had ended with exit code {record.final_code} when Slurm requeued it, so "
@@ -68,9 +78,12 @@ def begin(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine
         )
         yield from _finish(report, record._replace(was_preempted=False), record.final_code)
         return
-    with contextlib.suppress(OSError):  # the ranks' exit code then tells
+    # A record that cannot be written does not stop the job: the exit code alone then decides.
+    with contextlib.suppress(OSError):
         if report.kind != "server":
             job_record.write(report.job_file, record.for_new_allocation())
+        # --follow would take an old status for this job's result. In a chain of jobs the file names
+        # the newest job, and must stay.
         if report.log and not report.first_job:
             _status_file(report).unlink(missing_ok=True)
     if report.kind == "checkpoints":
@@ -82,7 +95,7 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     """Decide on the job, and do what Python can do of it. Raises: UsageError, OSError."""
     has_launched = bool(report.code) and not report.problem
     record = job_record.read(report.job_file)
-    if not has_launched:  # it may still tell of the last allocation
+    if not has_launched:  # the record's flags may still be those of the previous allocation
         record = record.for_new_allocation()
     restarts = None
     if has_launched and report.kind == "checkpoints":
@@ -95,6 +108,7 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
     if decision.action == "retry" and restarts:
         yield answer.say(decision.reason)
         yield from restarts.retry()
+        # Only the retry of the same checkpoint waits for a temporary cause; a fallback need not.
         pause_s = 0 if facts.failures else RETRY_PAUSE_S
         if report.seconds_left:  # a short allocation has none to spare
             pause_s = min(pause_s, count(report.seconds_left) // 20)
@@ -102,9 +116,11 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
         return
     if restarts:
         yield from restarts.end(is_finished=decision.code == 0)
+    # Remembered for the job's end, where Slurm's mark of a preemption matters (see _finish).
     if facts.is_preempted:
         record = record._replace(was_preempted=True)
     if decision.action == "finish":
+        # A stop file that --save-command has left ends a restart at once, and with exit code 0.
         is_soon = count(report.restarts) and count(report.seconds_run) < AT_ONCE_S
         if report.save_command and is_soon and decision.code == 0:
             yield answer.say(MAY_BE_LEFT)
@@ -123,12 +139,16 @@ def end(report: LaunchReport, arguments: Sequence[str]) -> Iterator[AnswerLine]:
 
 
 def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None) -> JobEnd:
-    """Return the facts for `decide`."""
+    """Return the facts for `decide`.
+
+    `restarts` is None unless the job has --checkpoints, has launched, and could list them.
+    """
     scheduler = SCHEDULERS[report.scheduler]
     code = int(report.code) if report.code else None
     is_preempted = scheduler.is_preempted(report)
     is_signaled = bool(report.signals)
-    # The scheduler may signal the ranks too, even before the script.
+    # The scheduler may signal the ranks too, even before the script. So a program that has failed
+    # or could have saved counts as stopped, although the script has not stopped it.
     has_obeyed = is_signaled and bool(code or report.save_signal or report.save_command)
     facts = JobEnd(
         kind=report.kind,
@@ -138,6 +158,7 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         was_stopped=bool(report.was_stopped) or has_obeyed or "TERM" in report.signals,
         may_hide_loss=_may_hide_loss(report),
         has_lost_node=bool(report.has_lost_node),
+        # The exit codes of finished.py; any other leaves the question open.
         is_finished={"0": True, "3": False}.get(report.finished_code),
         scheduler=scheduler.title if report.job else "",
         is_preempted=is_preempted,
@@ -152,12 +173,15 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
         facts = facts._replace(checkpoint=checkpoint, failures=failures)
         facts = facts._replace(why_no_fallback=why_no_fallback)
 
-    # Only a training of a client, or a pattern, tells of progress.
+    # Progress is known only from a client's record or from --checkpoints. Any other program gets
+    # the benefit of the doubt, up to --max-restarts.
     if restarts is None and not record.is_preempted:
         return facts
+    # A training that began at step 0 again also writes new files, which are no progress.
     has_new_file = restarts is not None and restarts.has_progressed and not record.has_repeated
     if record.has_progressed or has_new_file:
         return facts
+    # An allocation that was cut short had no fair chance to get further, so it does not count.
     is_time_limit = not is_preempted and _is_time_limit(report, record)
     idle = record.idle_allocations + is_time_limit
     if record.has_repeated:
@@ -167,17 +191,23 @@ def facts_of(report: LaunchReport, record: JobRecord, restarts: Restarts | None)
     max_idle = 1 if restarts else record.max_idle_allocations
     return facts._replace(
         idle_time_limits=idle,
+        # idle + 1 is out of reach: only a time limit may end the job for lack of progress.
         max_idle=max_idle if is_time_limit else idle + 1,
         no_progress=no_progress,
     )
 
 
 def _is_time_limit(report: LaunchReport, record: JobRecord) -> bool:
-    """Return whether the allocation has had its time, and was not cut short."""
+    """Return whether the allocation has had its time, and was not cut short.
+
+    A user's signal and the time limit's are both USR1, so only the remaining time tells them apart.
+    """
     if not report.seconds_left:  # the scheduler has not told; steps that repeat then count
         return record.has_repeated
     lead = re.search(r"--signal=\S*@(\d+)", report.directives)
     lead_s = count(report.signal_seconds) or (int(lead[1]) if lead else DEFAULT_SIGNAL_S)
+    # A quarter of the used time is the allocation's last fifth. Without this bound, any signal in a
+    # job of an hour would pass for the site's warning.
     site_lead_s = min(count(report.seconds_used) / 4, MAX_SITE_LEAD_S)
     return int(report.seconds_left) <= max(lead_s + SIGNAL_JITTER_S, site_lead_s)
 
@@ -193,11 +223,17 @@ def _may_hide_loss(report: LaunchReport) -> bool:
     ):
         return False
     if report.elastic != "never":
+        # 128 plus SIGABRT, SIGKILL and SIGSEGV.
         return report.code in ("0", "134", "137", "139")
+    # A job on one node cannot lose a node and still run this script.
     return report.code == "0" and report.nodes != "1"
 
 
 def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
+    """Search for the program's checkpoints, within a time limit (see SEARCH_S).
+
+    A slow search must not use up the allocation, or the job would be killed before its requeue.
+    """
     least_s, most_s = SEARCH_S
     left_s = int(report.seconds_left) if report.seconds_left else 2 * most_s
     with globbing.within(min(max(left_s / 2, least_s), most_s)):
@@ -208,6 +244,7 @@ def _restarts(report: LaunchReport, arguments: Sequence[str]) -> Restarts:
 
 
 def _status_file(report: LaunchReport) -> Path:
+    """Return the file beside the log from which --follow reads the result (logs.status_of)."""
     return Path(report.log).with_suffix(".status")
 
 
@@ -219,30 +256,37 @@ def _finish(
     # Slurm then calls it PREEMPTED, or requeues it once more.
     may_mislead = record.was_preempted and not is_ending
     with contextlib.suppress(OSError):
+        # --follow cannot trust Slurm's state then, nor find the last of a chain of jobs by itself.
+        # Under PBS, schedulers.sh writes this file.
         if report.scheduler == "slurm" and report.log and (may_mislead or report.first_job):
             _status_file(report).write_text(f"{report.job} {code}\n")
         if may_mislead:
             job_record.write(report.job_file, record._replace(final_code=code))
         elif code == 0 or not record.is_used:
-            for path in (report.job_file, f"{report.job_file}.pattern"):  # the second is of 0.7
+            for path in (report.job_file, f"{report.job_file}.pattern"):  # .pattern is 0.7's
                 Path(path).unlink(missing_ok=True)
     yield from answer.assign(action="finish", code=code)
 
 
 def _requeue(report: LaunchReport, decision: Decision) -> Iterator[AnswerLine]:
+    """Tell job.sh to requeue the job, with the command that submits a new one if that is needed.
+
+    job.sh runs the command, since this Python may be in a container without sbatch or qsub.
+    """
     scheduler = SCHEDULERS[report.scheduler]
     if report.first_job:
         entries = (
             entry.partition("=") for entry in os.fsdecode(sys.stdin.buffer.read()).split("\0")
         )
-        # As before site.sh, which would otherwise act twice.
+        # The new job gets the environment from before site.sh, which it sources again. Otherwise
+        # site.sh would act twice.
         began_with = {name: value for name, _, value in entries if name} or dict(os.environ)
         variables = allocation.variables_for_new_job(began_with) | {
             "HPCAI_FIRST_JOB": report.first_job,
             "HPCAI_SWEEP_INDEX": report.task,
             "HPCAI_RESTARTS": str(count(report.restarts) + 1),
         }
-        if report.scheduler == "pbs":  # which makes one for each job
+        if report.scheduler == "pbs":  # PBS makes a new TMPDIR for each job
             variables.pop("TMPDIR", None)
         settings = (f"{name}={value}" for name, value in variables.items())
         flags = scheduler.resubmit_flags(report, began_with)
@@ -255,6 +299,7 @@ def _requeue(report: LaunchReport, decision: Decision) -> Iterator[AnswerLine]:
 
 def statements(report: LaunchReport, arguments: Sequence[str] = ()) -> list[AnswerLine]:
     """Return the answer to a report. `arguments` are those of --restart-args."""
+    # extend() keeps the lines from before an error, so that the log still gets them.
     lines: list[AnswerLine] = []
     try:
         lines.extend((begin if report.event == "begin" else end)(report, arguments))

@@ -1,4 +1,7 @@
-"""--sweep: options with several values, and the runs of all their combinations."""
+"""--sweep: options with several values, and the runs of all their combinations.
+
+An *axis* is one option with its values. Each combination is a task of one array job.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +50,7 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
     varied: dict[str, list[str]] = {}
     for text in sweeps:
         name, values = _axis(text)
+        # Old names and both spellings become one name, so that an option given twice is noticed.
         name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
         is_option = name.replace("-", "_") in Options.__dataclass_fields__
         if not is_option or name in FIXED or name in varied:
@@ -62,6 +66,8 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
 
 def _axis(text: str) -> tuple[str, list[str]]:
     """Split `NAME=V,V,...` into the name and the values.
+
+    Equal values would give two tasks the same run, and so the same folder.
 
     Raises: UsageError for other texts and equal values.
     """
@@ -80,6 +86,7 @@ def _combinations(varied: dict[str, list[str]]) -> list[list[tuple[str, str]]]:
 
     Raises: UsageError for more than MAX_RUNS.
     """
+    # Counted before the list is built, since a few axes can multiply to more than memory holds.
     count = math.prod(map(len, varied.values()))
     if count > MAX_RUNS:
         raise UsageError(
@@ -93,6 +100,8 @@ def _combinations(varied: dict[str, list[str]]) -> list[list[tuple[str, str]]]:
 
 def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
     """Return the flags of each task of a sweep over a user's program. Names keep their spelling.
+
+    hpcai does not know a program's options, so it can neither check nor rename them.
 
     >>> program_flags(["step_size=1,2", "seed=0"])
     [['--step_size=1', '--seed=0'], ['--step_size=2', '--seed=0']]
@@ -108,6 +117,7 @@ def program_flags(sweeps: Sequence[str]) -> list[list[str]]:
                 "one --sweep"
             )
         varied[name] = values
+    # Without a sweep there is one empty combination, which must not make the job an array.
     return [
         [f"--{name}={value}" for name, value in pairs] for pairs in _combinations(varied) if pairs
     ]
@@ -148,8 +158,10 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
             )
         flags = [f"--{name}={value}" for name, value in pairs]
         flags.append(f"--run-dir={Path(str(base.run_dir)) / subfolder}")
+        # Runs that shared a directory would resume from each other's checkpoints.
         if base.checkpoint_dir:
             flags.append(f"--checkpoint-dir={base.checkpoint_dir.rstrip('/')}/{subfolder}")
+        # Each combination is parsed, so that an invalid one is refused before any task is queued.
         tasks.append((flags, read_options([*arguments, *flags])))
     return tasks
 

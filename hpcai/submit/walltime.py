@@ -1,4 +1,8 @@
-"""Predicts whether a run fits into its walltime, from the step time of earlier runs."""
+"""Predicts whether a run fits into its walltime, from the step time of earlier runs.
+
+The prediction is only a note to the user. So a file that is missing or damaged means "not known",
+and never fails a submission.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +19,16 @@ from hpcai.train.checkpoints.identity import IDENTITY, IDENTITY_OF
 from hpcai.train.options.options import RENAMED, Options
 
 FEW_STEPS = 5
-"""The least number of steps that must fit between the start and the signal."""
+"""The least number of steps that must fit between the start and the signal.
+
+With fewer, the job would spend its allocations on starting and saving.
+"""
 
 MEASURED_STEPS = 50
-"""The step time is the median over this many of a run's last steps."""
+"""The step time is the median over this many of a run's last steps, so outliers do not count."""
 
 TAIL_BYTES = 1 << 16
-"""The most that is read from the end of a run's metrics.jsonl."""
+"""The most that is read from the end of a run's metrics.jsonl, which grows with the run."""
 
 SUMMARY_BYTES = 1 << 26
 """The most that is read of a run's summary.json."""
@@ -32,7 +39,7 @@ MUST_MATCH = [
     for name in ("data", *IDENTITY, *_OF_MODELS, "mesh", "compress")
     if name != "seed"
 ]
-"""Options that another run must share for its step time to be used."""
+"""Options that another run must share for its step time to be used. A seed changes no speed."""
 
 
 UNREADABLE = (OSError, ValueError, KeyError, TypeError, IndexError, OverflowError, RecursionError)
@@ -75,11 +82,13 @@ def _read(folder: Path, like: Options | None, ranks: int) -> StepTime | None:
         if like is not None and not _matches(summary(folder), like, ranks):
             return None
         lines = _tail(folder / "metrics.jsonl", TAIL_BYTES).decode().splitlines()[-MEASURED_STEPS:]
+        # The tail may begin within a line, and a killed run may have left half a line at the end.
         records = [
             json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")
         ]
         step_s = statistics.median(float(record["step_ms"]) for record in records) / 1e3
         last_step = records[-1]["step"]
+        # JSON allows NaN, infinity and any type, which would break the arithmetic of `check`.
         if 0 <= step_s < LONGEST_S and type(last_step) is int and last_step >= 0:
             return StepTime(step_s, folder, last_step)
         return None
@@ -90,6 +99,7 @@ def _read(folder: Path, like: Options | None, ranks: int) -> StepTime | None:
 def summary(folder: Path) -> dict:
     """Return the contents of a finished run's summary.json. Raises: one of UNREADABLE."""
     path = folder / "summary.json"
+    # finished.py tells a missing summary from one that cannot be read.
     if not path.exists():
         raise FileNotFoundError(path)
     fields = json.loads(_tail(path, SUMMARY_BYTES))
@@ -99,7 +109,10 @@ def summary(folder: Path) -> dict:
 
 
 def _tail(path: Path, nbytes: int) -> bytes:
-    """Return the last `nbytes` bytes of a regular file."""
+    """Return the last `nbytes` bytes of a regular file.
+
+    Anything else is refused, since opening a named pipe would block.
+    """
     if not path.is_file():
         raise ValueError(f"{path} is not a file")
     with path.open("rb") as file:
@@ -109,6 +122,7 @@ def _tail(path: Path, nbytes: int) -> bytes:
 
 def _matches(summary: dict, like: Options, ranks: int) -> bool:
     """Return whether a run's summary has this many ranks, and the MUST_MATCH options of `like`."""
+    # An earlier version may have written the summary, under the options' old names.
     recorded = {RENAMED.get(name, name): value for name, value in summary["options"].items()}
     # The round trip turns tuples into lists, as in the summary.
     expected = json.loads(json.dumps({name: getattr(like, name) for name in MUST_MATCH}))
@@ -130,6 +144,7 @@ def check(
         resumes: whether `timing` is of this run, so that its steps are done already.
     Raises: UsageError if the walltime is too short for FEW_STEPS steps.
     """
+    # Training stops at the signal. Without a timing, this still refuses a signal before the start.
     usable_s = seconds(time) - lead_s
     step_s = timing.step_s if timing else 0.0
     if usable_s <= FEW_STEPS * step_s:
