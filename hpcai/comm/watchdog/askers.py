@@ -1,4 +1,8 @@
-"""The threads that ask many ranks at the same time."""
+"""The threads that ask many ranks at the same time.
+
+Asked one after another, each frozen rank would add its timeout to the time of a report. All threads
+are daemons, so that an open question does not delay the exit.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ def start_warning(warn: Callable[..., None], *arguments: object) -> None:
 def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) -> list[T]:
     """Return the results of the questions that end within `limit_s`, in any order.
 
-    Each question must have its own timeout.
+    Each question must have its own timeout, since its thread cannot be stopped at `limit_s`.
 
     Python's thread pools are of no use here: they refuse work once the program ends, when a rank
     may still wait for others.
@@ -43,7 +47,7 @@ def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) 
         try:
             thread.start()
         except RuntimeError:  # a limit on threads, or the interpreter's end
-            work()
+            work()  # asking in turn is slow, but still gives a report
             break
         threads.append(thread)
     for thread in threads:

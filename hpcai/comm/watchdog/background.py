@@ -3,6 +3,10 @@
 A background thread runs them in the order in which they were started. Meanwhile the calling thread
 makes no calls on communicators (guard.py enforces that), so MPI_THREAD_SERIALIZED is enough. Every
 rank starts its calls in the same order, so they match as they would without threads.
+
+The *caller* is the thread that starts background calls. A *deputy* is a thread that makes calls on
+a caller's behalf, and that the guard treats as the caller. The *fast path* lets one thread call the
+native kernels without the guard's checks in Python.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ computing = False
 Waits then yield the core to it (transport/mpi/requests.py), and kernels leave it the other cores.
 """
 
+# So that a report does not take a computing rank for waiting because its background call waits.
 stacks.details["computes"] = lambda: computing
 
 ABANDON_TIMEOUT_S = 3.0
@@ -41,7 +46,8 @@ There are several if ranks are threads.
 acts_as: dict[int | None, int | None] = {}
 """`outstanding` by thread identifiers, for the fast paths of the guard and the kernels.
 
-A background thread maps to its caller, whose fast path it takes. The caller maps to 0.
+A background thread maps to its caller, whose fast path it takes. The caller maps to 0, which
+matches no thread, so its own calls reach the guard and are refused.
 """
 
 deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
@@ -56,8 +62,10 @@ That library's users cannot call `Background.wait`, so the next call on a commun
 """
 
 _workers = weakref.WeakSet[threading.Thread]()
+"""The threads of all Backgrounds. A call that runs on one must not wait for a Background."""
 
 _updating = threading.RLock()
+"""Keeps one thread from giving the kernels an older copy of `acts_as` after another's newer one."""
 
 
 class Background:
@@ -100,6 +108,8 @@ class Background:
         thread = threading.current_thread()
         self._check_start(call, thread)
         if self._thread is None:
+            # The thread gets only the queue: a reference to `self` would keep both alive forever.
+            # It is a daemon, since an abandoned call may never return.
             self._thread = threading.Thread(
                 target=_run_calls, args=[self._calls], daemon=True, name="hpcai background"
             )
@@ -117,6 +127,7 @@ class Background:
                 acts_as[self._thread.ident] = thread.ident
                 _update_fast_path()
             self._pending += 1
+        # The mark is taken on the caller's thread, whose stream produces the arrays.
         run = partial(self._run_call, call, arguments, streams.mark(arguments))
         self._calls.put((run, self._finish_call))
 
@@ -132,7 +143,7 @@ class Background:
                 "wait() within a call that a Background runs would wait for itself: call it where "
                 "calls are given"
             )
-        _set_computing(False)
+        _set_computing(False)  # the caller only waits, so the calls may use all cores
         try:
             with self._idle:
                 self._idle.wait_for(lambda: self._pending == 0)
@@ -141,6 +152,7 @@ class Background:
                 self._free_caller()
             self._side_stream.join()
         except BaseException as interrupt:
+            # As after Ctrl-C. The calls may still run, and must not mix with the caller's next.
             self.abandon(interrupt)
             raise
         if error is not None:
@@ -160,11 +172,12 @@ class Background:
         ends, other calls of this thread raise UsageError with this error.
         """
         _set_computing(False)
+        # A forked child has no thread to wait for, and a worker would wait for itself.
         if self._pid != os.getpid() or threading.current_thread() in _workers:
             return
         with self._idle:
             if not self._idle.wait_for(lambda: self._pending == 0, ABANDON_TIMEOUT_S):
-                self._error = self._error or error
+                self._error = self._error or error  # makes `_run_call` skip the later calls
                 self.abandoned = error
                 return
             self._error = None
@@ -207,6 +220,7 @@ class Background:
             )
         if self.abandoned is not None:
             raise UsageError(f"start() {why_abandoned(self.abandoned)}") from self.abandoned
+        # Calls in another library's queues were made earlier, so they must run first.
         wait_for_queued(acting_for(thread))
         if outstanding.get(thread, self) is not self:
             raise UsageError(
@@ -215,6 +229,7 @@ class Background:
             )
 
     def _check_process(self, method_name: str) -> None:
+        """Refuse a forked child, which inherits this object but not its thread, and would hang."""
         if self._pid != os.getpid():
             raise UsageError(
                 f"{method_name}() in a forked child, which has no thread to run calls: make a "
@@ -224,7 +239,10 @@ class Background:
     def _run_call(
         self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None
     ) -> BaseException | None:
-        """Run a call, unless an earlier call has failed, and return its error or None."""
+        """Run a call, unless an earlier call has failed, and return its error or None.
+
+        After a failure the ranks may be out of step, so a later call could meet the wrong one.
+        """
         if self._error is None:
             try:
                 with self._side_stream.after(mark, arguments):
@@ -238,6 +256,7 @@ class Background:
         with self._idle:
             self._error = self._error or error
             self._pending -= 1
+            # Nobody will call `wait` for abandoned calls, so the last one frees the caller.
             if self.abandoned is not None and not self._pending:
                 self._error = None
                 self._free_caller()
@@ -245,7 +264,11 @@ class Background:
 
 
 class OwnBackground(Background):
-    """The Background of a thread's requests, from which that thread can take calls back."""
+    """The Background of a thread's requests, from which that thread can take calls back.
+
+    Once the program only waits, its OpenMP threads are idle. But they belong to the main thread: on
+    the background thread the kernels would start a second team.
+    """
 
     _handed_back: list[Callable[[], Any]] | None = None
 
@@ -253,7 +276,8 @@ class OwnBackground(Background):
         """Run the calls that have not begun on this thread, where they get OpenMP's threads.
 
         handles: the requests of the caller's own calls, which also get their errors.
-        While any other call is pending, nothing is taken: it may depend on the thread.
+        While any other call is pending, nothing is taken: a user's call may depend on the state of
+        its thread, such as autocast.
         """
         is_main = threading.current_thread() is threading.main_thread()
         if not (threads.team.openmp and is_main and self._pending) or "cupy" in sys.modules:
@@ -266,17 +290,22 @@ class OwnBackground(Background):
             for call in calls:
                 call()
         except Exception as error:
+            # A call's own error is raised by its request's `wait`.
             if not getattr(error, "is_of_background_call", False):
                 raise
 
     def _take_back(self) -> list[Callable[[], Any]]:
-        """Wait for the running call, and return the later ones. After an interrupt they stay."""
+        """Wait for the running call, and return the later ones, which the thread then skips.
+
+        After an interrupt they are queued again, since the other ranks still expect them.
+        """
         calls: list[Callable[[], Any]] = []
         with self._idle:
             self._handed_back = calls
             try:
                 self._idle.wait_for(self.idle)
             except BaseException:
+                # If the thread has begun to hand calls back, let it finish, to keep their order.
                 self._idle.wait_for(lambda: not calls or self.idle())
                 for call in calls:
                     self.start(call)
@@ -288,6 +317,7 @@ class OwnBackground(Background):
     def _run_call(
         self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None
     ) -> BaseException | None:
+        """During `_take_back`, collect the call for the caller instead of running it."""
         with self._idle:
             if self._handed_back is not None:
                 self._handed_back.append(partial(call, *arguments))
@@ -311,14 +341,22 @@ def _run_calls(calls: Calls) -> None:
 
 
 def prepare_thread() -> None:
-    """Let this new thread run beside the program's, and leave it the kernels' threads."""
+    """Let this new thread run beside the program's thread without slowing it.
+
+    A new thread inherits its creator's CPU affinity, and could compete for the same core. The mark
+    keeps its kernels off the thread pool while the program computes.
+    """
     threads.use_all_cpus()
     if native.is_native():
         native.kernels().mark_as_background()
 
 
 class Deferred:
-    """As Background, without a thread: `wait` runs the calls."""
+    """As Background, without a thread: `wait` runs the calls.
+
+    It serves where MPI allows no calls from other threads or no overlap is wanted, so that callers
+    need only one code path.
+    """
 
     def __init__(self) -> None:
         self._calls: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
@@ -329,6 +367,7 @@ class Deferred:
 
     def wait(self) -> None:
         """Run the calls."""
+        # Emptied first, so that after an error no later `wait` runs the remaining calls.
         calls = self._calls
         self._calls = []
         for call, arguments in calls:
@@ -360,6 +399,7 @@ class Request:
         carrier.start(self._run_call, call, *arguments)
 
     def _run_call(self, call: Callable[..., Any], *arguments: Any) -> None:
+        """Keep the outcome for `wait`. An error is re-raised, so that later calls are skipped."""
         try:
             self._result.append(call(*arguments))
         except BaseException as error:
@@ -368,6 +408,7 @@ class Request:
 
     def done(self) -> bool:
         """Return whether this call has finished, failed, or was skipped after a failure."""
+        # A skipped call records nothing, so only the idle executor shows that it is over.
         return bool(self._result or self._error) or self._executor.idle()
 
     def wait(self) -> Any:
@@ -401,7 +442,11 @@ def _mark_call_error(error: BaseException) -> BaseException:
 
 
 def of_this_thread() -> OwnBackground:
-    """Return the Background that runs this thread's requests."""
+    """Return the Background that runs this thread's requests.
+
+    All requests of a thread share it, since only one queue keeps them in the same order on all
+    ranks.
+    """
     background: OwnBackground | None = getattr(_thread_local, "background", None)
     if background is None:
         background = OwnBackground()
@@ -413,7 +458,10 @@ _thread_local = threading.local()
 
 
 def set_queued(thread: threading.Thread, wait: Callable[[threading.Thread], None] | None) -> None:
-    """Enter a thread in `queued`, or remove it if `wait` is None."""
+    """Enter a thread in `queued`, or remove it if `wait` is None.
+
+    The thread loses its fast path meanwhile, so that its next call reaches the guard, which waits.
+    """
     if wait is not None:
         queued[thread] = wait
     else:
@@ -424,7 +472,10 @@ def set_queued(thread: threading.Thread, wait: Callable[[threading.Thread], None
 
 
 def wait_for_queued(*callers: threading.Thread) -> None:
-    """Wait for the calls that these threads have in another library's queues."""
+    """Wait for the calls that these threads have in another library's queues.
+
+    A direct call must not overtake them, or ranks would make their calls in different orders.
+    """
     for thread in callers:
         if (wait := queued.get(thread)) is not None:
             wait(thread)
@@ -433,6 +484,9 @@ def wait_for_queued(*callers: threading.Thread) -> None:
 @contextlib.contextmanager
 def acting(caller: threading.Thread, with_fast_path: bool = False) -> Iterator[None]:
     """Within this context, this thread makes its calls for `caller`.
+
+    PyTorch's backend runs queued calls this way, which the guard would otherwise refuse as those of
+    a second thread.
 
     with_fast_path: whether they may skip the guard, since it is their turn.
     """
@@ -464,12 +518,18 @@ def acting_for(thread: threading.Thread) -> threading.Thread:
 
 
 def only_waits() -> None:
-    """Say that the program waits for its background calls, until it starts another."""
+    """Say that the program waits for its background calls, which may then use all cores.
+
+    That holds until the program starts another call.
+    """
     _set_computing(False)
 
 
 def only_computes() -> None:
-    """Say that the program computes beside its background calls, if this is its thread."""
+    """Say that the program computes beside its background calls, which then leave it the cores.
+
+    A deputy's call is ignored, since it says nothing about what the program's thread does.
+    """
     if threading.current_thread() not in deputies:
         _set_computing(True)
 
@@ -484,10 +544,12 @@ def waiting() -> Iterator[None]:
     try:
         yield
     finally:
+        # The wait may have been for the last call, after which nothing overlaps.
         _set_computing(bool(outstanding or queued))
 
 
 def _set_computing(is_computing: bool) -> None:
+    """Set `computing`, and the kernels' copy, which they read without the GIL."""
     global computing
     computing = is_computing
     if (kernels := native.kernels()) is not None:
@@ -504,7 +566,7 @@ def _update_fast_path() -> None:
 def _reset_after_fork() -> None:
     """Forget the background threads, which a forked child does not inherit."""
     global _updating
-    _updating = threading.RLock()
+    _updating = threading.RLock()  # a thread of the parent may have held it at the fork
     _set_computing(False)
     outstanding.clear()
     queued.clear()

@@ -23,9 +23,17 @@ from hpcai.common import log, progress
 DETAIL = "computed_s_ago"
 
 LOOKS_PER_TIMEOUT = 40
+"""How often the waits are checked within one timeout.
+
+News of a computed layer travels one hop per look, and must reach all ranks before they time out.
+"""
 
 AGES_PER_TIMEOUT = 64
-"""Ages are rounded up so coarsely, since a node's equal answers travel as one."""
+"""Ages are rounded up to this fraction of the timeout.
+
+A contact relays equal answers as one (answers.packed), and exact ages would all differ. Rounding up
+keeps an age that is passed from rank to rank from getting younger.
+"""
 
 MIN_GAIN = 0.1
 """Waits are extended only by more than this fraction of the timeout, so reports keep its value."""
@@ -44,6 +52,7 @@ def extending_waits(comm: Any) -> Iterator[None]:
     All ranks enter it. They must depend on each other, so that no rank computes on for ever.
     """
     watcher = watch.of(comm.transport)
+    # Without a watchdog no rank can be asked, so the plain timeout holds.
     if watcher is None or comm not in watcher.family:
         yield
         return
@@ -58,7 +67,11 @@ def extending_waits(comm: Any) -> Iterator[None]:
 
 
 class _WaitExtender:
-    """Raises the timeouts of this rank's long waits, and lowers them again afterwards."""
+    """Raises the timeouts of this rank's long waits, and lowers them again afterwards.
+
+    The waiting thread is inside the transport and only compares its time with the timeout, so
+    another thread must move that timeout.
+    """
 
     def __init__(self, watcher: watch.Watch, timeout_s: float):
         self._watcher = watcher
@@ -76,6 +89,7 @@ class _WaitExtender:
     def stop(self) -> None:
         """End `run`, and restore the timeouts."""
         with self._lock:
+            # Under the lock, so that a look that is still asking cannot extend a wait afterwards.
             self._is_stopped.set()
             for comm in list(self._limits):
                 self._limit(comm, self._timeout_s)
@@ -87,12 +101,15 @@ class _WaitExtender:
         return math.ceil(age / unit_s) * unit_s if age < self._timeout_s else None
 
     def _computed_at(self) -> float:
+        """Return when the last layer was finished, by this rank or by one that it has heard of."""
         return max(progress.computed_at or -math.inf, self._heard_at)
 
     @log.advisory()  # another thread may be freeing a communicator
     def _look(self) -> None:
+        """Let each wait time out one timeout after the last layer that this rank knows of."""
         comms = list(self._watcher.family)
         since = min(filter(None, (comm.waiting_since for comm in comms)), default=math.inf)
+        # Short waits cost no questions, and the rest of the timeout is left for news to arrive.
         if time.monotonic() - max(since, self._computed_at()) > self._timeout_s / 4:
             self._ask()
         with self._lock:
@@ -102,9 +119,15 @@ class _WaitExtender:
                 self._limit(comm, self._timeout_s + (math.ceil(gain_s) if is_extended else 0))
 
     def _ask(self) -> None:
-        """Ask the ranks at distances 1, 2, 4 and so on, by which news reach all in a few looks."""
+        """Ask the ranks at distances 1, 2, 4 and so on when they last knew of a computed layer.
+
+        Each rank passes on what it has heard, so news reaches N ranks within log N looks, without
+        every rank asking all others.
+        """
         rank = self._watcher.rank
         size = self._watcher.size
+        # Ranks send ages, since hosts share no clock. Counting from before the question errs toward
+        # older, so ranks cannot keep each other waiting with their own echo.
         asked_at = time.monotonic()
         others = {(rank + 2**power) % size for power in range((size - 1).bit_length())}
         for answer in self._watcher.ask(others, only=DETAIL).values():

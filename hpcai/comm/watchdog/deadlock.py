@@ -19,7 +19,7 @@ from hpcai.comm.watchdog.stacks import GROUP_MAKERS
 from hpcai.common.text import counted
 
 SHOWN_RANKS = 6
-"""How many ranks of a cycle are named."""
+"""How many ranks of a cycle are named, so that a cycle of thousands is still one short line."""
 
 SUSPICION = "hpcai suspects a deadlock"
 CURE = "Make all ranks reach the same calls in the same order"
@@ -35,12 +35,14 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
     }
     if cycle := _cycle(answers, blocked):
         calls = [blocked[rank] for rank in cycle]
+        # The two ends of a long transfer wait for each other too, but will finish.
         has_message = any("peer" in call and call["text"] not in GROUP_MAKERS for call in calls)
         unless = ", unless a long message is still in transit" if has_message else ""
         claim = SUSPICION if any(c.get("is_suspected") for c in calls) else "This is a deadlock"
         return f"{claim}{unless}: {_describe(cycle)}. {CURE}"
 
-    # For whom a rank waits in another library is not known.
+    # For whom a rank waits in another library is not known, so no cycle can show. A suspicion
+    # needs every rank to wait: one that works, or is silent, could be the cause instead.
     foreign = [detail(answers[rank], "foreign") for rank in answers.keys() - blocked.keys()]
     if not foreign or not all(foreign):
         return ""
@@ -49,13 +51,16 @@ def verdict(answers: Mapping[int, RankAnswer]) -> str:
             f"{SUSPICION}: all ranks seem to wait. But mpi4py may wait for a long message, "
             f"another thread or another program. {CURE}{foreign_waits.mpi4py_advice}"
         )
+    # Ranks that all wait in PyTorch's `new_group` may only be slow to connect.
     return f"{SUSPICION}: all ranks seem to wait. {CURE}" if blocked else ""
 
 
 def _cycle(answers: Mapping[int, RankAnswer], blocked: Mapping[int, Any]) -> list[int]:
     """Return ranks of which each waits for the next, and the last for the first; else none.
 
-    Collectives are vertices too, so that the graph grows only linearly with the ranks.
+    Collectives are vertices too, so that the graph grows only linearly with the ranks. Such a
+    vertex is (the communicator's path, the call's number), and waits for the members that have
+    begun fewer calls. Only blocked ranks get edges, since any other rank may still arrive.
     """
     awaited = defaultdict[Hashable, list[Hashable]](list)
     numbers_by_path = defaultdict[str, set[int]](set)
@@ -74,7 +79,9 @@ def _cycle(answers: Mapping[int, RankAnswer], blocked: Mapping[int, Any]) -> lis
     try:
         graphlib.TopologicalSorter(awaited).prepare()
     except graphlib.CycleError as error:
+        # graphlib lists the cycle backward, and repeats its first vertex at the end.
         ranks = [vertex for vertex in error.args[1][:0:-1] if isinstance(vertex, int)]
+        # From the lowest rank, so that every report words a cycle in the same way.
         first = ranks.index(min(ranks))
         return ranks[first:] + ranks[:first]
     return []

@@ -2,6 +2,9 @@
 
 They are those of its node's ranks, of a few contacts on every other node, and of its two neighbors
 in the order of ranks. So a rank's records grow only with the number of nodes.
+
+A *contact* asks the ranks of its node on behalf of other nodes (watch.py). The neighbors are for
+`Watch.tell_end`.
 """
 
 from __future__ import annotations
@@ -43,7 +46,9 @@ class _Subgroup:
 def contacts(layout: NodeLayout, node: int) -> list[int]:
     """Return the ranks through which other nodes ask this node, in the order to try them.
 
-    They lie far apart, since neighboring ranks tend to hang together.
+    There are several, so that one frozen rank does not hide its node, but at most three, since a
+    frozen node costs a timeout for each. They lie far apart, since neighboring ranks tend to hang
+    together.
     """
     ranks = layout.nodes[node]
     return list(dict.fromkeys((ranks[0], ranks[-1], ranks[len(ranks) // 2])))
@@ -51,6 +56,8 @@ def contacts(layout: NodeLayout, node: int) -> list[int]:
 
 def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes) -> WatchDirectory:
     """Return this rank's directory. Collective."""
+    # On one node each rank needs all addresses. With more nodes that exchange would leave a record
+    # of every rank on every rank.
     if len(layout.nodes) == 1:
         records = transport.exchange((process, secret))
         _, key = records[0]
@@ -62,6 +69,7 @@ def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes
     members = list(layout.nodes[node])
     group: Any = _Subgroup(transport, members)
     processes.update(zip(members, tree.allgather_object(group, process), strict=True))
+    # A neighbor may lie on another node without being a contact there.
     left = (rank - 1) % layout.size
     right = (rank + 1) % layout.size
     processes[left] = tree.shift(transport, process, to=right, source=left)

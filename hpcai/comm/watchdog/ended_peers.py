@@ -3,6 +3,10 @@
 Gloo notices such a rank by its closed connections. An MPI rank stays until all ranks have ended,
 and only a collective of all ranks notices that by itself. So a rank that waits for a message, or in
 another group, asks through the watchdog.
+
+A rank *leaves* when its program has ended: it calls the collective `leave`, which makes any other
+collective of all ranks fail (jobs/rank_exit.py). A wait is *hopeless* if it needs such a rank. It
+is ended by shortening its timeout, since only the waiting thread can raise the error.
 """
 
 from __future__ import annotations
@@ -21,12 +25,18 @@ from hpcai.comm.watchdog import signal_log, stacks, watch
 from hpcai.comm.watchdog.answers import RankAnswer, detail
 
 ASK_AFTER_S = 3.0
-"""How long a rank waits without progress before it asks."""
+"""How long a rank waits without progress before it asks, so that ordinary waits cost nothing.
+
+It is also the timeout that a hopeless wait gets, which has then already passed.
+"""
 
 POLL_S = 1.0
 
 SAVING_S = 3600.0
-"""For how long after a signal a rank may be saving because of it."""
+"""For how long after a signal a rank may be saving because of it.
+
+hpcai cannot see when a save that a signal has asked for is over, so the estimate is generous.
+"""
 
 
 class ProgramState:
@@ -69,6 +79,7 @@ def attach(world: Any) -> None:
     """Tell the state to ranks that ask, and let waits for an ended rank of `world` end."""
     state.world = world
     stacks.details["program"] = _flags
+    # A detail of its own, since it reads a stack, which the question of each second must not.
     stacks.details["may_save"] = lambda: not state.has_ended and _may_save()
     stacks.details["exit_code"] = lambda: state.exit_code
 
@@ -80,6 +91,7 @@ def is_reported(answer: RankAnswer, flag: str) -> bool:
 
 def _flags() -> list[str]:
     """Return the answer to the question that waiting ranks ask each second. It reads no stack."""
+    # A copy, since the main thread may set a flag meanwhile.
     flags = [name for name, value in vars(state).copy().items() if value is True]
     family = list(getattr(state.world, "family", ()))  # the job's end takes the world away
     guards = [comm.guard for comm in family if hasattr(comm, "guard")]  # one may be connecting
@@ -91,8 +103,11 @@ def _flags() -> list[str]:
 def _may_save() -> bool:
     """Return whether the program has had a signal, or is in a handler, an `except` or its exit.
 
-    A `finally` that an exception has reached counts as an `except`.
+    These are the places where programs write a last checkpoint, so jobs/rank_exit.py does not abort
+    the job meanwhile. A `finally` that an exception has reached counts as an `except`.
     """
+    # Python sets `last_value` after an uncaught exception, and `_SHUTTING_DOWN` before it joins the
+    # program's threads.
     is_exiting = hasattr(sys, "last_value") or getattr(threading, "_SHUTTING_DOWN", False)
     if is_exiting or signal_log.recent(SAVING_S):
         return True
@@ -106,16 +121,23 @@ def _may_save() -> bool:
 
 @functools.cache
 def start_watching() -> None:
-    """Start the thread that watches this rank's waits, once."""
+    """Start the thread that watches this rank's waits, once.
+
+    timeouts.py calls it when it first finds this rank waiting, so no thread polls before that.
+    """
     threading.Thread(target=_watch, daemon=True, name="hpcai watch peers").start()
 
 
 def awaited_rank(comm: Any) -> int | None:
-    """Return the ended rank because of which a wait of this communicator times out, if any."""
+    """Return the ended rank because of which a wait of this communicator times out, if any.
+
+    The error then names that rank, instead of reporting a stall after a timeout that nobody set.
+    """
     return _shortened[comm].rank if _is_shortened(comm) else None
 
 
 def _watch() -> None:
+    """Poll on a thread of its own, since the watchdog's thread must stay free to answer."""
     for turn in itertools.count():
         _restore_timeouts()
         if watch.watch is not None and state.world is not None and not state.has_ended:
@@ -129,6 +151,8 @@ def _end_hopeless_waits(watcher: watch.Watch, turn: int) -> None:
         since = call.comm.waiting_since
         answers = watcher.ask(_ranks_to_ask(call, turn), only="program")
         ended = [rank for rank, answer in answers.items() if _is_hopeless(call, answer)]
+        # Asking takes time, so the wait may be another one by now. Shortening twice would lose the
+        # original timeout.
         if ended and since and call.comm.waiting_since == since and not _is_shortened(call.comm):
             _shortened[call.comm] = _ShortenedWait(since, call.comm.transport.timeout_s, ended[0])
             call.comm.limit_waits(ASK_AFTER_S)
@@ -142,7 +166,7 @@ def _restore_timeouts() -> None:
 
 
 def _is_shortened(comm: Any) -> bool:
-    # an equal timeout from the program is another object
+    # By identity: a timeout of 3.0 that the program has set is another object, and must stay.
     return comm.transport.timeout_s is ASK_AFTER_S
 
 
@@ -151,6 +175,7 @@ def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
     family = list(watcher.family)
     began_before = time.monotonic() - ASK_AFTER_S
     waiting = [comm for comm in family if 0 < comm.waiting_since < began_before]
+    # The usual case, which must not pay for copying the stacks.
     if not waiting:
         return []
     calls = [stacks.current(stack, family) for stack in stacks.copy_stacks().values()]
@@ -167,6 +192,7 @@ def _ranks_to_ask(call: stacks.ActiveCall, turn: int) -> set[int]:
     ranks = call.transport.ranks
     if call.peer is not None:
         return {ranks[call.peer]}
+    # The peer is unknown, and one rank's end does not rule out a message from another.
     if _is_message(call) and len(ranks) > 2:
         return set()
     doublings = turn % (len(ranks) - 1).bit_length() if len(ranks) > 1 else 0
@@ -174,6 +200,7 @@ def _ranks_to_ask(call: stacks.ActiveCall, turn: int) -> set[int]:
 
 
 def _is_message(call: stacks.ActiveCall) -> bool:
+    """Return whether the call is a send or a receive, even one whose peer is not known."""
     return call.peer is not None or call.text in ("a send", "a receive")
 
 
@@ -181,9 +208,11 @@ def _is_hopeless(call: stacks.ActiveCall, answer: RankAnswer) -> bool:
     """Return whether a call is to fail now, because the rank that answered has ended."""
     if is_reported(answer, "is_absent"):
         return True
+    # This rank is leaving too, so the other rank's end is what it waits for.
     if call.text == checks.LEFT:
         return False
     if call.comm is state.world and not _is_message(call):
-        # It fails by itself once all ranks have arrived, but a delayed handler cannot wait so long.
+        # The call fails by itself once all ranks have arrived. But a signal handler that is delayed
+        # until the call ends cannot wait so long.
         return is_reported(answer, "has_ended") and bool(signal_log.recent(SAVING_S))
     return is_reported(answer, "is_leaving")

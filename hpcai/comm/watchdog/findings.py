@@ -1,4 +1,8 @@
-"""The text of a stall report, which tells slow ranks from dead ones by the ranks' answers."""
+"""The text of a stall report, which tells slow ranks from dead ones by the ranks' answers.
+
+A rank is *silent* if it was asked and gave no answer, and *late* if the reporting rank's call waits
+for it. Ranks with the same answer share a line, so that a report of thousands stays readable.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from hpcai.common.text import counted
 SILENT_HOSTS = 256
 """How many names, or ranges of names, are shown of the hosts that give no answer.
 
-Users need them to exclude these hosts.
+The limit is high because users copy the names to `sbatch --exclude`.
 """
 
 GROUPS = 16
@@ -39,7 +43,11 @@ GPU_BEHIND = "behind"
 
 
 def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
-    """Return the world ranks of this communicator that were asked and wait in no collective."""
+    """Return the world ranks of this communicator that were asked and wait in no collective.
+
+    A rank that waits for a message has not reached the collective, so it is late too. A rank that
+    was not asked is never blamed.
+    """
     path = list(comm.path)
     members = set(comm.transport.ranks)
     return [
@@ -51,8 +59,12 @@ def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
 
 
 def behind_peer(answers: Mapping[int, RankAnswer], peer: int) -> int:
-    """Return the rank at the end of the messages for which `peer` waits; `peer` in a cycle."""
+    """Return the rank at the end of the messages for which `peer` waits; `peer` in a cycle.
+
+    In a pipeline the peer often only waits for its own peer, and is not the cause.
+    """
     rank = peer
+    # No chain is longer than the number of ranks, unless it is a cycle.
     for _ in answers:
         peers = [call["peer"] for call in waits(answers[rank]) if call.get("peer") in answers]
         if not peers:
@@ -67,7 +79,11 @@ def is_silent(answer: RankAnswer) -> bool:
 
 
 def seems_ended(answer: RankAnswer) -> bool:
-    """Return whether the rank's process has ended, or refuses connections on another host."""
+    """Return whether the rank's process has ended, or refuses connections on another host.
+
+    A process's state is visible only on its own host, so elsewhere a failed connection is the only
+    sign.
+    """
     if answer.snapshot is not None or answer.state:
         return answer.state in ENDED
     return not answer.reached and listens(answer)
@@ -95,6 +111,7 @@ def report(
             "between the nodes"
         )
     alive = [rank for rank in late if answers[rank].snapshot is not None]
+    # No timeout ends a deadlock, so the advice to wait longer would mislead.
     if deadlock:
         lines.append(deadlock)
     elif alive:
@@ -107,7 +124,10 @@ def report(
 
 
 def hung_gpus(answers: Mapping[int, RankAnswer]) -> list[str]:
-    """Return a line that names the GPUs which have not reached their collective, if any."""
+    """Return a line that names the GPUs which have not reached their collective, if any.
+
+    Hosts only queue GPU work, so the hosts' stacks do not show which GPU the others wait for.
+    """
     ranks = [rank for rank in sorted(answers) if detail(answers[rank], "gpu") == GPU_BEHIND]
     if not ranks:
         return []
@@ -122,7 +142,8 @@ def causes_first(
 ) -> list[tuple[str, list[int]]]:
     """Return `grouped` of the silent ranks, the late ranks, the ranks at work, and the rest.
 
-    A late rank may itself wait for a silent rank in another communicator.
+    A late rank may itself wait for a silent rank in another communicator. Reports show only the
+    first groups, so this order keeps the likely cause from being cut off.
     """
     is_late = set(late)
     ranks_by_kind: list[list[int]] = [[], [], [], []]
@@ -133,7 +154,10 @@ def causes_first(
 
 
 def has_other_hosts(answers: Iterable[RankAnswer]) -> bool:
-    """Return whether any of these ranks runs on another host than this process."""
+    """Return whether any of these ranks runs on another host than this process.
+
+    If none does, naming the host in each line would add nothing.
+    """
     return bool(_hosts(answers) - {socket.gethostname()})
 
 
@@ -158,7 +182,11 @@ def _hosts(answers: Iterable[RankAnswer]) -> set[str]:
 
 
 def _is_cut_off(answers: Mapping[int, RankAnswer]) -> bool:
-    """Return whether several hosts accepted no connection, and only one host did."""
+    """Return whether several hosts accepted no connection, and only one host did.
+
+    That many hosts fail at once is less likely than a fault of the reporter's own network. A single
+    unreached host may simply be down.
+    """
     reached = _hosts(answer for answer in answers.values() if answer.reached)
     unreached = _hosts(
         answer
@@ -185,8 +213,13 @@ def grouped(
 
 
 def _fill_placeholders(text: str, answers: list[RankAnswer]) -> str:
-    """Fill the placeholders in a text of `_describe` for these answers."""
+    """Fill the placeholders in a text of `_describe` for these answers.
+
+    Times, process ids and hosts are filled in only after grouping, since they differ between ranks
+    that are otherwise alike.
+    """
     if answers[0].snapshot is not None:
+        # Not `format`: the text has file and thread names, which may contain braces.
         return text.replace("{waited}", f"{max(map(waited_s, answers)):.1f} s")
     process = answers[0].process
     subject = f"process {process.pid} on {process.host}" if process else "its process"
@@ -199,7 +232,10 @@ def _fill_placeholders(text: str, answers: list[RankAnswer]) -> str:
 
 
 def _describe(answer: RankAnswer, short: bool) -> str:
-    """Return one rank's answer as text, with the placeholders {waited}, {subject} and {host}."""
+    """Return one rank's answer as text, with the placeholders {waited}, {subject} and {host}.
+
+    short: for the warning of one line, which has no room for stacks.
+    """
     snapshot = answer.snapshot
     if snapshot is None:
         return _describe_silent(answer)
@@ -214,6 +250,7 @@ def _describe(answer: RankAnswer, short: bool) -> str:
         locations = (location for _, lines in snapshot["stacks"] for location in lines)
         return f"alive and at work at {next(locations, 'an unknown place')}"
     made = snapshot["made"]
+    # PyTorch's count includes NCCL's collectives, which no communicator sees.
     if in_torch := detail(answer, "collectives"):
         made = sum(in_torch.values())
     text = f"alive and at work (collectives called so far: {made:,})"
@@ -225,13 +262,19 @@ def _describe(answer: RankAnswer, short: bool) -> str:
 
 
 def _name_call(call: Mapping[str, Any]) -> str:
+    """Return a call with its ranks and its place in the program."""
+    # While a group is made, the ranks are those of hpcai's internal call, not of the new group.
     ranks = "" if call["text"] in GROUP_MAKERS else f" of {call['ranks']}"
     place = f" at {call['place']}" if call["place"] else ""
     return f"{call['text']}{ranks}{place}"
 
 
 def _describe_silent(answer: RankAnswer) -> str:
-    """Describe the probable state of a rank that gave no answer."""
+    """Describe the probable state of a rank that gave no answer.
+
+    A process state is certain, so it is tested before the guesses from whether a connection was
+    accepted.
+    """
     state = answer.state
     if state == UNASKED:
         return "not asked: the report ran out of time or descriptors"

@@ -20,7 +20,10 @@ MPI4PY = "mpi4py's "
 """How the description of one of mpi4py's calls begins."""
 
 AMBIGUOUS = {"send", "recv", "wait", "barrier", "gather", "scatter", "reduce", "scan", "test"}
-"""Methods of mpi4py whose names sockets, tensors or PyTorch's handles have too."""
+"""Methods of mpi4py whose names sockets, tensors or PyTorch's handles have too.
+
+For these the name is not enough, and the type of the object is checked.
+"""
 
 MPI: Any = None
 """mpi4py's module, once MPI runs. `hpcai torch` keeps it out of sys.modules."""
@@ -38,12 +41,14 @@ def probe() -> None:
 
     Stacks alone could not tell one long call from a loop of short ones.
     """
+    # One at a time: the oldest unanswered probe tells how long the native call has lasted.
     if not _probes:
         _probes.add(time.monotonic())
         python = ctypes.pythonapi
         probes = ctypes.py_object(_probes)
         python.Py_IncRef(probes)  # the call may outlive this module
         is_queue_full = python.Py_AddPendingCall(python.PySet_Clear, probes)
+        # Nothing would clear the probe, and the thread would seem to wait forever.
         if is_queue_full:
             _probes.clear()
 
@@ -67,6 +72,8 @@ def describe(min_s: float) -> str | None:
     names = _callee(frame)
     if names and _is_of_mpi4py(names, frame):
         return f"{MPI4PY}{names[-1]} at {stacks.location(frame)}"
+    # A native `wait` can be for anything. It counts only while background calls are under way, and
+    # the program has not told hpcai that it waits for them.
     if {"wait", "_wait_all"}.intersection(names) and stacks.details["computes"]():
         return f"a future at {stacks.location(frame)}"
     return None
@@ -75,6 +82,8 @@ def describe(min_s: float) -> str | None:
 def _callee(frame: stacks.Frame) -> list[str]:
     """Return the names by which the frame makes its call, such as ["self", "comm", "bcast"]."""
     done: list[Any] = [op for op in dis.get_instructions(frame.code) if op.offset <= frame.offset]
+    # The loads that spell the callee begin at the same source position as the call, and those of
+    # the arguments do not.
     call = done[-1].positions
     return [
         op.argval
@@ -86,10 +95,12 @@ def _callee(frame: stacks.Frame) -> list[str]:
 
 
 def _is_of_mpi4py(names: list[str], frame: stacks.Frame) -> bool:
+    """Return whether the names from `_callee` seem to be a call of mpi4py that waits for ranks."""
     kinds = (MPI.Comm, MPI.Request, MPI.Win)
     *owners, method = names
-    if names[-2:] == ["File", "Open"]:  # its reads and writes may rightly take long
+    if names[-2:] == ["File", "Open"]:  # only Open: reads and writes may rightly take long
         return True
+    # Cartcomm has the methods of Intracomm and of topologies, which Comm lacks.
     if not any(hasattr(kind, method) for kind in (MPI.Cartcomm, *kinds)):
         return False
     if method not in AMBIGUOUS or "mpi" in owners:  # Communicator.mpi is a property

@@ -1,4 +1,8 @@
-"""A warning for ranks that wait in another library's call (foreign_waits.py). The job goes on."""
+"""A warning for ranks that wait in another library's call (foreign_waits.py). The job goes on.
+
+hpcai's timeouts do not cover such a call, so without the warning the job would hang in silence. A
+*survey* asks all ranks what they are doing.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,11 @@ from hpcai.comm.watchdog.watch import Watch
 from hpcai.common import log
 
 MAX_PAUSE_S = 300.0
-"""The pause between two surveys doubles up to this."""
+"""The pause between two surveys doubles up to this.
+
+A wait may rightly last for hours, so surveys get rare. They go on because the ranks that were at
+work may come to wait too.
+"""
 
 _warned: set[str] = set()
 """The calls of which this process has warned. It may have several watches."""
@@ -35,6 +43,7 @@ class ForeignWarnings:
 
     @log.advisory()
     def _warn(self, call: str, waited_s: float) -> None:
+        """Survey the ranks and warn, unless a lower rank does so or the wait looks intended."""
         if any(detail(answer, "foreign") for answer in election.lower_answers(self._watcher)):
             return
         answers = self._watcher.ask_twice(range(self._watcher.size))
@@ -43,7 +52,9 @@ class ForeignWarnings:
         late = [rank for rank, answer in answers.items() if not detail(answer, "foreign")]
         is_any_at_work = any(is_at_work(answers[rank]) for rank in late)
         if is_any_at_work and call.startswith(foreign_waits.MPI4PY):
-            return  # as workers wait for their orders
+            return  # normal with mpi4py, as when workers wait for a manager's orders
+        # The survey takes seconds, in which the call may have returned or another watch may have
+        # warned.
         if foreign_waits.native_s() < waited_s or call in _warned:
             return
         _warned.add(call)

@@ -12,6 +12,9 @@ that calls becomes the owner.
 
 Threads that Python did not start are compared as the owner: JAX runs an ordered callback on the
 owner or on any thread of its pool, and ranks differ in that. Their calls must not overlap either.
+
+The *fast path* is a call that goes straight to the native kernels, which compare the thread with
+`native.caller` and skip this module. So whatever must be refused has to shut the fast path too.
 """
 
 from __future__ import annotations
@@ -42,15 +45,23 @@ FORKED = (
 """The reason for refusing a forked child's calls."""
 
 LOADING = "the loading of data"
+"""What error messages call the work during which a communicator is `lent`."""
 
 POLLS = 500
-"""How often a thread checks whether the owner also makes calls, unless the owner is blocked."""
+"""How often a thread checks whether the owner also makes calls, unless the owner is blocked.
+
+With NAP_S that is 0.25 s. A longer watch would catch more races, but delays each change of thread
+while the owner computes.
+"""
 
 NAP_S = 0.0005
 """The interval between those checks."""
 
 ENDING_S = 0.01
-"""How long a thread that has finished its work may take to end."""
+"""How long a thread that has finished its work may take to end.
+
+Such a thread may be alive on one rank and gone on another, and `_thread_number` must count alike.
+"""
 
 _callers: dict[threading.Thread, threading.Thread] = {}
 """Maps an owner to the other thread that made the last call for it."""
@@ -92,10 +103,11 @@ class CallGuard:
 
     def enter(self, call_name: str) -> None:
         """Begin a call. Raises: UsageError, as `check`."""
+        # `admit`, inlined, since every collective in Python pays for this.
         if self.inside or outstanding or queued or threading.get_ident() != self.ident:
             self.check(call_name)
         self.inside = call_name
-        self._collective_error_id = 0
+        self._collective_error_id = 0  # a new error may reuse the id of an earlier one
         self._shut_fast_path()
 
     def admit(self, call_name: str) -> None:
@@ -105,6 +117,7 @@ class CallGuard:
 
     def leave(self) -> None:
         """End the call."""
+        # A closed guard stays "inside", so `enter` and `admit` need no test of `closed`.
         self.inside = self.closed
         self._open_fast_path()
 
@@ -129,6 +142,7 @@ class CallGuard:
         half-way. Other ranks may still be in the call, and would take this rank's next call for the
         rest of it.
         """
+        # hpcai raises its errors on all ranks together, but a timeout strikes each rank alone.
         is_collective = isinstance(error, HpcaiError) and not isinstance(error, StallError)
         is_known_to_all = is_collective or id(error) == self._collective_error_id
         if self.closed or (is_known_to_all and not getattr(self.native, "interrupted", False)):
@@ -141,7 +155,11 @@ class CallGuard:
 
     @contextlib.contextmanager
     def closed_for(self, call_name: str) -> Iterator[None]:
-        """Refuse calls within the body, during which the other ranks make no calls."""
+        """Refuse calls within the body, during which the other ranks make no calls.
+
+        A collective within the work of `on_root` would meet the other ranks' broadcast of the
+        result.
+        """
         if getattr(self.native, "in_call", False):  # the fast path does not enter the guard
             raise nested_error(call_name, "a collective")
         self.enter(call_name)
@@ -152,7 +170,11 @@ class CallGuard:
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:
-        """Refuse this thread's calls within the body, so that its deputy may call instead."""
+        """Refuse this thread's calls within the body, so that its deputy may call instead.
+
+        The deputy is the heartbeat (heartbeat.py), whose calls would mix with any that the work
+        made.
+        """
         self.admit(LOADING)
         self._lender = threading.current_thread()
         self.ident = 0
@@ -167,17 +189,22 @@ class CallGuard:
 
     @contextlib.contextmanager
     def nested(self) -> Iterator[None]:
-        """Within a call, allow further calls that are part of it."""
+        """Within a call, allow further calls that are part of it.
+
+        Some collectives consist of others, which the guard would refuse as it does a signal
+        handler's.
+        """
         call_name = self.inside
         self.inside = ""
         try:
             yield
         finally:
             self.inside = call_name
-            self._shut_fast_path()
+            self._shut_fast_path()  # the inner call's `leave` has opened it
 
     def check(self, call_name: str) -> None:
         """Raise UsageError, with the reason, if this thread may not begin the call."""
+        # Queued calls were made first, so on every rank they must run before this one.
         if queued:
             background.wait_for_queued(
                 background.acting_for(threading.current_thread()), self.owner
@@ -200,6 +227,7 @@ class CallGuard:
                 "them in different orders. wait() for them first, or give it this call too"
             )
         acting = background.acting_for(thread)
+        # An ended owner makes no more calls, so nothing can race with its successor.
         if acting is not self.owner and not self.owner.is_alive():
             self.owner = acting
             self.ident = acting.ident
@@ -216,6 +244,7 @@ class CallGuard:
         if is_compared:
             last_caller = _callers.get(self.owner, self.owner)
             if thread is not last_caller:
+                # Outside the lock, which the other thread's next call may need.
                 _await_quiet(last_caller)
         with _caller_lock:
             last_caller = _callers.get(self.owner, self.owner)
@@ -235,6 +264,9 @@ class CallGuard:
         """Record which thread calls for the owner.
 
         While it is another thread, the owner's calls are checked too.
+
+        All of the owner's guards follow, since calls on different communicators need a common order
+        too.
         """
         if thread is self.owner:
             _callers.pop(self.owner, None)
@@ -254,7 +286,8 @@ class CallGuard:
     def hand_over(self) -> None:
         """Make this thread the owner.
 
-        The caller must know that no other thread calls meanwhile, and that all ranks hand over at
+        It is for code that orders the calls of several threads itself, as PyTorch's backend does.
+        That code must know that no other thread calls meanwhile, and that all ranks hand over at
         the same calls.
 
         Raises: UsageError within a call of another thread.
@@ -268,10 +301,11 @@ class CallGuard:
     def take_over(self) -> None:
         """Make this thread the owner if the present owner is not in a call.
 
-        The owner may still be alive, like a daemon thread at exit.
+        A rank's exit must call `leave` even if the owner is still alive, as a daemon thread may be.
         """
         if self.inside:
             return
+        # A call on the fast path does not set `inside`, so only the stack shows it.
         is_calling = stacks.current(stacks.of_thread(self.ident), []) is not None
         if not is_calling and self.owner not in outstanding and self.owner not in queued:
             self.hand_over()
@@ -293,6 +327,7 @@ class CallGuard:
 
 
 _guards: weakref.WeakSet[CallGuard] = weakref.WeakSet()
+"""All guards of this process, for a change of the calling thread and for `shut_all`."""
 
 
 def nested_error(call_name: str, outer: str) -> UsageError:
@@ -305,7 +340,11 @@ def nested_error(call_name: str, outer: str) -> UsageError:
 
 
 def _await_quiet(thread: threading.Thread) -> None:
-    """Wait until the thread makes a call or blocks on other threads, for at most POLLS polls."""
+    """Wait until the thread makes a call or blocks on other threads, for at most POLLS polls.
+
+    Two threads that both make calls seldom collide exactly. Watching the other thread for a while
+    makes the guard refuse such a program reliably, and not by chance.
+    """
     for _ in range(POLLS):
         if stacks.is_calling(thread) or stacks.is_blocked(thread):
             return
@@ -318,6 +357,8 @@ def _thread_number(thread: threading.Thread, ranks_are_threads: bool) -> int:
     It combines the thread's name without digits, since some ranks may have more threads, and the
     count of earlier threads of that name that were alive at its first call. If ranks are threads,
     the earlier threads may belong to other ranks and are not counted.
+
+    Thread identifiers differ between processes, so the ranks cannot compare those.
     """
     if thread not in _numbers:
         base_name = re.sub(r"\d", "", thread.name)
@@ -334,7 +375,10 @@ def _thread_number(thread: threading.Thread, ranks_are_threads: bool) -> int:
 
 
 def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Decorate a communicator's method so that the guard checks each call, unless size is 1."""
+    """Decorate a communicator's method so that the guard checks each call, unless size is 1.
+
+    A single rank has no other rank with which its calls could get out of order.
+    """
     call_name = method.__name__
 
     @functools.wraps(method)
@@ -352,4 +396,6 @@ def shut_all(reason: str = FORKED) -> None:
         guard.shut(reason)
 
 
+# A forked child, such as a data loader's worker, shares the rank's memory and connections. Other
+# ranks would take its calls for the rank's.
 os.register_at_fork(after_in_child=shut_all)

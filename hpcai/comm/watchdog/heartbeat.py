@@ -6,6 +6,9 @@ progress, and learn of errors and of stalled work.
 
 Work makes progress while its thread uses any CPU time, or any thread reports bytes to
 common/progress.py.
+
+Without the meetings, ranks that finish early would time out in their next call and end a healthy
+job. Lifting the timeout instead would let a frozen rank hang the job forever.
 """
 
 from __future__ import annotations
@@ -30,21 +33,27 @@ from hpcai.ops.gpu.device import current_gpu
 T = TypeVar("T")
 
 FIRST_PAUSE_S = 0.0005
+"""The first pause of `wait`.
+
+Pauses double, so the end of short work is seen at once, and long work is polled rarely.
+"""
 MAX_PAUSE_S = 0.05
 """The longest pause between two checks of whether all ranks are done."""
 
 WARN_AFTER_S = 60.0
+"""`wait` has no timeout for the work itself, so after this long rank 0 says what it waits for."""
 
 HEARTBEAT_S = 1.0
 """The interval of meetings. Work that ends sooner starts no heartbeat, and costs one vote."""
 
 HEARTBEATS_PER_TIMEOUT = 20
-"""A short timeout shortens the interval."""
+"""A short timeout shortens the interval, since ranks that are done wait for each meeting."""
 
 CANCEL_S = 2.0
 """How long work may take to end after its heartbeat has failed.
 
-Then the heartbeat's error ends the job.
+Then the heartbeat's error ends the job, since work that hangs in a read never sees the
+cancellation.
 """
 
 
@@ -75,6 +84,7 @@ class _WorkStatus(NamedTuple):
 
 
 def _merge_status(a: _WorkStatus, b: _WorkStatus) -> _WorkStatus:
+    """Combine two statuses. The lowest rank's error wins, whatever the order of the reduction."""
     return _WorkStatus(
         working=a.working + b.working,
         bytes_read=a.bytes_read + b.bytes_read,
@@ -96,6 +106,8 @@ def stopping_for(request: StopRequest, ranks: int) -> Iterator[None]:
 
     All ranks then raise that error. So this applies only to work that all `ranks` ranks do
     together, and only if it has an activity, which can be canceled.
+
+    It lets a scheduler's signal end the loading of data, which could outlast the job's grace time.
     """
     token = _stop_request.set((ranks, request))
     try:
@@ -125,6 +137,7 @@ class SlowWork(Generic[T]):
         self._timeout_s = timeout_s
         self._activity = activity
         self._interval_s = min(HEARTBEAT_S, timeout_s / HEARTBEATS_PER_TIMEOUT)
+        # The first progress line comes before a stall could end the job.
         self._lines = progress.ProgressLines(activity, min(progress.FIRST_LINE_S, timeout_s / 2))
         self._worker = threading.current_thread()
         self._heartbeat: threading.Thread | None = None
@@ -153,9 +166,11 @@ class SlowWork(Generic[T]):
             _scheduler.add(self)
             self._execute()
         if self._is_interrupted():
+            # Let a running meeting end, but do not hold up Ctrl-C for a rank that never comes.
             if self._heartbeat is not None:
                 self._heartbeat.join(CANCEL_S)
             self.result()  # raises the interruption
+        # This rank was quick, but others may still work and expect it at their meetings.
         if self._heartbeat is None:
             self._meet_until_done()
             return
@@ -166,7 +181,8 @@ class SlowWork(Generic[T]):
     def run_on_thread(self) -> None:
         """As `run_here`, but this thread is the heartbeat.
 
-        That needs no thread support of MPI, and errors come at once.
+        All MPI calls then stay on this thread, so it works without MPI's thread support. A
+        meeting's error is raised at once, even if the work hangs.
         """
         gpu = current_gpu()
 
@@ -182,7 +198,7 @@ class SlowWork(Generic[T]):
             self._done.wait(self._interval_s)
             self._meet_until_done()
         finally:
-            self._cancel()
+            self._cancel()  # after a failed meeting the work must not go on unnoticed
         if self._is_interrupted():
             self.result()  # raises the interruption
 
@@ -201,6 +217,7 @@ class SlowWork(Generic[T]):
         """Start the heartbeat of `run_here`, once the work has taken an interval."""
         if self._heartbeat is None and time.monotonic() - self._checked_at >= self._interval_s:
             heartbeat = threading.Thread(target=self._beat, daemon=True, name="hpcai heartbeat")
+            # So that the guard takes the heartbeat's calls for those of the working thread.
             background.deputies[heartbeat] = background.acting_for(self._worker)
             heartbeat.start()
             self._heartbeat = heartbeat
@@ -217,6 +234,8 @@ class SlowWork(Generic[T]):
         except BaseException as error:
             self._error = error
         finally:
+            # Under the lock, so that no heartbeat starts for ended work, and no late `_cancel`
+            # strikes this thread's next work.
             with _scheduler.lock:
                 _scheduler.running.discard(self)
                 _workers.discard(ident)
@@ -228,7 +247,10 @@ class SlowWork(Generic[T]):
         return self._error is not None and not isinstance(self._error, Exception)
 
     def _cancel(self) -> None:
-        """Ask the work to stop, unless it has ended."""
+        """Ask the work to stop, unless it has ended.
+
+        A thread cannot be killed, so the work ends at its next `progress.advance`.
+        """
         with _scheduler.lock:
             if not self._done.is_set():
                 self._is_canceled = True
@@ -242,9 +264,11 @@ class SlowWork(Generic[T]):
         except Exception as error:
             self._heartbeat_error = error
             self._cancel()
+            # An elastic job can recover if the working thread raises the error, so it waits longer
+            # before it gives up.
             grace_s = self._timeout_s if timeouts.policy.is_rank_failure else CANCEL_S
             if not self._done.wait(grace_s):
-                raise  # job.py's excepthook ends the job
+                raise  # the excepthook of jobs/ending.py ends the job
 
     def _meet_until_done(self) -> None:
         """Exchange statuses with the other ranks until no rank works any more. Collective."""
@@ -252,6 +276,7 @@ class SlowWork(Generic[T]):
             local = self._status()
             if self._stop_request is not None:
                 local = local._replace(stop=self._stop_request())
+            # A cheap vote first, so that short work never pays for the exchange of objects.
             if not votes.any_true(self._ranks, local.working or local.failure or local.stop):
                 return
             status = self._ranks.allreduce_object(local, _merge_status)
@@ -262,6 +287,7 @@ class SlowWork(Generic[T]):
             if status.stall and self._ranks.size > 1:  # a single rank keeps nobody waiting
                 _, message = status.stall
                 raise StallError(message)
+            # Work without an activity, as in `run`, may be a user's function, and runs to its end.
             if (status.failure or status.stop) and self._activity:
                 self._cancel()
             if self._activity and self._ranks.rank == 0:
@@ -279,6 +305,7 @@ class SlowWork(Generic[T]):
             return _WorkStatus(bytes_read=bytes_read, failure=failure)
         status = _WorkStatus(working=1, bytes_read=bytes_read)
         names = progress.awaited[:1]  # a copy, since another thread changes the list
+        # A user's function, or a request with its own timeout, may show no progress for any time.
         if names:
             self._idle_s = 0.0
             return status._replace(awaited=(rank, names[0]))
@@ -296,6 +323,7 @@ class SlowWork(Generic[T]):
                 cpu_ns = time.clock_gettime_ns(clock)
         bytes_and_cpu_ns = (progress.bytes_read, cpu_ns)
         if bytes_and_cpu_ns == self._last_progress:
+            # A longer gap between checks means that the job was suspended.
             self._idle_s += min(now - self._checked_at, self._interval_s + timeouts.SUSPENDED_S)
         else:
             self._idle_s = 0.0
@@ -304,6 +332,7 @@ class SlowWork(Generic[T]):
         return self._idle_s
 
     def _describe_stall(self) -> str:
+        """Return the stall's message, on the stalled rank, since only that rank sees the stack."""
         frames = stacks.lines(stacks.of_thread(self._worker.ident))
         return (
             f"rank {self._ranks.rank} on {socket.gethostname()} made no progress in "
@@ -331,13 +360,15 @@ class SlowWork(Generic[T]):
 class _HeartbeatScheduler:
     """Starts the heartbeats of this process, from a thread that lives while there is work.
 
-    So short work starts no thread.
+    A loader runs many short pieces of work in a row. They share this thread, so that none pays for
+    starting one.
     """
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
+        """Start afresh. A forked child has no polling thread, and may inherit a held lock."""
         self.lock = threading.RLock()
         self.running: set[SlowWork[Any]] = set()
         self._has_thread = False
@@ -376,12 +407,17 @@ _workers: set[int] = set()
 
 
 def is_working() -> bool:
-    """Return whether this thread is in a SlowWork."""
+    """Return whether this thread is in a SlowWork.
+
+    On a single rank, nested work then runs directly: the outer work already reports progress.
+    """
     return threading.get_ident() in _workers
 
 
 def wait(comm: votes.Voters, is_done: Callable[[float], bool], late: str = "") -> None:
     """Return when all ranks are done with work that already runs on other threads. Collective.
+
+    The ranks vote again and again, so that no single call lasts long enough to time out.
 
     Args:
         is_done: waits for this rank's work, at most the given seconds, and returns whether it is
@@ -406,6 +442,8 @@ def run(comm: Any, work: Callable[[], T]) -> SlowWork[T]:
     """Run work that may take any time on a thread, silently, and return it when all ranks are done.
 
     Collective.
+
+    It has no activity, so the work never counts as stalled: a user's function reports no progress.
     """
     slow = SlowWork(comm, work, comm.transport.timeout_s)
     slow.run_on_thread()

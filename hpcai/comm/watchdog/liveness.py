@@ -21,6 +21,7 @@ ALIVE = ("R", "S", "D")
 """The kernel's letters for a process that runs, sleeps, or waits for a device."""
 
 CHECKS_PER_TIMEOUT = 8
+"""A frozen rank is noticed at most one interval late, so the interval follows the timeout."""
 
 
 @contextlib.contextmanager
@@ -34,6 +35,8 @@ def waiting_for(name: str, comm: Any) -> Iterator[None]:
     with contextlib.ExitStack() as at_end:
         if name:
             at_end.enter_context(progress.waiting_for(name))
+        # In an elastic job the timeout must stay, since it starts the recovery. Without a watchdog
+        # it stays too, or a frozen rank would hang the job forever.
         needs_watching = name and comm.size > 1 and not timeouts.policy.is_rank_failure
         if needs_watching and watcher and comm in watcher.family:
             finished = threading.Event()
@@ -52,7 +55,8 @@ def _watch_next_rank(
 ) -> None:
     """Raise StallError if a wait is overdue and the next rank's process is not alive.
 
-    job.py's excepthook then ends the job.
+    The excepthook of jobs/ending.py then ends the job. Each rank watches only the next one, so the
+    ring covers all ranks with one question each.
     """
     rank = comm.transport.ranks[(comm.rank + 1) % comm.size]
     lines = progress.ProgressLines(f"waiting for {name}", timeout_s)
@@ -62,6 +66,7 @@ def _watch_next_rank(
         answers = watcher.ask_twice([rank])
         if not findings.is_silent(answers[rank]):
             continue
+        # If the whole job was suspended, the next rank may resume a moment after this one.
         if finished.wait(watch.RECHECK_S) or not _is_overdue(comm, timeout_s):
             continue
         if answers[rank].state not in ALIVE:
@@ -71,5 +76,6 @@ def _watch_next_rank(
 
 
 def _is_overdue(comm: Any, timeout_s: float) -> bool:
+    """Return whether the wait would have timed out, had `waiting_for` not lifted the timeout."""
     since = comm.waiting_since
     return bool(since and time.monotonic() - since > timeout_s)

@@ -21,7 +21,10 @@ PREEMPTING = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM)
 """The signals by which schedulers announce a job's end."""
 
 SKEW_S = 0.5
-"""How long a rank leaves lower ranks to get the same signal."""
+"""How long a rank waits for lower ranks to get the same signal, before it asks them.
+
+A signal does not reach all ranks at the same instant. Asking at once would give several lines.
+"""
 
 RECENT_S = 30.0
 """Signals of two ranks that are further apart than this are not the same."""
@@ -37,7 +40,11 @@ _unwritten: list[_thread.LockType] = []
 
 
 def note(number: int) -> None:
-    """Remember that a signal has arrived, without a line."""
+    """Remember that a signal has arrived, without a line.
+
+    Other ranks ask for it to choose who writes the line, and ended_peers.py takes a recent signal
+    as a sign that the program may be saving.
+    """
     _arrivals.append((number, time.monotonic()))
     stacks.details["signals"] = recent
 
@@ -45,6 +52,7 @@ def note(number: int) -> None:
 def recent(within_s: float = RECENT_S) -> list[int]:
     """Return the signals that have arrived within this time."""
     since = time.monotonic() - within_s
+    # A copy, since a signal handler may append during the loop.
     return [int(number) for number, when in _arrivals.copy() if when > since]
 
 
@@ -52,6 +60,7 @@ def announce(number: int, answer: str) -> None:
     """Log that a signal has arrived, and what becomes of it. A signal handler may call this."""
     note(number)
     watcher = watch.watch or next(iter(watch.guests), None)
+    # A signal may arrive before MPI has started, and a single rank has no watchdog.
     rank = launch().rank if watcher is None else watcher.rank
     unwritten = _thread.allocate_lock()
     unwritten.acquire()
@@ -66,12 +75,16 @@ def announce(number: int, answer: str) -> None:
         _thread.start_new_thread(write, ())  # `threading` takes locks, which this thread may hold
     except RuntimeError:  # a limit on threads, or the interpreter's end
         write()
+    # Only rank 0 writes without asking, so only its line is ready soon enough to wait for.
     if rank == 0:
         wait_for_lines(WRITE_S)
 
 
 def wait_for_lines(limit_s: float = SKEW_S + watch.REPORT_S) -> None:
-    """Wait until the lines that are under way have been written, before the process ends."""
+    """Wait until the lines that are under way have been written, before the process ends.
+
+    Python does not join the writing threads. The default limit covers one pause and one question.
+    """
     for unwritten in _unwritten.copy():
         if unwritten.acquire(timeout=limit_s):
             unwritten.release()
@@ -79,6 +92,7 @@ def wait_for_lines(limit_s: float = SKEW_S + watch.REPORT_S) -> None:
 
 @advisory()
 def _write_line(watcher: watch.Watch | None, rank: int, number: int, answer: str) -> None:
+    """Write the line if this rank is the lowest that got the signal, and else log it as info."""
     line = f"{signal.Signals(number).name} arrived on rank {rank}: {answer}"
     if rank == 0 or (watcher is not None and _is_lowest(watcher, number)):
         output.write_stderr(
@@ -89,7 +103,10 @@ def _write_line(watcher: watch.Watch | None, rank: int, number: int, answer: str
 
 
 def _is_lowest(watcher: watch.Watch, number: int) -> bool:
-    """Return whether no lower rank has got this signal as often."""
+    """Return whether no lower rank has got this signal as often.
+
+    Counts are compared, so that a lower rank's earlier signal does not hide a second one.
+    """
     count = recent().count(number)
     time.sleep(SKEW_S)
     of_lower_ranks = (detail(answer, "signals") or [] for answer in election.lower_answers(watcher))

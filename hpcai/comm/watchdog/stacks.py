@@ -4,6 +4,10 @@ A running collective is on its thread's stack, with its communicator and its arg
 record nothing and pay nothing.
 
 Only `copy_stacks` touches the frames of other threads. All other code reads its copies.
+
+A *snapshot* is a rank's answer to another rank's watchdog: its calls, stacks and `details`. A
+*family* is a world's communicator with all that were split from it. A communicator's *path* is the
+sequence of splits that made it, and identifies it on all ranks.
 """
 
 from __future__ import annotations
@@ -58,13 +62,19 @@ _OF_ANY_KIND = ("repeat", "reduce_rounding")
 """The methods whose argument `kind` names the collective."""
 
 INNERMOST = 8
-"""How many frames of a stack are reported, from the innermost."""
+"""How many frames of a stack are reported, from the innermost.
+
+An answer must fit watch.ANSWER_BYTES, and a report shows many stacks.
+"""
 
 WATCHDOG_THREADS = ("hpcai watch", "hpcai ask", "hpcai warn")
 """The name prefixes of the watchdog's own threads, which are not reported."""
 
 REPORT_TIMEOUT_FOR_S = 20.0
-"""How long a rank keeps reporting a call after its timeout: the rank may take that long to end."""
+"""How long a rank keeps reporting a call after its timeout: the rank may take that long to end.
+
+The call has left the stack by then, so other ranks would take this rank for the late one.
+"""
 
 SETTLING_LOOKS = 15
 SETTLING_PAUSE_S = 0.02
@@ -86,12 +96,16 @@ _AWAITING = ("hpcai.comm.watchdog.background", "hpcai.torch.backend.", "torch.au
 """Modules in which the main thread may wait for a collective that runs in the background."""
 
 GROUP_MAKERS = ("init_process_group", "new_group")
+"""The functions of torch.distributed that make a group.
+
+A wait within one is reported under its name, since the program never made hpcai's inner call.
+"""
 
 MAX_COUNTED = 128
-"""For how many communicators an answer has the number of calls. Its length is limited."""
+"""For how many communicators an answer has the number of calls. It must fit watch.ANSWER_BYTES."""
 
 THREADS = 4
-"""How many threads are reported."""
+"""How many threads are reported. The main thread and those in a call sort first, and so stay."""
 
 _PINNED = "<pinned by hpcai>"
 """The key under which a frame's `f_locals` holds a second reference to each of its values."""
@@ -101,6 +115,7 @@ def communicator(cls: type[T]) -> type[T]:
     """Decorate a communicator class, so that its methods are recognized on stacks."""
     for method in vars(cls).values():
         if isinstance(method, FunctionType):
+            # A decorator's wrapper has one code object for all methods, and lacks their arguments.
             _methods.add(inspect.unwrap(method).__code__)
     return cls
 
@@ -185,6 +200,7 @@ def _without_gc(read: Callable[[], T]) -> T:
 
 def of_thread(ident: int | None, inspected: CodeType | None = None) -> Stack:
     """Return one thread's stack from `copy_stacks`; empty if no thread has this identifier."""
+    # An unstarted thread's identifier is None, which `copy_stacks` would take for all threads.
     return copy_stacks(ident or 0, inspected).get(ident or 0, [])
 
 
@@ -222,18 +238,26 @@ def current(stack: Stack, family: list[Any]) -> ActiveCall | None:
     message = ""
     comm: Any = None
     transport: Any = None
+    # Only the innermost run of hpcai's frames counts. If other code runs within a call, such as a
+    # finalizer, the thread is in that code and is not waiting.
     within = list(itertools.takewhile(lambda f: f.code.co_filename.startswith(_WITHIN_CALL), stack))
     callers = stack[len(within) :]
     for frame in within:
         code = frame.code
         if code in _methods:
+            # The innermost communicator is the one that waits, but the outermost collective is the
+            # one that the program called.
             comm = comm or frame.variables["self"]
             if code.co_name in (*checks.KINDS, *_STREAMS, *_OF_ANY_KIND):
                 outermost_call_frame = frame
+        # Frames come innermost first, so this is the wait. A collective around it takes precedence
+        # below.
         elif code in _waits and comm is None:
             request = frame.variables["self"]
             transport = request.transport
             message = request.activity
+            # The key of a reusable request holds the peer. An inbox or an exchange has no single
+            # peer.
             if request.key:
                 _activity, _address, _nbytes, peer, _lane = request.key
             else:
@@ -266,14 +290,21 @@ def group_maker(stack: Stack) -> str:
 
 
 def outside_torch(stack: Stack) -> Frame | None:
-    """Return the frame that has called torch.distributed, or the innermost if there is none."""
+    """Return the frame that has called torch.distributed, or the innermost if there is none.
+
+    Users need the line of their own program, not one of the wrappers between it and hpcai.
+    """
     caller = next(itertools.filterfalse(_is_of_torch, stack), None)
     is_program = caller is not None and not caller.code.co_filename.startswith(COMM)
     return caller if is_program or not stack else stack[0]
 
 
 def is_calling(thread: threading.Thread) -> bool:
-    """Return whether the thread is in a call of a communicator or of a message."""
+    """Return whether the thread is in a call of a communicator or of a message.
+
+    The guard asks this before it lets another thread call. The stack is read because calls on the
+    fast path leave no other trace.
+    """
     for frame in _frames(thread):
         code = frame.code
         if not code.co_filename.startswith(COMM):
@@ -284,14 +315,18 @@ def is_calling(thread: threading.Thread) -> bool:
 
 
 def is_native(thread: threading.Thread) -> bool:
-    """Return whether a library started the thread, and not Python's `threading`."""
+    """Return whether a library started the thread, and not Python's `threading`.
+
+    JAX runs callbacks on any thread of its pool, so the guard must not compare those across ranks.
+    """
     return isinstance(thread, threading._DummyThread)
 
 
 def is_blocked(thread: threading.Thread) -> bool:
     """Return whether the thread has ended or waits for other threads, as in `join`.
 
-    Starting a thread does not count.
+    `Thread.start` waits too, but only for a moment, after which the thread may make calls. So it
+    does not count.
     """
     frames = _frames(thread)
     if not frames:
@@ -326,10 +361,12 @@ def _describe_call(frame: Frame, inner: Any) -> str:
     comm = values["self"]
     x = values.get("x")
     array = x if isinstance(x, namespace(x).ndarray) else None
+    # The arguments may not have been checked yet, so nothing is assumed about their types.
     op = values.get("op")
     root = values.get("root", 0)
     op_name = op if isinstance(op, str) else ""
     text = checks.describe(kind, array, op_name, root if checks.is_integer(root) else 0, comm.calls)
+    # A collective may run in parts, such as on a node, and then waits for only some ranks.
     if inner is not comm and kind not in ("split", "split_by_node"):
         text += f", now among {rank_ranges(inner.transport.ranks)} of them"
     return text
@@ -357,6 +394,8 @@ timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
 details: dict[str, Callable[[], Any]] = {}
 """What a snapshot tells besides calls and stacks. Any thread may call these functions.
 
+Modules register their own, since most of them import this one and so cannot be imported here.
+
 "gpu" is set by streams.py, "signals" by signal_log.py, and "program", "may_save" and
 "exit_code" by ended_peers.py. "step" and "collectives" are described in step_warnings.py, and
 "foreign" in foreign_waits.py. background.py and computing.py add one each.
@@ -364,14 +403,17 @@ details: dict[str, Callable[[], Any]] = {}
 
 
 orders: dict[str, Callable[[], Any]] = {}
-"""As `details`, but only for a rank that asks for one by name, so they may act."""
+"""As `details`, but only for a rank that asks for one by name, so they may act.
+
+A stall report evaluates all `details`, and must not trigger an action such as ending workers.
+"""
 
 
 def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
     """Record that this thread's call has timed out.
 
     The thread is still reported as waiting: while it `is_reporting`, and after that for
-    REPORT_TIMEOUT_FOR_S.
+    REPORT_TIMEOUT_FOR_S. Otherwise a rank that times out a moment later would blame this one.
     """
     since = math.inf if is_reporting else time.monotonic()
     timed_out[threading.get_ident()] = (since, _as_json(call, call.transport.timeout_s))
@@ -412,9 +454,11 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
         # The main thread sorts first, then the threads in a call.
         stacks.append((name != "MainThread", call is None, name, lines(stack)))
     told = {name: read() for name, read in list(details.items())}
+    # A program that computes beside its call may still make the call that others wait for.
     if not told.get("computes") and (blocking := _blocking_call(calls)):  # for deadlock.py
         blocking["blocks"] = True
-        # Without nodes and rails, so that the ranks of a node give the same answer.
+        # Without the communicators of nodes and rails (base/levels.py), so that the ranks of a node
+        # give the same answer, which their contact relays once.
         counts = sorted((list(comm.path), comm.calls) for comm in family if not is_level(comm))
         told["begun"] = {str(path): count for path, count in counts[:MAX_COUNTED]}
     return {
@@ -427,6 +471,8 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
 
 def settled_s(timeout_s: float) -> float:
     """Return how long a wait must have lasted to count in a deadlock: ranks answer one by one."""
+    # The fractions lie below the tenth of the timeout at which the warning comes, so that the
+    # warning can already name a deadlock.
     of_job_s = float(environment.value_of("TIMEOUT_S") or math.inf)  # which warnings follow
     return min(5.0, timeout_s / 20, of_job_s / 20)
 
@@ -438,6 +484,7 @@ def _blocking_call(calls: dict[int, dict[str, Any]]) -> dict[str, Any] | None:
     """
     main = threading.main_thread()
     call = calls.get(main.ident or 0)
+    # With several calls in the background, it is unknown which one the main thread waits for.
     if call is None and len(calls) == 1:
         stack = of_thread(main.ident, threading.Condition.wait.__code__)
         frames = list(itertools.filterfalse(_is_in_blocking_module, stack))
@@ -479,11 +526,15 @@ def _as_json(call: ActiveCall, waited_s: float) -> dict[str, Any]:
 
 def _waited_s(call: ActiveCall) -> float:
     """Return the seconds since the call began to wait for other ranks; 0 while it does not wait."""
+    # The communicator also knows of waits in shared memory, which its transport does not see.
     since = call.transport.waiting_since if call.comm is None else call.comm.waiting_since
     return time.monotonic() - since if since else 0.0
 
 
 def lines(stack: Stack) -> list[str]:
-    """Return the locations of a stack's INNERMOST innermost frames, innermost first."""
+    """Return the locations of a stack's INNERMOST innermost frames, innermost first.
+
+    Each is cut short, so that a long path cannot make the answer exceed watch.ANSWER_BYTES.
+    """
     shown = [frame for frame in stack if not _OF_LAUNCHERS.search(frame.code.co_filename)]
     return [location(frame)[:200] for frame in shown[:INNERMOST]]

@@ -20,7 +20,10 @@ POSITION = ("step", "collectives")
 
 
 class StepWarnings:
-    """Warns after the timeout, and again whenever the stall has lasted twice as long."""
+    """Warns after the timeout, and again whenever the stall has lasted twice as long.
+
+    Doubling keeps a step that rightly takes hours from filling the log.
+    """
 
     def __init__(self, watcher: Watch):
         self._watcher = watcher
@@ -36,17 +39,20 @@ class StepWarnings:
             is_extended: whether hpcai's own waits outlast the timeout, and so report nothing yet.
         """
         position = [stacks.details.get(name, lambda: None)() for name in POSITION]
+        # A program without a loop or groups has no position, so nothing shows that it stalls.
         if position != self._position or position == [None, None]:
             self._position = position
             self._still_s = 0.0
             self._warnings = 0
             return
+        # Summed from the looks and not read from a clock, so a suspension does not count.
         self._still_s += passed_s
         if self._still_s > timeout_s * 2**self._warnings:
             self._warnings += 1
             askers.start_warning(self._warn, position[0], self._still_s, is_extended)
 
     def _warn(self, step: int | None, still_s: float, is_extended: bool = False) -> None:
+        """Name the ranks that are behind, unless a lower rank with a position will do so."""
         for answer in election.lower_answers(self._watcher):
             if any(detail(answer, name) is not None for name in POSITION):
                 return
@@ -56,6 +62,7 @@ class StepWarnings:
             return  # a wait in hpcai has warnings of its own
 
         silent = [rank for rank in sorted(answers) if findings.is_silent(answers[rank])]
+        # A silent rank has no position to compare, and is the likelier cause.
         late = silent or _behind(answers)
         if step is None and not late:
             return  # all ranks are at work between two collectives
@@ -76,10 +83,12 @@ class StepWarnings:
 def _behind(answers: Mapping[int, RankAnswer]) -> list[int]:
     """Return the ranks that are behind in their step or in a group, and ahead in none.
 
-    A rank that is ahead in one group waits there, and so falls behind in others.
+    A rank that is ahead in one group waits there, and so falls behind in others without being the
+    cause. If every rank that is behind is also ahead somewhere, all of them are returned.
     """
     counts_by_group: dict[str | None, dict[int, int]] = {}
     for rank, answer in answers.items():
+        # The step counts as one more group, of all ranks.
         counts = {None: detail(answer, "step"), **(detail(answer, "collectives") or {})}
         for group, count in counts.items():
             if count is not None:

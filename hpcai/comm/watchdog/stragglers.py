@@ -3,6 +3,8 @@
 Each rank times its own waits with a `WaitTimer`, which sends nothing. The straggler waits least.
 The trainer and `Run` compare the timers by `settle`. A PyTorch program has no step that all ranks
 are known to reach, so its times travel with the exit codes (`ExitComparison`).
+
+A *lap* is one measured interval: a step, or several short ones.
 """
 
 from __future__ import annotations
@@ -25,23 +27,27 @@ MIN_SHOWN_FRACTION = 0.05
 """A rank that costs less than this fraction of the steps' time is not named."""
 
 MIN_COST_PER_STEP_S = 1e-3
-"""Nor is one that costs less in each step, as rank 0 does by writing the metrics."""
+"""A rank that costs less in each step is not named. Rank 0 costs that by writing the metrics."""
 
 MIN_DEVIATIONS = 3.5
-"""Nor is one whose cost is within so many standard deviations of what chance gives equal ranks.
+"""A rank is not named if its cost is within so many standard deviations of chance.
 
-n equal delays are sqrt(n) deviations, so it takes 13, and no single pause is enough. Waits are
-tested in seconds and as shares of their steps, since one long pause would swamp the seconds.
+Even among equal ranks one waits least. n equal delays are sqrt(n) deviations, so it takes 13
+delays, and no single pause is enough. Waits are tested in seconds and as shares of their steps,
+since one long pause would swamp the seconds.
 """
 
 NOTICE_S = 10.0
-"""A smaller cost is logged only with HPCAI_LOG=info."""
+"""A smaller cost is logged only with HPCAI_LOG=info, since it is not worth the user's attention."""
 
 LAP_S = 0.01
 """`end_step` reads the waits at most this often, since that takes as long as a short all-reduce."""
 
 MIN_COMMON_SPAN = 0.8
-"""Ranks are not in one loop if one's steps took less than this fraction of another's."""
+"""Ranks are not in one loop if one's steps took less than this fraction of another's.
+
+Their waits then cover different spans of time, and the smallest says nothing about a straggler.
+"""
 
 
 class _MessageWaits:
@@ -51,6 +57,7 @@ class _MessageWaits:
     """
 
     def __init__(self, comm: Any):
+        # Weak: the communicator holds its transport, the key of this entry, which would never go.
         self.comm = weakref.ref(comm)
         self.seconds = 0.0
 
@@ -61,7 +68,10 @@ _message_waits = weakref.WeakKeyDictionary[Any, _MessageWaits]()
 
 @advisory()
 def count_message_wait(transport: Any, seconds: float) -> None:
-    """Count a wait for a message, unless that is a part of a collective."""
+    """Count a wait for a message, unless that is a part of a collective.
+
+    A collective's messages are transfers, which all ranks share, and so show no rank's lateness.
+    """
     waits = _message_waits.get(transport)
     if waits and (comm := waits.comm()) and not comm.guard.inside:
         waits.seconds += seconds
@@ -101,6 +111,7 @@ class WaitTimer:
         self.moments = np.zeros((2, 2))
         self.summary: dict[str, Any] | None = None
         self._lap_start_time = 0.0
+        # Unknown until the first lap starts.
         self._waited_before_s = math.nan
 
     @contextlib.contextmanager
@@ -127,7 +138,7 @@ class WaitTimer:
         start_time = self._lap_start_time
         self.start_lap()
         waited_s = self._waited_before_s - waited_before_s
-        is_known = waited_s >= 0  # a freed communicator takes its waits with it
+        is_known = waited_s >= 0  # false for NaN, or if a freed communicator took its waits along
         self.add_step(waited_s if is_known else 0.0, self._lap_start_time - start_time)
 
     def add_step(self, waited_s: float, spent_s: float) -> None:
@@ -135,6 +146,7 @@ class WaitTimer:
         if self.steps:
             self.waited_s += waited_s
             self.spent_s += spent_s
+            # Waits on several communicators may overlap, and add up to more than the step.
             share = min(1.0, waited_s / spent_s) if spent_s else 0.0
             self.moments += (waited_s, share), (waited_s**2, share**2)
         self.steps += 1
@@ -179,6 +191,8 @@ class ExitComparison:
     def operands(self) -> tuple[Any, Any]:
         """Return the array to sum over all ranks, and the array of which to take the minimum."""
         timer = self.timer or WaitTimer(None)
+        # One minimum finds both the shortest wait (in ms) and its rank, and the negated time gives
+        # the maximum. So no rank gathers a value of every rank.
         wait_then_rank = round(1e3 * timer.waited_s) * self._size + self._rank
         return (
             timer.moments.copy(),
@@ -187,11 +201,15 @@ class ExitComparison:
 
     @advisory()
     def report(self, sums: Any, minima: Any) -> None:
-        """Let the straggler name itself, given the reduced `operands`."""
+        """Let the straggler name itself, given the reduced `operands`.
+
+        Only the straggler has its own moments and its host's name, so no further message is needed.
+        """
         timer = self.timer
         wait_then_rank, shortest_s, negated_longest_s = minima
         spent_s = -negated_longest_s
         is_late = wait_then_rank % self._size == self._rank
+        # A rank without a timer has sent 0 s, so then no rank is named.
         if timer is None or not is_late or shortest_s <= MIN_COMMON_SPAN * spent_s:
             return
         others = (sums - timer.moments) / (self._size - 1)
@@ -207,7 +225,7 @@ def _is_significant(late: Any, others: Any, spent_s: float, steps: int) -> bool:
     late, others: the straggler's `WaitTimer.moments`, and the mean of the other ranks'.
     """
     costs = others[0] - late[0]
-    deviations = np.sqrt(others[1] + late[1])  # an upper bound
+    deviations = np.sqrt(others[1] + late[1])  # an upper bound, so it errs toward naming nobody
     matters = costs[0] >= max(MIN_SHOWN_FRACTION * spent_s, MIN_COST_PER_STEP_S * steps)
     return bool(matters and np.any(costs >= MIN_DEVIATIONS * deviations))
 
@@ -232,6 +250,8 @@ def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:
 
 def straggler_cost_s(total_s: float, min_s: float, ranks: int) -> float:
     """Return how much longer the other ranks waited, on average, than the straggler.
+
+    The straggler's own waits are subtracted, since the ranks would have those without it too.
 
     total_s, min_s: the sum and the minimum of all ranks' waiting times.
     """

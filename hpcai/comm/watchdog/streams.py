@@ -4,6 +4,9 @@ Streams wait for each other by events; a host waits for a GPU only in `synchroni
 
 MPI and the CPU kernels know nothing of streams, so the host must wait for a GPU's writes before
 they read the memory.
+
+cupy's own waits have no timeout, so a GPU that waits for a dead rank would hang the job forever.
+Hence the host polls, and a thread watches the work for which no host waits (`WatchedWork`).
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ from hpcai.common.xp import namespace
 from hpcai.errors import StallError
 from hpcai.ops.gpu.device import chosen_streams
 
-# A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls.
+# A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls. A sleep would add
+# latency to short waits, and spinning through long waits would take a core.
 POLLS = 200
 NAP_S = 5e-5
 
@@ -84,7 +88,8 @@ def is_done(work: Pollable) -> bool:
 def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: float = 0.0) -> None:
     """Wait on the host for a stream or an event. activity: names the collective in the error.
 
-    Messages in flight move meanwhile.
+    Messages in flight move meanwhile: MPI advances them only within its calls, and their peers
+    would otherwise wait for this GPU too.
 
     Raises: StallError after `limit_s`, by default the transport's timeout; CUDARuntimeError at once
         if the GPU has failed.
@@ -102,6 +107,7 @@ def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: fl
 
 
 def _move_messages(transport: Transport) -> None:
+    """Advance pending messages. Without any, a poll makes no MPI call."""
     if transport.in_flight is not None and transport.in_flight[0]:
         transport.progress()
 
@@ -132,7 +138,11 @@ def mark(arguments: Sequence[Any] = ()) -> Mark | None:
     """Return the present position of this thread's stream; None if no GPU is in use.
 
     It is on the GPU of the first cupy array among `arguments`, or else on the current one.
+
+    A background call waits for this position, so it sees its arrays complete and the host need not
+    block.
     """
+    # A program that has not imported cupy has no GPU arrays, and must not pay for the import.
     xp = sys.modules.get("cupy")
     if xp is None or not xp.cuda.is_available():
         return None
@@ -158,7 +168,8 @@ def _driver() -> Any:
 def use_as_helper(gpu: Any) -> None:
     """Make a GPU current on one of hpcai's own threads.
 
-    By default a query or a wait on any thread spoils the program's capture of a CUDA graph.
+    By default a query or a wait on any thread spoils the program's capture of a CUDA graph, so the
+    thread takes CUDA's relaxed capture mode. The main thread's mode is left to the program.
     """
     if _driver() and threading.current_thread() is not threading.main_thread():
         _driver().cuThreadExchangeStreamCaptureMode(ctypes.pointer(ctypes.c_int(RELAXED_CAPTURE)))
@@ -197,6 +208,7 @@ class SideStream:
         device_id = start.device.id
         cuda = sys.modules["cupy"].cuda
         if device_id not in self._streams:
+            # Non-blocking, or the stream would wait for the default stream and overlap nothing.
             self._streams[device_id] = cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
         self._streams[device_id].wait_event(start.event)
         self._unjoined[device_id] = start.device
@@ -210,6 +222,7 @@ class SideStream:
         finally:
             for stream in start.others:
                 with cuda.Device(stream.device_id):
+                    # The next call's mark may not name this stream.
                     cuda.Stream.null.use()
 
     def join(self) -> None:
@@ -219,6 +232,7 @@ class SideStream:
             with device:
                 current = sys.modules["cupy"].cuda.get_current_stream()
                 current.wait_event(self._streams[device_id].record())
+        # Safe although the GPU may still work: this thread's streams reuse the memory only later.
         self._used.clear()
 
 
@@ -235,6 +249,7 @@ def defer_cleanup(call: Callable[[], bool]) -> None:
 
 def run_cleanups() -> None:
     """Free the resources of communicators that have been collected."""
+    # One pass only: a cleanup whose GPU work is pending goes back into the queue.
     for _ in range(len(_cleanups)):
         with contextlib.suppress(IndexError):  # ranks may be threads
             call = _cleanups.popleft()
@@ -248,12 +263,13 @@ def keep_until(event: Any, used: object) -> None:
     cupy hands freed memory out again at once: pinned memory to anybody, and GPU memory to the
     stream that allocated it.
     """
-    run_cleanups()
+    run_cleanups()  # else a loop of such calls would keep ever more memory
     defer_cleanup(partial(_is_unused, event, used))
 
 
 def keep_after(owner: object, event: Any, used: object) -> None:
     """As `keep_until`, from the time at which `owner` is collected."""
+    # Not at exit, when the memory goes with the process.
     weakref.finalize(owner, defer_cleanup, partial(_is_unused, event, used)).atexit = False
 
 
@@ -278,6 +294,7 @@ class LastUse:
     def __exit__(self, *error: object) -> None:
         stream = self._cuda.get_current_stream()
         self.event.record(stream)
+        # On the allocating stream, the stream's order already protects the memory.
         if self._kept is not None and stream.ptr != self._first_stream:
             keep_after(self, self.event, self._kept)
             self._kept = None
@@ -289,7 +306,10 @@ def _is_unused(event: Any, used: object) -> bool:
 
 
 class _WorkNumbers(ctypes.Structure):
-    """The number of the last work that a GPU has finished, and has begun, modulo 256."""
+    """The number of the last work that a GPU has finished, and has begun, modulo 256.
+
+    The GPU writes them by `memsetAsync`, which sets bytes and needs no kernel.
+    """
 
     _fields_ = (("finished", ctypes.c_uint8), ("begun", ctypes.c_uint8))
 
@@ -298,7 +318,8 @@ class WatchedWork:
     """The latest GPU work of one kind, such as collectives, whose timeout a thread enforces.
 
     The host itself may wait for the work in cupy, which has no timeout. The GPU counts its finished
-    work in pinned memory, so the thread calls CUDA only while some is pending.
+    work in pinned memory, so the thread calls CUDA only while some is pending: a query from another
+    thread can spoil the program's capture of a CUDA graph.
 
     Attributes:
         check: raises if a library has noticed a failure of the work.
@@ -318,6 +339,7 @@ class WatchedWork:
         self._device = self._cuda.Device()
         self._counters = _WorkNumbers.from_buffer(self._cuda.alloc_pinned_memory(2))
         self._counters.finished = self._counters.begun = 0
+        # Queued memsets may still write the counters after this object is gone.
         keep_after(self, event, self._counters)
         self._last_begun = 0
         self._started = 0
@@ -326,7 +348,11 @@ class WatchedWork:
         _start_watcher()
 
     def begin(self) -> None:
-        """Let the GPU note when the current stream reaches the next work."""
+        """Let the GPU note when the current stream reaches the next work.
+
+        A GPU that has begun a collective waits for others. One that has not is the cause of a
+        stall.
+        """
         self.since = time.monotonic()
         self._last_begun = self._started + 1
         begun = ctypes.addressof(self._counters) + _WorkNumbers.begun.offset
@@ -355,6 +381,7 @@ class WatchedWork:
         try:
             yield
             stream = stream or self._cuda.get_current_stream()
+            # `begun` is set too, so that work without `begin` leaves the counters equal.
             both = ctypes.addressof(self._counters)
             self._cuda.runtime.memsetAsync(both, self._started % 256, 2, stream.ptr)
             self.event.record(stream)
@@ -383,6 +410,7 @@ class WatchedWork:
         if started == self._finished:
             return False
         is_counted = self._counters.finished == started % 256
+        # Until the work is queued, the event is still that of earlier work.
         has_finished = self._is_queued and (is_counted or self._poll())
         self.check()
         if has_finished:
@@ -391,6 +419,7 @@ class WatchedWork:
         return time.monotonic() - self.since > self.transport.timeout_s + WATCH_INTERVAL_S
 
     def _poll(self) -> bool:
+        """Query the event. The counter alone cannot tell a failed GPU from a slow one."""
         with contextlib.suppress(RuntimeError):  # the query reports a broken device
             # a thread starts on GPU 0, where a query could create a context for every rank
             use_as_helper(self._device)
@@ -403,12 +432,16 @@ _starting = threading.Lock()
 
 
 def _gpu_state() -> str:
-    """Return whether this process's GPU is within a collective, behind one, or neither ("")."""
+    """Return whether this process's GPU is within a collective, behind one, or neither ("").
+
+    "Within" wins, since other work of the process is only queued behind that collective.
+    """
     states = {work.state() for work in list(_watched)}
     return findings.GPU_WITHIN if findings.GPU_WITHIN in states else max(states, default="")
 
 
 def _start_watcher() -> None:
+    """Start the one thread that watches all work, or a new one if an error or a fork ended it."""
     global _watcher
     stacks.details["gpu"] = _gpu_state
     with _starting:
@@ -418,12 +451,12 @@ def _start_watcher() -> None:
 
 
 def _watch_loop() -> None:
-    """Raise the error of work that fails or takes too long, which ends the job (see job.py)."""
+    """Raise the error of work that fails or takes too long. jobs/ending.py then ends the job."""
     while True:
         before = time.monotonic()
         time.sleep(WATCH_INTERVAL_S)
         suspended_s = max(0.0, time.monotonic() - before - WATCH_INTERVAL_S - timeouts.SUSPENDED_S)
-        # later work may only wait for the oldest
+        # Oldest first, so that the error names the cause and not work that is queued behind it.
         for work in sorted(_watched, key=lambda work: work.since):
             work.forgive(suspended_s)
             if work.is_late():

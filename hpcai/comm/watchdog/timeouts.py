@@ -3,6 +3,9 @@
 `timeout_s` returns the limit, and `TimedWait` measures a wait. A long wait prints a warning of one
 line; at the timeout `stall_error` makes the full report. deadlines.py limits the blocking MPI calls
 that cannot poll.
+
+A rank is *late* if a wait is for it. `missing` ranks are those that the transport itself knows to
+be absent. A *guest* is a communicator of a host program (jobs/guest.py).
 """
 
 from __future__ import annotations
@@ -37,7 +40,10 @@ from hpcai.common import environment, log
 from hpcai.errors import RankFailed, StallError, UsageError
 
 TIMEOUT_S = 300.0
-"""The default timeout. $HPCAI_TIMEOUT_S overrides it, and `set_timeout` overrides both."""
+"""The default timeout. $HPCAI_TIMEOUT_S overrides it, and `set_timeout` overrides both.
+
+It trades the allocation that a hung job wastes against ending a job whose rank is only slow.
+"""
 
 WARNING_S = 30.0
 """A warning names the late ranks after a tenth of the timeout, or after this long at most."""
@@ -46,16 +52,28 @@ ENDLESS_S = 1e7
 """The timeout of a wait that may take any time. Such a wait prints no warning."""
 
 PATIENCE_S = 10.0
-"""How long a waiting rank leaves the report to a lower rank that also waits."""
+"""How long a waiting rank leaves the report to a lower rank that also waits.
+
+Normally that report ends the job meanwhile, so the log has one report and not one for each rank.
+"""
 
 DUE_S = PATIENCE_S / 2
-"""A rank leaves the report to a lower rank whose wait times out within this many seconds."""
+"""A rank leaves the report to a lower rank whose wait times out within this many seconds.
+
+The rest of PATIENCE_S is left for the lower rank to ask the others and print.
+"""
 
 FEW_RANKS = 32
-"""In a job of up to this many ranks, each waiting rank makes its own report after PATIENCE_S."""
+"""In a job of up to this many ranks, each waiting rank makes its own report after PATIENCE_S.
+
+So few reports do no harm. In a large job, every rank would ask all others at once.
+"""
 
 ELECTIONS = 9
-"""How often a rank of a larger job checks, every PATIENCE_S, that a lower rank is reporting."""
+"""How often a rank of a larger job checks, every PATIENCE_S, that a lower rank is reporting.
+
+The number is bounded, so that the rank still raises its error if that report never ends the job.
+"""
 
 SUSPENDED_S = 1.0
 """The maximum time between two polls that counts as waiting.
@@ -72,7 +90,7 @@ class WaitPolicy:
 
     Attributes:
         limit_s: their timeout in seconds, once `set_timeout` was called.
-        extended_s: the longest time that `extend_waits` was given.
+        extended_s: the longest time that `extend_waits` was given. An explicit `limit_s` wins.
         is_rank_failure: whether a timeout counts as a rank failure that the waiting ranks survive,
             instead of ending the job.
     """
@@ -98,7 +116,9 @@ def communicator_timeout_s() -> float:
 def extend_waits(seconds: float) -> None:
     """Let all communicators wait at least this long, except those with a timeout of their own.
 
-    Warnings still follow `timeout_s`.
+    PyTorch's groups allow longer waits than hpcai. NCCL only queues its calls, so a host meets a
+    late rank in hpcai's next call, which must not give up sooner. Warnings still follow
+    `timeout_s`.
     """
     before_s = communicator_timeout_s()
     policy.extended_s = max(policy.extended_s, min(seconds, ENDLESS_S))
@@ -121,7 +141,10 @@ def set_timeout(seconds: float) -> float:
 
 
 def survive_timeouts(failures: bool = True) -> None:
-    """Set whether a timeout counts as a rank failure, which the waiting ranks survive."""
+    """Set whether a timeout counts as a rank failure, which the waiting ranks survive.
+
+    An elastic job sets it, so that a frozen rank leads to a recovery instead of an abort.
+    """
     policy.is_rank_failure = failures
 
 
@@ -155,6 +178,7 @@ class TimedWait:
             self.transport.waited_s += time.monotonic() - self._began
         elif not self.for_gpu:
             stragglers.count_message_wait(self.transport, self._polled - self._began)
+        # Another thread's older wait must stay visible to the watchdog.
         if self.transport.waiting_since == self._since:
             self.transport.waiting_since = 0.0
 
@@ -168,12 +192,15 @@ class TimedWait:
         return now - self._since
 
     def moved(self) -> None:
-        """Restart the timeout at this poll, since the wait has made progress."""
-        self.seconds()
+        """Restart the timeout at this poll, so that a long transfer that moves is no stall."""
+        self.seconds()  # updates `_polled`, and discounts a suspension
         self._show(self._polled)
 
     def _show(self, since: float) -> None:
-        """Set when this wait began or last made progress."""
+        """Set when this wait began or last made progress, and show that to the watchdog.
+
+        The transport has room for one time, so an older wait of another thread is not overwritten.
+        """
         shown = self.transport.waiting_since
         if shown in (0, self._since) or since < shown:
             self.transport.waiting_since = since
@@ -206,8 +233,10 @@ def stall_error(
             f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in "
             f"{where}"
         )
+    # Nobody can be asked about this call, or the program has ended and jobs/rank_exit.py reports.
     if watcher is None or call is None or call.comm is None or ended_peers.state.has_ended:
         return StallError(_headline(transport, activity, call, _world_ranks(transport, missing())))
+    # The cause is known, and the timeout was shortened for it, so no rank need be asked.
     if (ended := ended_peers.awaited_rank(call.comm)) is not None:
         ended_peers.state.has_seen_end = True
         waited = _describe_wait(transport, "", call)
@@ -225,8 +254,13 @@ def _report(
     call: stacks.ActiveCall,
     missing: Callable[[], Sequence[int]],
 ) -> str:
-    """Return the text of a StallError, when it is this rank's turn."""
+    """Return the text of a StallError, when it is this rank's turn.
+
+    Only the elected rank asks all others (election.py). The others first give it time to end the
+    job.
+    """
     late = _missing_in_memory(call.comm)
+    # Shared memory answers without a question, so most ranks of a node ask nobody.
     lower_arrived = _lower_rank_arrived(watcher, call.comm, late)
     is_reporter = not lower_arrived and election.is_lowest(watcher, _is_due)
     if not is_reporter and not _takes_over(watcher):
@@ -248,6 +282,7 @@ def _report(
         headline += f"; rank {late[0]} waits in {foreign}"
     verdict = deadlock.verdict(answers)
     lines = [headline, *findings.report(answers, late, transport.timeout_s, verdict)]
+    # The host program's users know the ranks by their numbers in MPI_COMM_WORLD.
     if watcher.job_ranks:
         lines.append(
             "These ranks count from 0 in their communicator; in the job they are "
@@ -257,7 +292,11 @@ def _report(
 
 
 def causes_of_gpu_stall(transport: Any) -> list[str]:
-    """Return lines that name the hung GPUs and the silent ranks, when it is this rank's turn."""
+    """Return lines that name the hung GPUs and the silent ranks, when it is this rank's turn.
+
+    A GPU's wait shows on no stack, so the election goes by the detail "gpu" and not by waiting
+    calls.
+    """
     watcher = watch.of(transport)
     if watcher is None or policy.is_rank_failure:
         return []
@@ -285,7 +324,10 @@ def _takes_over(watcher: watch.Watch) -> bool:
 
 
 def _is_due(call: dict[str, Any]) -> bool:
-    """Return whether another rank's wait has timed out, or soon will."""
+    """Return whether another rank's wait has timed out, or soon will.
+
+    A lower rank with a much longer timeout would not report in time, so it does not count.
+    """
     return call["timeout_s"] - call["waited_s"] <= DUE_S
 
 
@@ -330,6 +372,7 @@ def _lower_rank_arrived(watcher: watch.Watch, comm: Any, late: Sequence[int] | N
 
 def start_watchdog(world: Any) -> None:
     """Make this communicator's ranks watch each other, and warn of late ranks. Collective."""
+    # An elastic job may have shrunk to one rank, whose earlier watch must end.
     if world.size == 1:
         watch.stop()
         return
@@ -355,12 +398,19 @@ def start_guest_watchdog(world: Any, job_ranks: Sequence[int]) -> None:
 
 
 def warning_s() -> float:
-    """Return the seconds after which a wait prints a warning."""
+    """Return the seconds after which a wait prints a warning.
+
+    It is at least a second, so that a short timeout does not make ordinary waits warn.
+    """
     return max(1.0, min(WARNING_S, timeout_s() / 10))
 
 
 def _would_warn(comm: Any, call: dict[str, Any]) -> bool:
-    """Return whether another rank's wait is in `comm` too, or will soon cause a warning."""
+    """Return whether another rank's wait is in `comm` too, or will soon cause a warning.
+
+    This rank then leaves the warning to that rank. Ranks begin to wait at slightly different times,
+    so half of the limit counts as soon.
+    """
     if call["timeout_s"] >= ENDLESS_S:
         return False
     return call["path"] == list(comm.path) or call["waited_s"] > warning_s() / 2
@@ -380,6 +430,7 @@ class _Warnings:
     def look(self) -> float:
         """Warn of waits that take too long, and return the seconds until the next check."""
         limit_s = warning_s()
+        # A warning is then at most a quarter late, and the thread seldom takes the GIL.
         pause_s = min(5.0, limit_s / 4)
         previous_poll = self._polled
         self._polled = time.monotonic()
@@ -400,6 +451,7 @@ class _Warnings:
                 comm.limit_waits(min(comm.transport.timeout_s, int(time.monotonic() - since) + 1))
                 continue
             is_long = comm.transport.timeout_s < ENDLESS_S and time.monotonic() - since > limit_s
+            # Once for each call, however long its wait lasts.
             if is_long and call_id not in self.warned:
                 self.warned.add(call_id)
                 askers.start_warning(self._warn, comm)
@@ -416,13 +468,15 @@ class _Warnings:
             return
         if not election.is_lowest(self.watcher, partial(_would_warn, comm)):
             return
+        # If the late ranks are known, only they are asked. A rank without a port cannot answer, so
+        # its silence does not make it late.
         answers = self.watcher.ask(comm.transport.ranks if late is None else late)
         if late is None:
             late = [rank for rank in findings.late(answers, comm) if listens(answers[rank])]
         shown = {rank: answers[rank] for rank in late}
         verdict = ""
         if any(findings.waits(answer) or detail(answer, "foreign") for answer in shown.values()):
-            # they wait for the cause, which may be outside this communicator
+            # The late ranks wait too, so the cause may be outside this communicator.
             everyone = self.watcher.ask(range(self.watcher.size))
             verdict = deadlock.verdict(everyone)
             if call.peer is not None:
@@ -431,12 +485,13 @@ class _Warnings:
             for rank, answer in everyone.items():
                 if detail(answer, "computes") or (findings.is_silent(answer) and listens(answer)):
                     shown[rank] = answer
+        # Read again, since asking may have taken seconds.
         since = comm.waiting_since
         call = self._call(comm)
         if not late or not since or call is None:
             return  # the late ranks have arrived
         if all(computing.age_s(shown[rank]) < warning_s() / 2 for rank in late):
-            return  # they make progress
+            return  # the late ranks compute layers, as a long pipeline stage does
         by_host = len({process.host for process in self.watcher.processes.values()}) > 1
         groups = findings.causes_first(shown, late, short=True)[: checks.MAX_NAMED_RANKS]
         details = "; ".join(

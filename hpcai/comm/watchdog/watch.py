@@ -56,10 +56,13 @@ CONNECT_S = 0.5
 """The timeout of connecting to an address."""
 
 ANSWER_S = 1.0
-"""The timeout of an answer."""
+"""The timeout of each part of a question, and of telling a neighbor of this rank's end."""
 
 QUESTION_S = 0.3
-"""The timeout of a question that has begun to arrive."""
+"""The timeout of a question that has begun to arrive.
+
+It is short because one thread answers all questions, and a caller that says nothing blocks it.
+"""
 
 REPORT_S = 3.0
 """The timeout of all steps of asking one rank."""
@@ -71,24 +74,30 @@ SURVEY_S = 30.0
 """The timeout of asking many ranks. By the timeouts above, 1,000 frozen nodes take 24 s."""
 
 ASKERS = 128
-"""The number of ranks or nodes that are asked at the same time."""
+"""The number of ranks or nodes that are asked at the same time.
+
+Each takes a thread and a socket. With far fewer, asking many frozen nodes would outlast SURVEY_S.
+"""
 
 BACKLOG = 128
+"""The connections that may wait while the watchdog's one thread answers another."""
 
 RELAYS = 16
 """The number of questions for its node that a contact relays at the same time; the rest wait."""
 
 LENGTH_BYTES = 4
+"""The size of the length that precedes a request."""
 
 NODE_BYTES = 1 << 22
 """The longest answer for a node."""
 
 ANSWER_BYTES = 1 << 16
+"""The longest request, and the longest answer of one rank, for which stacks.py limits snapshots."""
 STOPPED = ("T", "t")
 """The kernel's letters for a process that was stopped, as by SIGSTOP or a debugger."""
 
 RECHECK_S = 1.0
-"""The delay before frozen ranks are checked again."""
+"""The delay before frozen ranks are checked again, since a suspended job resumes rank by rank."""
 
 ENDING_S = 2.0
 """How long to wait for killed ranks to end."""
@@ -127,7 +136,9 @@ class Watch:
         self._relays = threading.Semaphore(RELAYS)
         self.left: dict[int, dict[tuple[int, ...], int]] = {}
         self.job_ranks: Sequence[int] = ()
+        # A placeholder until timeouts.py sets the real check; its short pause lets that begin soon.
         self.look: Callable[[], float] = lambda: 0.2
+        # A daemon, since it must answer until the very end without keeping the process alive.
         self.thread = threading.Thread(target=self._serve, daemon=True, name="hpcai watch")
         self.thread.start()
 
@@ -149,6 +160,7 @@ class Watch:
                 pause_s = self.look()
             except Exception:  # a rank that is being taken down
                 pause_s = 5.0
+            # This rank cannot be asked, but it still warns of its own waits.
             if self.listener is None:
                 self.closed.wait(pause_s)
                 continue
@@ -163,8 +175,9 @@ class Watch:
                 except TimeoutError:
                     break
                 except OSError:  # closed, or no more descriptors
-                    self.closed.wait(0.1)
+                    self.closed.wait(0.1)  # else the loop would spin
                     continue
+                # Anything may connect to the port, and no bad request may end this thread.
                 with contextlib.suppress(Exception):
                     self._answer(peer)
 
@@ -178,6 +191,8 @@ class Watch:
 
     def _answer_question(self, peer: socket.socket) -> bool:
         """Answer a question, and return whether another thread has taken over the connection."""
+        # Other users can reach the port, and answers show paths and stacks. A fresh challenge keeps
+        # the key off the wire and a recorded proof useless. Nothing is parsed before the proof.
         challenge = secrets.token_bytes(keyed.DIGEST_BYTES)
         peer.sendall(challenge)
         proof = keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S)
@@ -203,6 +218,10 @@ class Watch:
         peer.sendall(proof + len(text).to_bytes(LENGTH_BYTES, "little") + text)
 
     def _snapshot(self, only: str | None) -> dict[str, Any]:
+        """Return this rank's answer. With `only` it takes no snapshot, since such questions repeat.
+
+        The empty fields give both kinds of answers one form.
+        """
         if only:
             details = {only: (stacks.details | stacks.orders).get(only, lambda: None)()}
             return {"rank": self.rank, "calls": [], "stacks": [], "made": 0, "details": details}
@@ -218,6 +237,10 @@ class Watch:
             peer.sendall(json.dumps(self._answer_for_node(request)).encode())
 
     def _answer_for_node(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Return the packed answers of the requested ranks.
+
+        Only ranks of this node are asked, so that a relayed question is never relayed again.
+        """
         local_ranks = self.layout.nodes[self.layout.node_of(self.rank)]
         ranks = set(request["ranks"]).intersection(local_ranks)
         answers = self.ask(sorted(ranks), request["limit_s"], request["only"])
@@ -232,6 +255,7 @@ class Watch:
         neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
         for rank in neighbors:  # also those that have ended, which may wait for a receive
             process = self.processes[rank]
+            # Only the two likeliest, since each unreachable address delays the exit by CONNECT_S.
             for address in self._addresses(process)[:2]:
                 with (
                     contextlib.suppress(OSError),
@@ -246,7 +270,11 @@ class Watch:
         return process.seen_from(self.processes[self.rank]) if process.port else ()
 
     def waits_for_ended(self, comm: Any) -> bool:
-        """Return whether `comm` is in a collective that a rank did not call before it ended."""
+        """Return whether `comm` is in a collective that a rank did not call before it ended.
+
+        The counts are compared because a rank may end after its part of a call that others are
+        still in.
+        """
         ended = [calls for rank, calls in list(self.left.items()) if rank in comm.transport.ranks]
         return any(calls.get(comm.path, comm.calls) < comm.calls for calls in ended)
 
@@ -264,6 +292,7 @@ class Watch:
         for rank in ranks:
             by_node.setdefault(self.layout.node_of(rank), []).append(rank)
         local_ranks = by_node.pop(self.layout.node_of(self.rank), [])
+        # Every rank starts as UNASKED, so that one for which no time is left is not called dead.
         answers = {
             rank: RankAnswer(None, False, UNASKED, self.processes[rank]) for rank in local_ranks
         }
@@ -272,6 +301,7 @@ class Watch:
             contact = self.processes[self.layout.nodes[node][0]]
             answers.update(dict.fromkeys(members, RankAnswer(None, False, UNASKED, contact)))
             questions.append(partial(self._ask_node, node, members, limit_s, only))
+        # Concurrent questions need a socket each, and the rank may be near its limit of open files.
         if len(questions) > 1:
             descriptors.make_room(2 * min(ASKERS, len(questions)))
         for found in askers.run(questions, ASKERS, SURVEY_S):
@@ -279,18 +309,23 @@ class Watch:
         return answers
 
     def ask_twice(self, ranks: Iterable[int]) -> dict[int, RankAnswer]:
-        """Ask these ranks, and for AGAIN_S once more those that gave no answer and may be alive."""
+        """Ask these ranks, and for AGAIN_S once more those that gave no answer and may be alive.
+
+        A report uses it, since it must not call a rank frozen that was only busy.
+        """
         answers = self.ask(ranks)
         second_answers = self.ask(
             [rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S
         )
         for rank, answer in second_answers.items():
+            # The second round may know less, as when it ran out of time.
             says_more = answer.state not in (UNASKED, SILENT_HOST) or answers[rank].state == UNASKED
             if answer.snapshot or says_more:
                 answers[rank] = answer
         return answers
 
     def _ask_rank(self, rank: int, limit_s: float, only: str | None) -> dict[int, RankAnswer]:
+        """Ask a rank of this node. This rank answers directly, which works without a socket."""
         if rank == self.rank:
             return {rank: RankAnswer(self._snapshot(only), True, "", self.processes[rank])}
         return {rank: self._question(rank, limit_s, only=only)}
@@ -304,9 +339,11 @@ class Watch:
             answer = self._question(contact, limit_s, ranks, only)
             if answer.snapshot is not None:
                 return unpacked(answer.snapshot["node"], self.processes[contact])
-            if answer.state == UNASKED:
+            if answer.state == UNASKED:  # out of descriptors, so no other contact would do better
                 return dict.fromkeys(ranks, answer)
             silent[contact] = answer
+        # If all the ranks were tried themselves, each has its own outcome. Otherwise only the host
+        # can be described.
         if silent.keys() >= set(ranks):
             return {rank: silent[rank] for rank in ranks}
         reached = any(answer.reached or answer.state in STOPPED for answer in silent.values())
@@ -319,6 +356,7 @@ class Watch:
         """Ask a rank with a known address about itself, or about `relayed` ranks of its node."""
         process = self.processes[rank]
         state = process_state(process)
+        # Dialing a stopped process would only cost a timeout.
         if state in (*STOPPED, "Z", "gone"):
             return RankAnswer(None, False, state, process)
         if rank in self.left:
@@ -340,12 +378,15 @@ class Watch:
                 try:
                     reply = self._converse(connection, limit_s, relayed, only)
                 except TimeoutError:
+                    # The process is reached but slow, and no other address would be faster.
                     reached = True
                     break
                 except (OSError, ValueError):
-                    # it hangs up on a question that comes late, as from a busy rank
+                    # The peer hangs up if this rank was too busy to ask within QUESTION_S. That
+                    # shows that the peer lives.
                     reached = True
                     continue
+            # An address may lead to another host, where another rank has the same port.
             if reply["rank"] == rank:
                 return RankAnswer(reply, True, "", process)
         return RankAnswer(None, reached, process_state(process), process)
@@ -357,6 +398,7 @@ class Watch:
         with identity.secured(connection) as peer:
             request = {"ranks": list(relayed), "limit_s": limit_s, "only": only}
             self._send_request(peer, request, limit_s / 3)
+            # A contact asks its ranks in rounds of ASKERS, and each round may take the whole limit.
             reply_s = limit_s * (1 + ceil_div(len(relayed), ASKERS)) if relayed else limit_s / 3
             peer.settimeout(reply_s)
             return json.loads(keyed.receive(peer, NODE_BYTES, reply_s, exact=False))
@@ -383,7 +425,10 @@ spare_processes: list[Process] = []
 
 
 def frozen() -> list[Process]:
-    """Return the stopped processes on this node, among the watched and the spare processes."""
+    """Return the stopped processes on this node, among the watched and the spare processes.
+
+    The states of other hosts' processes are not visible, so those never count as stopped.
+    """
     watched = [] if watch is None else watch.processes.values()
     return [
         process for process in (*watched, *spare_processes) if process_state(process) in STOPPED
@@ -393,8 +438,11 @@ def frozen() -> list[Process]:
 def kill_frozen(activity: str) -> list[Process]:
     """Kill this node's stopped processes, wait for their end, and return them.
 
-    They keep others waiting in `activity`. They are checked twice: if a whole job was stopped, the
-    first process that resumes sees the others still stopped for a moment.
+    An elastic job must not go on without a stopped rank, which could resume and write into shared
+    memory. The processes are checked twice: if a whole job was stopped, the first process that
+    resumes sees the others still stopped for a moment.
+
+    activity: the call in which they keep others waiting, for the log.
     """
     stopped = frozen()
     if not stopped:
@@ -410,6 +458,7 @@ def kill_frozen(activity: str) -> list[Process]:
         )
         with contextlib.suppress(ProcessLookupError):  # another rank killed it
             os.kill(process.pid, signal.SIGKILL)
+    # A signal takes effect later, and the recovery must find the processes ended.
     deadline = time.monotonic() + ENDING_S
     while any(process_state(process) in STOPPED for process in killed):
         if time.monotonic() >= deadline:
@@ -419,7 +468,10 @@ def kill_frozen(activity: str) -> list[Process]:
 
 
 def _sleep_awake(seconds: float) -> None:
-    """Sleep, and sleep again if this process was stopped meanwhile along with the other ranks."""
+    """Sleep, and sleep again if this process was stopped meanwhile along with the other ranks.
+
+    Time in which all were stopped does not show that another process stays stopped.
+    """
     end = float("-inf")
     while time.monotonic() > end + LATE_S:
         end = time.monotonic() + seconds
@@ -448,7 +500,10 @@ def stop() -> None:
 
 
 def of(transport: Any) -> Watch | None:
-    """Return the watch of this transport's ranks."""
+    """Return the watch of this transport's ranks.
+
+    A guest numbers its ranks in its own communicator, so only its own watch can ask them.
+    """
     for guest in guests:
         if any(comm.transport is transport for comm in list(guest.family)):
             return guest
@@ -459,6 +514,8 @@ def start_guest(world: Any) -> Watch:
     """Start and return a further watch, and close those whose communicators are all gone.
 
     Collective.
+
+    Otherwise a host that makes many communicators would collect a thread and a port for each.
     """
     for guest in [guest for guest in guests if not guest.family]:
         guests.remove(guest)
